@@ -3,18 +3,18 @@ to one.
 """
 
 from dataclasses import dataclass
-from typing import Any
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.errors import PreconditionFailed
-from raftcache.ids import ClusterId, NodeId
+from raftcache.ids import ClusterId
 
 
 @dataclass(slots=True, frozen=True)
 class NodeIdentity:
-    """A node's report of its id, addresses, cluster and resources, as received from the peer address `address`."""
+    """A node's report of its id, addresses, cluster and resources."""
 
     address: str
+    """The address at which the node was contacted. It may differ from the one that the node advertises in `entry`."""
     entry: NodeMetadata
     """The node's id, name, advertised addresses and labels, as the cluster metadata would list them."""
     cluster: ClusterId | None
@@ -48,25 +48,3 @@ class NodeIdentity:
                 f"the cluster has feature level {metadata.feature_level}, and the release of the node at {self.address} knows "
                 f"up to {self.feature_level}: start a newer release on it"
             )
-
-
-def decode_node_identity(address: str, answer: dict[str, Any]) -> NodeIdentity:
-    """Raises: `ValueError`, `KeyError`, `TypeError` for a malformed answer."""
-    entry = NodeMetadata(
-        NodeId(int(answer["node"])),
-        answer["name"],
-        answer["peer_address"],
-        answer["client_address"],
-        answer["admin_address"],
-    ).with_labels(answer.get("labels", {}))
-    cluster = ClusterId(int(answer["cluster"]))
-    return NodeIdentity(
-        address,
-        entry,
-        cluster or None,
-        answer["feature_level"],
-        answer["realm"],
-        cores=answer["cores"],
-        free_bytes=answer["free_bytes"],
-        siblings=tuple(answer["siblings"]),
-    )

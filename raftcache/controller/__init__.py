@@ -1,5 +1,6 @@
 """The background work that the leader of the catalog (shard 0) does for the whole cluster.
 
+- `controller`: starts the parts below when this node becomes the catalog's leader, and stops them when its term ends.
 - `job_runner`: advances the open jobs, such as replica moves, drains and decommissions.
 - `node_replacement`: replaces a node by a new one, automatically if the new one has its name and address.
 - `quota_allocator`: sends the list of namespaces to the shards, each with its share of the namespaces' limits.

@@ -7,7 +7,6 @@ Rules of this file:
 - the shards are examined only when the metadata or the conditions of the nodes have changed.
 """
 
-import struct
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -15,14 +14,14 @@ from typing import Final
 from raftcache.catalog.changes.job_steps import NodeConditions, advance_jobs
 from raftcache.catalog.jobs import DrainSpec, Job
 from raftcache.catalog.metadata import ClusterMetadata
-from raftcache.controller.balancer.balancer import Balancer
+from raftcache.controller.balancer.balancer import ReceiverInfo
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.ids import NodeId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
-from raftcache.shard.rpc.kinds import KIND_LEADING
+from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MS
 
 STEP_EVERY_TICKS: Final = 2
@@ -37,14 +36,24 @@ SILENT_ELECTIONS: Final = 3
 """The number of election timeouts after which an unreachable node is assumed to lead no shard, so that its drain can
 finish.
 """
-RPC_TIMEOUT_NS: Final = 1_000 * MS
 
-_NUMBER: Final = struct.Struct("<Q")
+COUNT_LED_SHARDS: Final = Rpc(56, int, int | None, timeout_ms=1000)
+"""The RPC that asks a draining node how many shards it still leads. The request is the id of the drain job."""
+
+
+def count_led_shards(registry: ReplicaRegistry, job_id: int) -> int | None:
+    """Returns the number of shards that this node leads, or None if it has not learned of its drain job yet.
+
+    Until it has, it still accepts leaderships, so a count of 0 would prove nothing.
+    """
+    if job_id not in registry.metadata.jobs:
+        return None
+    return sum(replica.is_leader for replica in registry.replicas.values())
 
 
 class JobRunner:
-    """Advances the cluster's open jobs, such as replica moves and decommissions, while this node leads the catalog
-    (shard 0).
+    """Advances the cluster's open jobs, such as replica moves and decommissions, during one term in which this node
+    leads the catalog (shard 0).
     """
 
     def __init__(
@@ -52,16 +61,15 @@ class JobRunner:
         env: Env,
         registry: ReplicaRegistry,
         leaderships: LeaderTransfers,
-        balancer: Balancer,
         metadata: ReplicatedDocument[ClusterMetadata],
+        logged: ClusterMetadata,
     ) -> None:
+        """`logged` is the version of the cluster metadata up to which earlier leaders have logged the job events."""
         self._env = env
         self._registry = registry
         self._metadata = metadata
         self._leaderships = leaderships
-        self._balancer = balancer
-        self._timers = env.timers
-        self._reported = registry.metadata
+        self._logged = logged
         """The version of the cluster metadata up to which job events have been logged, by this node or by an earlier
         leader.
         """
@@ -81,21 +89,19 @@ class JobRunner:
         """
         self._writing = False
 
-    def tick(self) -> None:
-        """Logs the jobs that began or ended, and writes the next step of every open job to the catalog, if this node
-        leads it.
+    def tick(self, receivers: ReceiverInfo) -> None:
+        """Logs the jobs that began or ended, and writes the next step of every open job to the catalog.
+
+        `receivers` is what the balancer knows about the nodes' ability to receive replicas.
         """
-        catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
-        before, self._reported = self._reported, metadata
-        if catalog is None or not catalog.is_leader:
-            self._away_since_ns, self._unable_since_ns, self._blocked_since_ns, self._leading = {}, {}, {}, {}
-            return
+        metadata = self._registry.metadata
+        before, self._logged = self._logged, metadata
         if metadata is not before:
             for job in metadata.jobs.values():
                 self._log_events(before.jobs.get(job.id), job)
-        if not self._timers.is_due(STEP_EVERY_TICKS) or self._writing:
+        if not self._env.timers.is_due(STEP_EVERY_TICKS) or self._writing:
             return
-        conditions = self._gather_conditions(metadata)
+        conditions = self._gather_conditions(metadata, receivers)
         if self._idle_inputs == (metadata.epoch, conditions):
             return
         step = partial(advance_jobs, conditions=replace(conditions, now_ms=self._env.clock.wall_ms()))
@@ -104,11 +110,6 @@ class JobRunner:
         else:
             self._writing = True
             self._metadata.update(step, self._on_written)
-
-    def stalled_jobs(self) -> list[int]:
-        """Returns the ids of the open jobs that have made no progress for a long time."""
-        now_ms = self._env.clock.wall_ms()
-        return [job.id for job in self._registry.metadata.jobs.values() if job.is_stalled(now_ms)]
 
     def _on_written(self, _: ClusterMetadata | RaftCacheError) -> None:
         self._writing = False
@@ -121,7 +122,7 @@ class JobRunner:
         if not job.is_open and (before is None or before.is_open):
             observer.event("job_ended", job=job.id, what=job.what, state=job.state.value, reason=job.note)
 
-    def _gather_conditions(self, metadata: ClusterMetadata) -> NodeConditions:
+    def _gather_conditions(self, metadata: ClusterMetadata, receivers: ReceiverInfo) -> NodeConditions:
         """Returns which nodes are live, full, stuck or unreachable now, with `now_ms` left at 0. It also asks draining
         nodes how many shards they lead.
         """
@@ -140,7 +141,6 @@ class JobRunner:
         self._leading = {asked: self._leading[asked] for asked in draining if asked in self._leading}
         for job_id, node in draining:
             self._count_leaderships(job_id, node, now_ns)
-        receivers = self._balancer.receivers()
         return NodeConditions(
             0,
             live,
@@ -171,26 +171,14 @@ class JobRunner:
         """Updates the number of shards that a draining node leads: by asking it, or as 0 if it has been unreachable for
         long enough.
         """
-        settings, request = self._env.settings, _NUMBER.pack(job_id)
-        if node == self._registry.node:
-            self._on_counted(job_id, node, self.on_leading_asked(request))
-        elif node not in self._away_since_ns:
-            on_reply = partial(self._on_counted, job_id, node)
-            self._env.network.request(node, KIND_LEADING, request, on_reply, now_ns + RPC_TIMEOUT_NS)
+        settings = self._env.settings
+        if node not in self._away_since_ns:
+            self._env.rpc.call(node, COUNT_LED_SHARDS, job_id, partial(self._on_counted, job_id, node))
         elif (
             now_ns - self._away_since_ns[node] >= SILENT_ELECTIONS * settings.election_timeout_ticks * settings.tick_ns
         ):
             self._leading[job_id, node] = 0
 
-    def _on_counted(self, job_id: int, node: NodeId, response: bytes | RaftCacheError) -> None:
-        if isinstance(response, bytes) and len(response) == _NUMBER.size:
-            self._leading[job_id, node] = _NUMBER.unpack(response)[0]
-
-    def on_leading_asked(self, payload: bytes) -> bytes:
-        """Returns the number of shards that this node leads, or nothing if it has not learned of the given drain job
-        yet.
-        """
-        if _NUMBER.unpack(payload)[0] not in self._registry.metadata.jobs:
-            # Until this node knows of its drain, it still accepts leaderships.
-            return b""
-        return _NUMBER.pack(sum(replica.is_leader for replica in self._registry.replicas.values()))
+    def _on_counted(self, job_id: int, node: NodeId, count: int | RaftCacheError | None) -> None:
+        if isinstance(count, int):
+            self._leading[job_id, node] = count

@@ -17,15 +17,15 @@ from itertools import cycle
 from raftcache.catalog.changes.job_submit import cancel_job, find_job, receiver_refusal, submit_job
 from raftcache.catalog.jobs import Job, JobOrigin, JobState, ReplaceSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, NodeState, format_shards, with_node
-from raftcache.catalog.node_identity import NodeIdentity, decode_node_identity
+from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.errors import IdentityMismatch, InvalidRequest, PreconditionFailed, RaftCacheError
-from raftcache.ids import CATALOG_SHARD, NodeId
+from raftcache.ids import NodeId
 from raftcache.net.addresses import parse_address
-from raftcache.shard.env import Env, OnReply
+from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.reconcile.replicated_document import ReplicatedDocument, pack_document
-from raftcache.shard.rpc.answers import unwrap
-from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_JOIN
+from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE, JOIN_CLUSTER
+from raftcache.shard.rpc.endpoint import ignore_response
 from raftcache.shard.settings import MS
 
 STEP_EVERY_TICKS = 5
@@ -215,25 +215,25 @@ class NodeReplacement:
         self._network = env.network
         self._registry = registry
         self._metadata = metadata
-        self._timers = env.timers
         self._reported: set[NodeId] = set()
         """The members for which an `address_taken` event has been logged, because another node answers at their
         address.
         """
 
     def tick(self) -> None:
-        """Asks each unknown node that answers at a member's address who it is, if this node leads the catalog."""
-        catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
-        if not self._timers.is_due(STEP_EVERY_TICKS) or catalog is None or not catalog.is_leader:
+        """Asks each unknown node that answers at a member's address who it is."""
+        if not self._env.timers.is_due(STEP_EVERY_TICKS):
             return
+        metadata = self._registry.metadata
         self._reported = {
             node for node in self._reported if node in metadata.nodes and self._network.is_address_taken(node)
         }
         for node, listed in metadata.nodes.items():
             if listed.state is not NodeState.LEAVING and self._network.is_address_taken(node):
-                self._ask(listed, KIND_IDENTIFY, b"{}", partial(self._on_identified, listed))
+                address, on_response = parse_address(listed.peer_address), partial(self._on_identified, listed)
+                self._env.rpc.call_address(address, IDENTIFY_NODE, None, on_response, self._deadline_ns())
 
-    def _on_identified(self, listed: NodeMetadata, response: bytes | RaftCacheError) -> None:
+    def _on_identified(self, listed: NodeMetadata, response: NodeIdentity | RaftCacheError) -> None:
         """Handles the identity of the node at the address of the member `listed`. If it qualifies as the successor,
         submits a replace job and invites it.
         """
@@ -241,10 +241,7 @@ class NodeReplacement:
             self._report_stranger(listed, response.message)
         if isinstance(response, RaftCacheError):
             return
-        try:
-            found = decode_node_identity(listed.peer_address, unwrap(response))
-        except (RaftCacheError, ValueError, KeyError, TypeError):
-            return
+        found = replace(response, address=listed.peer_address)
         succeeds = is_automatic_successor(self._registry.metadata, listed, found, self._env.realm)
         if not succeeds and found.entry.node != listed.node:
             self._report_stranger(listed, f"it is node {found.entry.name} ({found.entry.node})")
@@ -276,8 +273,8 @@ class NodeReplacement:
         """
         if isinstance(outcome, ClusterMetadata) and _is_expected(outcome, entry.node):
             self._env.observer.event("node_replacing", successor=outcome.display_name(entry.node))
-            self._ask(entry, KIND_JOIN, pack_document(outcome), lambda _: None)
+            address, invitation = parse_address(entry.peer_address), pack_document(outcome)
+            self._env.rpc.call_address(address, JOIN_CLUSTER, invitation, ignore_response, self._deadline_ns())
 
-    def _ask(self, entry: NodeMetadata, kind: int, payload: bytes, on_reply: OnReply) -> None:
-        deadline_ns = self._env.clock.monotonic_ns() + RPC_TIMEOUT_NS
-        self._network.request_address(parse_address(entry.peer_address), kind, payload, on_reply, deadline_ns)
+    def _deadline_ns(self) -> int:
+        return self._env.clock.monotonic_ns() + RPC_TIMEOUT_NS

@@ -1,14 +1,14 @@
 """Sends the list of namespaces to the shards, and divides each namespace's limits over them. It runs on the catalog's
 leader.
 
-An allotment is what one shard gets: the settings of all namespaces, and its share of each limit.
+An allocation is what one shard gets: the settings of all namespaces, and its share of each limit.
 
-    ask all nodes ──► usage reports of the shards' leaders ──► `SetNamespaces` to each shard whose allotment must change
+    ask all nodes ──► usage reports of the shards' leaders ──► `SetNamespaces` to each shard whose allocation must change
 
 Rules of this file:
-- an allotment replaces exactly the one that was reported, and never one from a later term of the catalog. So old
+- an allocation replaces exactly the one that was reported, and never one from a later term of the catalog. So old
   reports and deposed leaders do no harm;
-- quota moves between shards only when every shard has confirmed the last allotment that was sent to it in this term, so
+- quota moves between shards only when every shard has confirmed the last allocation that was sent to it in this term, so
   that none is in flight. While a shard is unreachable no quota moves, but new settings still reach the other shards;
 - a changed limit is divided again at once. It holds as soon as all shards have their new shares;
 - a cluster without limits sends nothing once its shards are up to date.
@@ -22,7 +22,7 @@ from typing import Final
 
 from raftcache.controller.quota_shares import QuotaClaim, apportion, ideal_shares, next_shares
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
+from raftcache.ids import NodeId, ShardId
 from raftcache.shard.cache.namespace_usage import (
     ReplicaNamespaceUsage,
     ReplicaUsageReport,
@@ -63,20 +63,19 @@ class QuotaAllocator:
     """Divides the byte and key limits of each namespace over the shards according to their usage, and sends each shard
     its shares.
 
-    It also brings new, changed and dropped namespaces to the shards. It works only while this node leads the catalog
-    (shard 0).
+    It also brings new, changed and dropped namespaces to the shards. An instance lives for one `term` in which this
+    node leads the catalog (shard 0).
     """
 
     def __init__(
-        self, env: Env, registry: ReplicaRegistry, submit: Callable[[Sequence[Request], ReplySink], None]
+        self, env: Env, registry: ReplicaRegistry, submit: Callable[[Sequence[Request], ReplySink], None], term: int
     ) -> None:
         self._env = env
         self._registry = registry
         self._submit = submit
-        self._term = 0
-        """The term in which this node leads the catalog, or 0 if it does not."""
+        self._term = term
         self._sent: dict[ShardId, int] = {}
-        """For each shard, the highest sequence number of the allotments that were sent to it in this term."""
+        """For each shard, the highest sequence number of the allocations that were sent to it in this term."""
         self._in_flight: set[ShardId] = set()
         """The shards for which a `SetNamespaces` proposal has not completed yet."""
         self._round: UsageRound | None = None
@@ -87,15 +86,16 @@ class QuotaAllocator:
         self._idle = False
         """Whether there is nothing to do until the cluster metadata changes."""
 
+    def stop(self) -> None:
+        """Abandons the round in progress, so that responses that arrive later change nothing."""
+        self._round = None
+
     def tick(self) -> None:
         """Begins a round of quota allocation if one is due."""
-        catalog, metadata = self._registry.local(CATALOG_SHARD), self._registry.metadata
-        term = catalog.raft.term if catalog is not None and catalog.is_leader else 0
-        if term != self._term:
-            self._term, self._sent, self._round, self._seen_epoch = term, {}, None, 0
+        metadata = self._registry.metadata
         if metadata.epoch != self._seen_epoch:
             self._seen_epoch, self._next_round_tick, self._idle = metadata.epoch, 0, not metadata.namespaces.epoch
-        if term and not self._idle and self._round is None and self._timers.now >= self._next_round_tick:
+        if not self._idle and self._round is None and self._timers.now >= self._next_round_tick:
             holdings = len(metadata.shards) * len(metadata.namespaces.by_name)
             self._next_round_tick = self._timers.now + ROUND_TICKS + holdings // HOLDINGS_PER_TICK
             self._begin_round()
@@ -157,14 +157,14 @@ class QuotaAllocator:
                     stamp = self._term, old.stamp[1] + 1
                     self._send(shard, QuotaAllocation(stamp, listed.epoch, listed.next_number, shares))
 
-    def _send(self, shard: ShardId, allotment: QuotaAllocation) -> None:
+    def _send(self, shard: ShardId, allocation: QuotaAllocation) -> None:
         """Proposes new namespace settings and quota shares to a shard. The result is ignored, because the next round's
         report shows it.
         """
-        self._sent[shard] = max(allotment.stamp[1], self._sent.get(shard, 0))
+        self._sent[shard] = max(allocation.stamp[1], self._sent.get(shard, 0))
         self._in_flight.add(shard)
         deadline_ns = self._env.clock.monotonic_ns() + self._env.settings.leader_timeout_ns
-        request = Request(None, SetNamespaces(allotment), SHARD_WIDE, deadline_ns, shard=shard)
+        request = Request(None, SetNamespaces(allocation), SHARD_WIDE, deadline_ns, shard=shard)
         self._submit([request], CallbackSink(lambda _: self._in_flight.discard(shard)))
 
 
@@ -172,7 +172,7 @@ class _QuotaSplit:
     """Computes every shard's share of a namespace's limits from one round of usage reports.
 
     All lists have one item per shard, in the order of `slots`. `settled` says that every shard has confirmed its last
-    allotment.
+    allocation.
     """
 
     def __init__(self, slots: dict[ShardId, int], reports: dict[ShardId, ReplicaUsageReport], *, settled: bool) -> None:

@@ -27,11 +27,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
-from raftcache.controller.balancer.balancer import Balancer
-from raftcache.controller.balancer.load_reports import LoadReporter
-from raftcache.controller.job_runner import JobRunner
-from raftcache.controller.node_replacement import NodeReplacement
-from raftcache.controller.quota_allocator import QuotaAllocator
+from raftcache.controller.balancer.load_reports import LOAD_REPORT, LoadReporter
+from raftcache.controller.controller import Controller
+from raftcache.controller.job_runner import COUNT_LED_SHARDS, count_led_shards
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import (
@@ -74,11 +72,6 @@ from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.routing.router import Router
 from raftcache.shard.rpc import messages as rpcs
-from raftcache.shard.rpc.answers import OnRequest, as_document, at_once
-from raftcache.shard.rpc.kinds import (
-    KIND_LEADING,
-    KIND_LOAD,
-)
 from raftcache.shard.state.backups import BackupCopies
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
@@ -156,21 +149,18 @@ class Engine:
         self.replicated_metadata = ReplicatedDocument(
             METADATA_DOCUMENT, self.metadata_cache, env, self.registry, self.router.submit
         )
-        self.quota_allocator = QuotaAllocator(env, self.registry, self.router.submit)
         self.load_reporter = LoadReporter(
             env, self.registry, self.lifecycle, self.leader_transfers, self.log.latency, self.space_guard
         )
-        self.balancer = Balancer(env, self.registry, self.load_reporter, self.replicated_metadata)
         self.namespace_gc = NamespaceGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.reconciler = Reconciler(
             env, self.registry, self.ready_queue, self.lifecycle, self.leader_transfers, self.replicated_metadata
         )
-        self.job_runner = JobRunner(env, self.registry, self.leader_transfers, self.balancer, self.replicated_metadata)
-        self.node_replacement = NodeReplacement(env, self.registry, self.replicated_metadata)
+        self.controller = Controller(
+            env, self.registry, self.leader_transfers, self.replicated_metadata, self.router.submit
+        )
         self.watches = WatchHub(env, self.registry, self.ready_queue, self.router.submit)
         self.quiescer = Quiescer(env, self.registry, self.reconciler)
-        self.answers = self._answers()
-        """Which part answers which kind of request between nodes."""
         self.misaddressed_messages = 0
         """The number of Raft messages that were dropped because their replica is not on this node, or their sender is
         not on the node that they came from.
@@ -180,12 +170,6 @@ class Engine:
         self._unapplied_bytes = 0
         """The sum of `Replica.unapplied_bytes` over the replicas with work. It is valid only while they are stepped."""
         self._closed = False
-
-    def _answers(self) -> dict[int, OnRequest]:
-        return {
-            KIND_LEADING: at_once(self.job_runner.on_leading_asked),
-            KIND_LOAD: as_document(self.load_reporter.report),
-        }
 
     def _serve_rpcs(self) -> None:
         """Registers the part that serves each RPC. Until then, other nodes get `Unavailable` for them."""
@@ -211,6 +195,8 @@ class Engine:
         serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_copy)
         serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
         serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)
+        serve(LOAD_REPORT, lambda _: self.load_reporter.report())
+        serve(COUNT_LED_SHARDS, partial(count_led_shards, self.registry))
 
     # --- Life ---------------------------------------------------------------------------------------------------------
 
@@ -241,7 +227,7 @@ class Engine:
         self.flusher.close()
         self.backups.close()
         self.scrub.close()
-        self.balancer.close()
+        self.controller.stop()
         self.evictions.warmup.close()
         for replica in self.replicas.values():
             if replica.machine is not None and not replica.stopped and not replica.machine.mid_entry:
@@ -558,11 +544,8 @@ class Engine:
         self.leader_transfers.start_timers()
         every(1, self.watches.tick)
         self.reconciler.start_timers()
-        every(1, self.job_runner.tick)
-        every(1, self.node_replacement.tick)
-        every(1, self.quota_allocator.tick)
         every(1, self.load_reporter.tick)
-        every(1, self.balancer.tick)
+        every(1, self.controller.tick)
         every(1, self.namespace_gc.tick)
         every(1, self.backups.tick)
         every(1, self.replicated_metadata.tick)

@@ -61,7 +61,7 @@ class NamespaceUpdater:
         next tick.
         """
         if self._node.engine is not None:
-            self._node.engine.quota_allocator.tick()
+            self._node.engine.controller.allocate_quotas_now()
         done(b"")
 
 

@@ -16,12 +16,11 @@ Rules of this file:
 
 from __future__ import annotations
 
-import json
-import struct
 from collections.abc import Callable, Generator, Iterator, Sequence
-from typing import Any, Protocol
+from typing import Final, Protocol
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
+from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.errors import (
     Corruption,
     InvalidRequest,
@@ -35,24 +34,22 @@ from raftcache.feature_level import NEWEST
 from raftcache.ids import ClusterId, NodeId, ReplicaId
 from raftcache.node.engine import Engine
 from raftcache.node.relay import Relay
-from raftcache.node.status import local_status
+from raftcache.node.status import NODE_STATUS, NodeStatus, ProcessFindings, node_status
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.bootstrap import create_first_replicas
 from raftcache.shard.raft_groups.space_guard import usable_bytes
 from raftcache.shard.reconcile.replicated_document import unpack_document
 from raftcache.shard.request import Reply, ReplySink, Request
-from raftcache.shard.rpc.answers import INIT_UNDER_WAY, OnRequest, Respond, as_document, wrap, wrap_error
-from raftcache.shard.rpc.kinds import (
-    KIND_IDENTIFY,
-    KIND_INIT,
-    KIND_JOIN,
-    KIND_REQUIRE_LEVEL,
-    KIND_STATUS,
-)
+from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, IDENTIFY_NODE, INIT_IN_PROGRESS, INIT_NODE, JOIN_CLUSTER
+from raftcache.shard.rpc.declaration import Rpc
+from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import TRANSFER_LEADER, TransferLeaderRequest
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.small_files import SmallFiles
 from raftcache.storage.wal.wal import Wal
+
+REQUIRE_FEATURE_LEVEL: Final = Rpc(10, int, None, timeout_ms=1500)
+"""The RPC that makes the receiver record durably that no release below this feature level may start on its data again."""
 
 
 class NodeFiles(Protocol):
@@ -123,10 +120,10 @@ class Node:
         entry: NodeMetadata,
         version: str,
         build: str,
-        notices: Callable[[], dict[str, Any]] = dict,
+        findings: Callable[[], ProcessFindings] = ProcessFindings,
         siblings: Sequence[str] = (),
     ) -> None:
-        """`entry` is this node as the cluster metadata should list it. `notices` returns the problems and notices of
+        """`entry` is this node as the cluster metadata should list it. `findings` returns the problems and notices of
         the process for `raftcache status`. `siblings` are the peer addresses of the other nodes on this host.
         """
         self.node = entry.node
@@ -149,17 +146,15 @@ class Node:
         self._build = build
         self._started_ms = self.clock.wall_ms()
         self._files = files
-        self._notices = notices
+        self._findings = findings
         self.relay = Relay(self.node, env, self.require_engine)
         env.rpc.serve(TRANSFER_LEADER, self._transfer)
-        self._handlers: dict[int, OnRequest] = {
-            KIND_STATUS: as_document(self._status),
-            KIND_REQUIRE_LEVEL: as_document(self._require_level),
-            KIND_IDENTIFY: as_document(self._identify),
-            KIND_INIT: self._on_init,
-            KIND_JOIN: as_document(self._on_join),
-        }
-        """`Engine.answers` comes first."""
+        env.rpc.serve(NODE_STATUS, lambda _: self.status())
+        env.rpc.serve(REQUIRE_FEATURE_LEVEL, self._require_level)
+        env.rpc.serve(IDENTIFY_NODE, lambda _: self.identity())
+        env.rpc.serve(FETCH_INIT_PLAN, lambda _: self._encoded_plan())
+        env.rpc.serve_deferred(INIT_NODE, self._on_init)
+        env.rpc.serve(JOIN_CLUSTER, self._on_join)
 
     # --- Life cycle ---------------------------------------------------------------------------------------------------
 
@@ -264,94 +259,67 @@ class Node:
 
     # --- RPCs from other nodes ----------------------------------------------------------------------------------------
 
-    def serve(self, kind: int, on_request: OnRequest) -> None:
-        """Leaves a kind of request to a part of the process outside the engine."""
-        self._handlers[kind] = on_request
-
-    def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
-        """Answers a request of a node, this one included; see `answers`. A malformed request is reported and gets an empty answer."""
-        answer = self._handlers.get(kind)
-        if self.engine is not None:
-            answer = self.engine.answers.get(kind, answer)
-        if answer is None:
-            self.env.rpc.on_request(from_node, kind, payload, respond)
-            return
-        try:
-            answer(from_node, payload, respond)
-        except (ValueError, KeyError, TypeError, AttributeError, struct.error, RaftCacheError) as error:
-            observer = self.env.observer
-            observer.event("bad_request_from_node", from_node=from_node, error=str(error) or repr(error))
-            respond(b"")
-
-    def _status(self, payload: bytes) -> dict[str, Any]:
+    def status(self) -> NodeStatus:
         """Returns the status of this node and its replicas for `raftcache status`. Raises: `Unavailable` outside a
         cluster.
         """
-        status = local_status(
-            self.require_engine(), version=self._version, build=self._build, shards=json.loads(payload).get("shards")
+        return node_status(
+            self.env,
+            self.require_engine(),
+            version=self._version,
+            build=self._build,
+            started_ms=self._started_ms,
+            findings=self._findings(),
         )
-        status["started_ms"] = self._started_ms
-        status |= self._notices()
-        engine = self.require_engine()
-        coded = dict.fromkeys(engine.scrub.notices(), "damage_found")
-        coded |= dict.fromkeys(engine.balancer.notices(), "not_healing")
-        status["codes"] = status.get("codes", {}) | coded
-        return status | {"notices": [*status.get("notices", ()), *engine.backups.notices(), *coded]}
 
     def _transfer(self, request: TransferLeaderRequest) -> ReplicaId:
         """Begins the leader transfer that another node has requested for an operator."""
         return self.require_engine().leader_transfers.on_transfer_request(request)
 
-    def _require_level(self, payload: bytes) -> dict[str, Any]:
+    def _require_level(self, level: int) -> None:
         """Durably records that no release below the requested feature level may start on this node's data again.
 
         Raises: `UnsupportedVersion` if this release does not support that level.
         """
-        level = json.loads(payload)["level"]
         if level > NEWEST:
             # This node was restarted with this release after it was asked which one it runs.
             raise UnsupportedVersion(f"its release knows feature levels up to {NEWEST}, not {level}: upgrade it")
         self._files.require_level(level)
-        return {}
 
-    def _identify(self, payload: bytes) -> dict[str, Any]:
-        """Returns this node's id, addresses, labels and resources to a node that wants to create a cluster with it, or
+    def identity(self) -> NodeIdentity:
+        """Returns this node's id, addresses, labels and resources, for a node that wants to create a cluster with it or
         add it to one.
         """
-        entry = self.entry
-        with_plan = json.loads(payload).get("plan", False)
-        plan = self.load_plan() if with_plan and self.cluster is not None else None
-        return {
-            "plan": "" if plan is None or plan.cluster != self.cluster else plan.encode().decode(),
-            "node": str(entry.node),
-            "cluster": str(self.cluster or 0),
-            "siblings": list(self.siblings),
-            "name": entry.name,
-            "peer_address": entry.peer_address,
-            "client_address": entry.client_address,
-            "admin_address": entry.admin_address,
-            "feature_level": NEWEST,
-            "labels": entry.labels,
-            "cores": self.env.cores,
-            "free_bytes": usable_bytes(self.env),
-            "realm": self.env.realm,
-        }
+        return NodeIdentity(
+            self.entry.peer_address,
+            self.entry,
+            self.cluster,
+            NEWEST,
+            self.env.realm,
+            cores=self.env.cores,
+            siblings=self.siblings,
+            free_bytes=usable_bytes(self.env),
+        )
+
+    def _encoded_plan(self) -> bytes:
+        """Returns the encoded initial metadata of this node's cluster, or no bytes if it is not a first member of one."""
+        plan = self.load_plan() if self.cluster is not None else None
+        return plan.encode() if plan is not None and plan.cluster == self.cluster else b""
 
     # --- Becoming a member --------------------------------------------------------------------------------------------
 
-    def _on_init(self, from_node: NodeId, payload: bytes, respond: Respond) -> None:
+    def _on_init(self, from_node: NodeId, payload: bytes, respond: OnResponse[None]) -> None:
         """Makes this node a first member of the new cluster whose initial metadata is in the request, and responds when
         that is done.
         """
         del from_node
         try:
             plan = ClusterMetadata.decode(payload, 1)
-        except (RaftCacheError, ValueError, KeyError, TypeError, AttributeError) as error:
-            respond(wrap_error(error if isinstance(error, RaftCacheError) else InvalidRequest(f"no plan: {error!r}")))
-        else:
-            self.finish_init(self.init_steps(plan), respond)
+        except ValueError as error:
+            raise InvalidRequest(f"the initial cluster metadata cannot be read: {error}") from error
+        self.finish_init(self.init_steps(plan), respond)
 
-    def finish_init(self, steps: Iterator[None], respond: Respond) -> None:
+    def finish_init(self, steps: Iterator[None], respond: OnResponse[None]) -> None:
         """Runs the remaining steps of `init_steps`, and then responds.
 
         It takes one step per event-loop iteration, because many steps take seconds in all, and peers must be served
@@ -362,9 +330,9 @@ class Node:
             try:
                 next(steps)
             except StopIteration:
-                respond(wrap({}))
+                respond(None)
             except RaftCacheError as error:
-                respond(wrap_error(error))
+                respond(error)
             else:
                 self.env.scheduler.call_soon(step)
 
@@ -386,7 +354,7 @@ class Node:
         if self.node not in plan.nodes:
             raise InvalidRequest(f"node {self.node} is not in the plan of cluster {plan.cluster}")
         if self._init_running or self.initializing_cluster not in (None, plan.cluster):
-            under_way = INIT_UNDER_WAY if self._init_running else None
+            under_way = INIT_IN_PROGRESS if self._init_running else None
             raise Unavailable(
                 f"an init of node {self.node} is in progress; ask again when it is done", metadata=under_way
             )
@@ -406,7 +374,7 @@ class Node:
         finally:
             self._init_running = False
 
-    def _on_join(self, payload: bytes) -> dict[str, Any]:
+    def _on_join(self, payload: bytes) -> None:
         """Joins the existing cluster whose metadata is in the request, without replicas. A member of that cluster only
         adopts the metadata.
 
@@ -419,7 +387,7 @@ class Node:
                 # It may have been out of the cluster while the level was raised.
                 self._files.require_level(metadata.feature_level)
                 self.engine.metadata_cache.adopt(metadata)
-                return {}
+                return
             raise PreconditionFailed(f"node {self.node} belongs to cluster {self.cluster} already")
         if self.node not in metadata.nodes:
             raise InvalidRequest(f"node {self.node} is not in the metadata of cluster {metadata.cluster}")
@@ -427,7 +395,6 @@ class Node:
             raise Unavailable(f"an init of node {self.node} is in progress; ask again when it is done")
         for _ in self._enter_cluster(metadata, self._files.open_wal(metadata.cluster, fresh=True)):
             continue
-        return {}
 
     def _enter_cluster(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
         """Saves the cluster metadata, durably records the membership, and starts the engine. It is a generator that

@@ -45,7 +45,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         lock_waits=len(engine.router.lock_waits),
         shards_without_quorum=len(engine.registry.shards_without_quorum()),
         jobs_open=len(engine.metadata.open_jobs()),
-        jobs_stalled=len(engine.job_runner.stalled_jobs()),
+        jobs_stalled=len(engine.controller.stalled_jobs()),
         forwarded=engine.router.forwarded,
         overloaded=engine.router.overloaded,
     )

@@ -80,7 +80,7 @@ class NodePeerHandler:
             # The node is not built yet. Say so at once, so that the caller need not wait for its deadline.
             respond(Unavailable("this node is starting"))
             return
-        self.node.on_request(from_node, kind, payload, respond)
+        self.node.env.rpc.on_request(from_node, kind, payload, respond)
 
     def on_snapshot(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes

@@ -23,7 +23,6 @@ import sys
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any
 
 from raftcache.catalog.metadata import NodeMetadata
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, NodeClock
@@ -37,6 +36,7 @@ from raftcache.net.addresses import format_address
 from raftcache.node.admin.event_replication import EventReplicator
 from raftcache.node.admin.model import EXAMINE_NODE
 from raftcache.node.node import Node
+from raftcache.node.status import ProcessFindings
 from raftcache.server.http import server
 from raftcache.server.http.console import WebConsole
 from raftcache.server.http.console_access import ConsoleAccess
@@ -59,8 +59,8 @@ from raftcache.server.system_facts import FactsCollector
 from raftcache.server.telemetry import NodeTelemetry, open_telemetry
 from raftcache.shard.env import Env
 from raftcache.shard.routing.hot_keys import KeySampler
+from raftcache.shard.rpc.declaration import BOOTSTRAP_RPCS
 from raftcache.shard.rpc.endpoint import RpcEndpoint
-from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_INIT, KIND_JOIN
 from raftcache.storage.data_directory import DataDirectory
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
@@ -76,8 +76,6 @@ from raftcache.transport.local_node import LocalNode, identity_of
 from raftcache.transport.network import PeerNetwork
 from raftcache.version import BUILD, VERSION
 
-BOOTSTRAP_KINDS = frozenset({KIND_IDENTIFY, KIND_INIT, KIND_JOIN})
-"""The RPCs that may pass between nodes which do not share a cluster yet."""
 DRAIN_SECONDS = 5.0
 """How long a stopping node tries to transfer its leaderships. A transfer takes one round trip, unless the successor
 must catch up first.
@@ -261,7 +259,7 @@ class NodeProcess:
             realm=realm,
             tls=self._certificates.peer,
             report=telemetry.observer.event,
-            bootstrap_rpcs=BOOTSTRAP_KINDS,
+            bootstrap_rpcs=frozenset(BOOTSTRAP_RPCS),
         )
 
     def _metadata_entry(self, node: NodeId, name: str, peer: tuple[str, int]) -> NodeMetadata:
@@ -321,15 +319,15 @@ class NodeProcess:
             realm=config.node.realm,
         )
         siblings = self._hosted.sibling_peer_addresses() if self._hosted else []
-        notices = partial(self._notices, telemetry)
-        node = Node(env, node_files, entry=entry, version=VERSION, build=BUILD, notices=notices, siblings=siblings)
+        findings = partial(self._findings, telemetry)
+        node = Node(env, node_files, entry=entry, version=VERSION, build=BUILD, findings=findings, siblings=siblings)
         collector = FactsCollector(config, self._clock, self._memory, self._certificates)
         examine = partial(collector.on_request, node, lambda: render(telemetry.metrics.registry)[1])
         env.rpc.serve(EXAMINE_NODE, examine)
         self._event_replicator = EventReplicator(node, telemetry.journal)
         return node
 
-    def _notices(self, telemetry: NodeTelemetry) -> dict[str, Any]:
+    def _findings(self, telemetry: NodeTelemetry) -> ProcessFindings:
         """Returns the problems and notices that this process adds to the node's status (certificates and quarantined
         data), with their codes and start times.
         """
@@ -338,7 +336,7 @@ class NodeProcess:
         notices = dict.fromkeys(certificates["notices"], "certificate_expires")
         notices |= dict.fromkeys(self._quarantine_gc.notices(), "quarantined_data")
         since = telemetry.problem_times.since_ms | {"certificate_expired": self._certificates.first_expiry_ms()}
-        return {"problems": list(problems), "notices": list(notices), "codes": problems | notices, "since": since}
+        return ProcessFindings(problems, notices, since)
 
     async def _copy_events(self) -> None:
         """Sends this node's new events to other nodes once a second, until the node stops."""

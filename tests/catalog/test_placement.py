@@ -10,7 +10,7 @@ from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.admin.bootstrap import pick_shards
-from raftcache.shard.rpc.kinds import KIND_INIT
+from raftcache.shard.rpc.bootstrap import INIT_NODE
 from tests.framework.nodes.cluster import DATA, InProcessCluster, RecordedRpc, administer
 
 
@@ -67,7 +67,7 @@ def test_asked_node_works_beside_the_others_and_enters_last() -> None:
     assert asked.host is not None
 
     def cut_at_init(call: RecordedRpc) -> bool:
-        if call.kind == KIND_INIT:
+        if call.kind == INIT_NODE.number:
             nodes.isolate(asked)
         return False
 

@@ -25,6 +25,7 @@ from raftcache.controller.job_runner import GIVE_UP_AFTER_NS, SILENT_ELECTIONS, 
 from raftcache.errors import NotLeader, OutcomeUnknown, PreconditionFailed, Unavailable
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.node.admin.peer_client import PeerClient
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
 from raftcache.statemachine.operations.internal.restore import SavedKey
@@ -346,7 +347,7 @@ def test_a_removal_that_was_meant_as_a_cancel_takes_no_voter(monkeypatch: pytest
     async def delayed(transform: Callable[..., Any]) -> None:
         transforms.append(transform)
 
-    monkeypatch.setattr(ClusterAdmin, "_update", staticmethod(delayed))
+    monkeypatch.setattr(PeerClient, "update_metadata", staticmethod(delayed))
     administer(nodes, asked.administration.change_replicas(ReplicaChangeSpec(SHARD, "remove", SPARE)))
     nodes.held_snapshots.pop()()
     assert "done" == ended(nodes).state

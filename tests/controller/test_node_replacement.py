@@ -10,7 +10,7 @@ from raftcache.controller.node_replacement import replace_node
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ClusterId
 from raftcache.server.http.readiness import readiness_checks
-from raftcache.shard.rpc.kinds import KIND_JOIN
+from raftcache.shard.rpc.bootstrap import JOIN_CLUSTER
 from raftcache.statemachine.operations import GetResult
 from tests.framework.nodes.cluster import (
     CATALOG,
@@ -105,7 +105,7 @@ def test_empty_nodes_make_no_majority(nodes: InProcessCluster) -> None:
 
 def test_next_leader_invites_a_successor_again(nodes: InProcessCluster) -> None:
     """The catalog's leader dies between the change of the directory and the invitation."""
-    nodes.hold_calls = lambda call: call.kind == KIND_JOIN
+    nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
     new = empty_node(nodes, at=nodes[3])
     nodes.until(lambda: bool(nodes.held), "the invitation")
     nodes[1].crash()
@@ -118,7 +118,7 @@ def test_successor_is_invited_again_after_its_job_has_ended(nodes: InProcessClus
     """A node whose replicas were healed is replaced at once, whether or not the first invitation arrives."""
     healed = nodes.add()
     join(nodes, healed, nodes[1])
-    nodes.hold_calls = lambda call: call.kind == KIND_JOIN
+    nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
     new = empty_node(nodes, name="n4", at=healed)
     nodes.until(lambda: healed.node not in nodes[1].engine.metadata.nodes, "the old node to leave")
     nodes.hold_calls = lambda call: False

@@ -11,10 +11,10 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_me
 from raftcache.errors import PreconditionFailed, Unavailable, UnsupportedVersion
 from raftcache.feature_level import BASE
 from raftcache.ids import ClusterId, NodeId
+from raftcache.node.admin.cluster_status import feature_level_blockers
 from raftcache.node.admin.model import ClusterInfo, NodeInfo
 from raftcache.node.admin.peer_client import PeerClient
-from raftcache.node.status import feature_level_blockers
-from raftcache.shard.rpc.kinds import KIND_REQUIRE_LEVEL
+from raftcache.node.node import REQUIRE_FEATURE_LEVEL
 from raftcache.statemachine.operations import (
     Put,
     Transaction,
@@ -73,20 +73,20 @@ def test_node_that_is_down_holds_the_level(nodes: InProcessCluster) -> None:
 def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """The asked node may still pause between two dials: it was refused while the other one was down."""
     refusals = iter([Unavailable("connection refused")] * 3)
-    ask = PeerClient.ask
+    ask = PeerClient.call
 
-    async def refused_at_first(self: PeerClient, node: NodeId, kind: int, document: dict[str, Any]) -> dict[str, Any]:
+    async def refused_at_first(self: PeerClient, node: NodeId, rpc: Any, request: Any) -> Any:
         if node == 3 and (refusal := next(refusals, None)) is not None:
             raise refusal
-        return await ask(self, node, kind, document)
+        return await ask(self, node, rpc, request)
 
-    monkeypatch.setattr(PeerClient, "ask", refused_at_first)
+    monkeypatch.setattr(PeerClient, "call", refused_at_first)
     assert f"level {NEXT_LEVEL} now" in raise_level(nodes)
 
 
 def test_node_that_cannot_promise_holds_the_level(nodes: InProcessCluster) -> None:
     """Its disk is full, or it was just restarted with the older release: the directory stays as it is."""
-    nodes.hold_calls = lambda call: call.kind == KIND_REQUIRE_LEVEL and call.target == 3
+    nodes.hold_calls = lambda call: call.kind == REQUIRE_FEATURE_LEVEL.number and call.target == 3
     with pytest.raises(Unavailable, match=r"stays 1, because of node n3 \(3\)"):
         raise_level(nodes)
     nodes.hold_calls = lambda call: False
@@ -119,7 +119,7 @@ def test_release_promises_no_level_that_it_does_not_know(nodes: InProcessCluster
     host = nodes[1].host
     assert host is not None
     with pytest.raises(UnsupportedVersion, match="upgrade it"):
-        administer(nodes, PeerClient(host).ask(nodes[3].node, KIND_REQUIRE_LEVEL, {"level": NEXT_LEVEL + 1}))
+        administer(nodes, PeerClient(host).call(nodes[3].node, REQUIRE_FEATURE_LEVEL, NEXT_LEVEL + 1))
     assert required(nodes[3]) == BASE
 
 

@@ -5,7 +5,7 @@ quiesced Raft group.
 """
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.shard.env import Env
@@ -15,6 +15,7 @@ from raftcache.shard.raft_groups.log_latency import STUCK_NS, LogLatency
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MS
 
 STOPPED_EVERY_TICKS = 10
@@ -63,26 +64,8 @@ class LoadReport:
     """The node's replicas that have stopped or cannot be opened, each with the time for which that has lasted."""
 
 
-def read_report(document: dict[str, Any]) -> LoadReport:
-    """Raises: `KeyError`, `TypeError`, `ValueError` for what is no report."""
-    led = [
-        ShardLoad(
-            ShardId(int(shard)), int(term), int(state_bytes), int(requests), [NodeId(int(node)) for node in heard]
-        )
-        for shard, term, state_bytes, requests, heard in document["led"]
-    ]
-    at_ms, lost_ms, space_bytes = int(document["at_ms"]), int(document["lost_ms"]), int(document["room_bytes"])
-    return LoadReport(
-        at_ms,
-        lost_ms,
-        space_bytes,
-        bool(document["welcome"]),
-        bool(document["slow_disk"]),
-        led,
-        free_bytes=int(document["free_bytes"]),
-        unreachable=[NodeId(int(node)) for node in document["unreachable"]],
-        stopped_ms={ReplicaId(int(replica)): int(stopped_ms) for replica, stopped_ms in document["stopped_ms"]},
-    )
+LOAD_REPORT = Rpc(60, None, LoadReport, timeout_ms=2000)
+"""The RPC that returns the receiver's load report for the balancer."""
 
 
 class LoadReporter:
@@ -127,22 +110,21 @@ class LoadReporter:
                 for replica in [*stopped, *self._lifecycle.absent]
             }
 
-    def report(self, payload: bytes = b"") -> dict[str, Any]:
+    def report(self) -> LoadReport:
         """Returns this node's current load report for the balancer."""
-        del payload
         env, registry, network = self._env, self._registry, self._env.network
         others = [node for node in registry.metadata.nodes if node != registry.node]
-        return {
-            "at_ms": env.clock.monotonic_ns() // MS,
-            "lost_ms": self._lost_ns // MS,
-            "room_bytes": env.disk_free() - 2 * env.settings.disk_free_bytes_min,
-            "free_bytes": self._space.free_bytes(),
-            "welcome": self._leaderships.accepts_leadership and self._delay.current_ns() < STUCK_NS,
-            "slow_disk": self._delay.is_slow(),
-            "led": [self._shard_load(replica) for replica in registry.replicas.values() if replica.is_leader],
-            "unreachable": [node for node in others if not network.connected(node) or network.drops_connections(node)],
-            "stopped_ms": list(self._stopped_ms.items()),
-        }
+        return LoadReport(
+            at_ms=env.clock.monotonic_ns() // MS,
+            lost_ms=self._lost_ns // MS,
+            spare_bytes=env.disk_free() - 2 * env.settings.disk_free_bytes_min,
+            accepts_work=self._leaderships.accepts_leadership and self._delay.current_ns() < STUCK_NS,
+            slow_disk=self._delay.is_slow(),
+            led_shards=[self._shard_load(replica) for replica in registry.replicas.values() if replica.is_leader],
+            free_bytes=self._space.free_bytes(),
+            unreachable=[node for node in others if not network.connected(node) or network.drops_connections(node)],
+            stopped_ms=self._stopped_ms,
+        )
 
     def _shard_load(self, replica: Replica) -> ShardLoad:
         """Returns the load report on the shard that `replica` leads."""

@@ -13,7 +13,8 @@ The calls:
 What they are built from:
 
 - `model`: the plain data that the calls return.
-- `peer_client`: RPCs to other nodes, as coroutines.
+- `peer_client`: RPCs to other nodes and updates of the cluster metadata, as coroutines.
+- `cluster_status`: combines the nodes' status reports into the status of the cluster.
 - `health`: finds the cluster's problems in the nodes' status reports.
 - `failure_domains`: finds missing labels, and shards that depend on one zone, rack or host.
 - `findings`: the code of each problem, and the advice for it.

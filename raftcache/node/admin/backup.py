@@ -13,7 +13,6 @@ An open cluster accepts a restore if it holds no keys and no leases. Its revisio
 restore are higher.
 """
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -117,14 +116,14 @@ class BackupAdmin:
         Raises: `PreconditionFailed` if the cluster holds keys or leases, or has had another or a completed restore.
         """
         _check_backup(backup)
-        metadata = await self._update(lambda old: old)
+        metadata = await self._peers.read_metadata()
         if metadata.restore_job is None:
             await self._check_empty(metadata)
         now_ms = self._node.clock.wall_ms()
         begun = RestoreSpec(
             backup, first_revision(saved=revision, saved_ms=saved_ms, now_ms=now_ms), RestoreStage.LOADING
         )
-        spec = _restore_spec(await self._update(partial(_with_restore_begun, begun, now_ms)), backup)
+        spec = _restore_spec(await self._peers.update_metadata(partial(_with_restore_begun, begun, now_ms)), backup)
         if spec.stage is RestoreStage.DONE:
             # Success would tell somebody who wants to undo a wrong delete that the keys are back.
             raise PreconditionFailed(
@@ -148,7 +147,7 @@ class BackupAdmin:
             or job.spec == RESTORE_AWAITED
             or (namespace is not None and namespace not in metadata.namespaces.by_name)
         ):
-            metadata = await self._update(lambda old: old)
+            metadata = await self._peers.read_metadata()
         revision = _restore_spec(metadata, backup).revision
         number = FENCES if namespace is None else metadata.namespaces.named(namespace).number
         by_shard: dict[ShardId, list[SavedKey]] = {}
@@ -167,13 +166,15 @@ class BackupAdmin:
 
         Raises: `PreconditionFailed` if the restore of this backup has not begun or was cancelled; any error of a write.
         """
-        metadata = await self._update(
+        metadata = await self._peers.update_metadata(
             partial(_with_restore_stage, backup, RestoreStage.LOADED, self._node.clock.wall_ms())
         )
         revision = _restore_spec(metadata, backup).revision + LOADING_REVISIONS
         for shard in self._shards():
             await self._submit(shard, Restore(revision, []))
-        await self._update(partial(_with_restore_stage, backup, RestoreStage.DONE, self._node.clock.wall_ms()))
+        await self._peers.update_metadata(
+            partial(_with_restore_stage, backup, RestoreStage.DONE, self._node.clock.wall_ms())
+        )
 
     async def _check_empty(self, metadata: ClusterMetadata) -> None:
         """Checks that no shard holds data. Raises: `PreconditionFailed` if one has keys or leases; `Unavailable` while
@@ -212,9 +213,6 @@ class BackupAdmin:
         if isinstance(reply.result, RaftCacheError):
             raise reply.result
         return reply
-
-    async def _update(self, transform: Callable[[ClusterMetadata], ClusterMetadata]) -> ClusterMetadata:
-        return await wait_for_callback(partial(self._node.require_engine().replicated_metadata.update, transform))
 
 
 _NEW_CLUSTER_ADVICE: Final = (

@@ -18,17 +18,13 @@ from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, initial_m
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
-from raftcache.feature_level import NEWEST
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
 from raftcache.shard.raft_groups.bootstrap import session_limits
-from raftcache.shard.rpc.answers import INIT_UNDER_WAY, unwrap
-from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_INIT
+from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, INIT_IN_PROGRESS, INIT_NODE
 from raftcache.shard.settings import MS
 
-INIT_TIMEOUT_NS = 20_000 * MS
-"""How long a node gets to become a member of a cluster, including the handful of disk syncs for its first replica."""
 INIT_SHARD_TIMEOUT_NS = 500 * MS
 """The time per shard that is added to the timeout of `init`. A replica takes a dozen syncs; 150 ms were seen on a slow,
 shared disk.
@@ -83,7 +79,9 @@ class ClusterBootstrap:
         own_steps = host.init_steps(plan)
         try:
             payload = plan.encode()
-            give_up_ns = host.clock.monotonic_ns() + INIT_TIMEOUT_NS + INIT_SHARD_TIMEOUT_NS * len(plan.shards)
+            give_up_ns = (
+                host.clock.monotonic_ns() + INIT_NODE.timeout_ms * MS + INIT_SHARD_TIMEOUT_NS * len(plan.shards)
+            )
             failures: list[RaftCacheError] = []
 
             async def make(address: str) -> None:
@@ -114,7 +112,7 @@ class ClusterBootstrap:
                 own_steps.throw(Unavailable("the init was given up"))
             raise
         else:
-            unwrap(await wait_for_callback(partial(host.finish_init, own_steps)))
+            await wait_for_callback(partial(host.finish_init, own_steps))
         finally:
             host.initializing_cluster = None
         return plan.cluster
@@ -126,9 +124,9 @@ class ClusterBootstrap:
         clock = self._node.clock
         while True:
             try:
-                await self._peers.ask_address(address, KIND_INIT, payload, give_up_ns - clock.monotonic_ns())
+                await self._peers.call_address(address, INIT_NODE, payload, give_up_ns)
             except Unavailable as refusal:
-                if refusal.metadata != INIT_UNDER_WAY or clock.monotonic_ns() >= give_up_ns:
+                if refusal.metadata != INIT_IN_PROGRESS or clock.monotonic_ns() >= give_up_ns:
                     raise
                 await asyncio.sleep(POLL_SECONDS)
             else:
@@ -149,11 +147,8 @@ class ClusterBootstrap:
                     f"{twin.address} and {address} lead to the same node {found.entry.node}: name each node once"
                 )
             members[found.entry.node] = found
-        own = self._node.entry
-        members.setdefault(
-            own.node, NodeIdentity(own.peer_address, own, self._node.cluster, NEWEST, cores=self._node.env.cores)
-        )
-        for address in [*self._node.siblings, *(each for member in members.values() for each in member.siblings)]:
+        members.setdefault(self._node.node, self._node.identity())
+        for address in [each for member in members.values() for each in member.siblings]:
             found = await self._peers.identify(address)
             members.setdefault(found.entry.node, found)
         return members
@@ -212,6 +207,5 @@ class ClusterBootstrap:
         """Fetches the initial cluster metadata that `member` saved in an earlier `init`. Returns None if it has
         none.
         """
-        response = await self._peers.ask_address(member.entry.peer_address, KIND_IDENTIFY, b'{"plan":true}')
-        plan: str = response.get("plan", "")
-        return ClusterMetadata.decode(plan.encode(), 1) if plan else None
+        plan = await self._peers.call_address(member.entry.peer_address, FETCH_INIT_PLAN, None)
+        return ClusterMetadata.decode(plan, 1) if plan else None

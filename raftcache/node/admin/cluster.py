@@ -9,9 +9,7 @@ Rules of this file:
 """
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from raftcache.catalog.changes.disk_space import SpaceUsage, check_disk_space
 from raftcache.catalog.changes.job_steps import JobStepper, NodeConditions
@@ -39,23 +37,20 @@ from raftcache.errors import (
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ShardId, Slot
 from raftcache.node.admin.backup import BackupAdmin
-from raftcache.node.admin.bootstrap import INIT_TIMEOUT_NS, ClusterBootstrap
+from raftcache.node.admin.bootstrap import ClusterBootstrap
+from raftcache.node.admin.cluster_status import feature_level_blockers, fill_in_steps
 from raftcache.node.admin.diagnostics import DiagnosticsAdmin
 from raftcache.node.admin.health import uneven_timeouts
 from raftcache.node.admin.jobs import JobAdmin, space_of, submit_result
 from raftcache.node.admin.join import describe_join, with_joined
 from raftcache.node.admin.model import ClusterInfo, JoinResult, ShardInfo, SubmitResult
 from raftcache.node.admin.namespaces import NamespaceAdmin
-from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
-from raftcache.node.node import Node
-from raftcache.node.status import feature_level_blockers, fill_in_steps
+from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient
+from raftcache.node.node import REQUIRE_FEATURE_LEVEL, Node
+from raftcache.node.status import NODE_STATUS
 from raftcache.raft.messages import Configuration
 from raftcache.shard.reconcile.replicated_document import pack_document
-from raftcache.shard.rpc.kinds import (
-    KIND_JOIN,
-    KIND_REQUIRE_LEVEL,
-    KIND_STATUS,
-)
+from raftcache.shard.rpc.bootstrap import JOIN_CLUSTER
 from raftcache.shard.rpc.messages import TRANSFER_LEADER, TransferLeaderRequest
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
@@ -85,27 +80,16 @@ class ClusterAdmin:
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
-    async def cluster(self, *, patient: bool = False) -> ClusterInfo:
+    async def cluster(self, *, retry: bool = False) -> ClusterInfo:
         """Asks all nodes for their status, and returns the status of the whole cluster. A node that does not respond
         within 1.5 s counts as down.
 
-        With `patient`, a node that refuses connections is retried for that long too, because it may be starting.
+        With `retry`, a node that refuses connections is retried for that long too, because it may be starting.
         """
-        request = self._peers.ask_with_retry if patient else self._peers.ask
         metadata = self._node.require_engine().metadata
-        responses: dict[NodeId, dict[str, Any]] = {}
-
-        async def ask(node: NodeId) -> None:
-            try:
-                responses[node] = await request(node, KIND_STATUS, {})
-            except RaftCacheError:
-                return
-
-        async with asyncio.TaskGroup() as group:
-            for node in metadata.nodes:
-                group.create_task(ask(node), name=f"status of {node}")
+        statuses = await self._peers.call_all(metadata.nodes, NODE_STATUS, None, retry=retry)
         info = ClusterInfo(metadata.cluster, metadata.epoch)
-        for _ in fill_in_steps(info, metadata, responses):
+        for _ in fill_in_steps(info, metadata, statuses):
             await asyncio.sleep(0)
         return info
 
@@ -127,9 +111,9 @@ class ClusterAdmin:
         """
         self._node.require_engine()
         nodes = await self._identify_host(peer_address)
-        before = await self._update(lambda metadata: metadata)
+        before = await self._peers.read_metadata()
         realm, now_ms = self._node.env.realm, self._node.clock.wall_ms()
-        after = await self._update(partial(with_joined, nodes=nodes, realm=realm, now_ms=now_ms))
+        after = await self._peers.update_metadata(partial(with_joined, nodes=nodes, realm=realm, now_ms=now_ms))
         await self._invite(nodes, after)
         return JoinResult(
             nodes[0].entry.node, "\n".join(describe_join(found, before=before, after=after) for found in nodes)
@@ -153,7 +137,7 @@ class ClusterAdmin:
         Raises: `InvalidRequest` if `nodes` is empty; `PreconditionFailed` if the fresh node holds replicas or lacks
         disk space, or, without `force`, if one of `nodes` is up and holds replicas.
         """
-        before = await self._update(lambda metadata: metadata)
+        before = await self._peers.read_metadata()
         fresh = await self._identify_host(peer_address)
         submit = partial(replace_host, old=nodes, new=fresh, origin=origin, now_ms=self._node.clock.wall_ms())
         planned = submit(before)
@@ -166,7 +150,7 @@ class ClusterAdmin:
                 _check_nodes_are_lost(
                     info, [spec.node for job, spec in replacements_by(planned, fresh) if job.id >= before.next_change]
                 )
-        after = planned if dry_run else await self._update(submit)
+        after = planned if dry_run else await self._peers.update_metadata(submit)
         submitted = [
             submit_result(job, before, dry_run=dry_run)
             for job, _ in replacements_by(after, fresh)
@@ -189,7 +173,7 @@ class ClusterAdmin:
         """Sends the cluster metadata to each of the new nodes, which makes them join the cluster."""
         invitation = pack_document(metadata)
         for found in nodes:
-            await self._peers.ask_address(found.entry.peer_address, KIND_JOIN, invitation, INIT_TIMEOUT_NS)
+            await self._peers.call_address(found.entry.peer_address, JOIN_CLUSTER, invitation)
 
     async def node_remove(self, node: NodeId, *, dry_run: bool = False) -> str:
         """Removes a node that holds no replicas from the cluster, and returns a message for the operator.
@@ -197,14 +181,14 @@ class ClusterAdmin:
         Raises: `PreconditionFailed` if it holds replicas; the message has the commands that move them.
         """
         engine = self._node.require_engine()
-        await self._update(lambda metadata: metadata)
+        await self._peers.read_metadata()
         if node not in engine.metadata.nodes:
             return f"node {node} is not in the cluster"
         name = engine.metadata.nodes[node].name
         if dry_run:
             without_node(engine.metadata, node)
             return f"node {name} ({node}) holds no replicas and would be removed"
-        await self._update(lambda metadata: without_node(metadata, node))
+        await self._peers.update_metadata(lambda metadata: without_node(metadata, node))
         return f"node {name} ({node}) was removed"
 
     async def raise_feature_level(self, *, dry_run: bool = False) -> str:
@@ -216,10 +200,10 @@ class ClusterAdmin:
         Raises: `PreconditionFailed`, naming the nodes that are down or run an older release; `Unavailable` if a node
         fails meanwhile.
         """
-        present = (await self._update(lambda metadata: metadata)).feature_level
+        present = (await self._peers.read_metadata()).feature_level
         if present >= NEWEST:
             return f"the cluster has feature level {present}: nothing to do"
-        info = await self.cluster(patient=True)
+        info = await self.cluster(retry=True)
         if refusals := feature_level_blockers(info, NEWEST):
             raise PreconditionFailed(
                 "\n  ".join(
@@ -230,13 +214,13 @@ class ClusterAdmin:
             return f"all nodes know feature level {NEWEST}; it would be raised from {present} (dry run: nothing was changed)"
         for node in info.nodes:
             try:
-                await self._peers.ask_with_retry(node.node, KIND_REQUIRE_LEVEL, {"level": NEWEST})
+                await self._peers.call_with_retry(node.node, REQUIRE_FEATURE_LEVEL, NEWEST)
             except RaftCacheError as refusal:
                 raise Unavailable(
                     f"the feature level stays {present}, because of node {node.name} ({node.node}): {refusal.message}"
                 ) from refusal
         promised = {node.node for node in info.nodes}
-        await self._update(lambda metadata: with_feature_level(metadata, NEWEST, promised=promised))
+        await self._peers.update_metadata(lambda metadata: with_feature_level(metadata, NEWEST, promised=promised))
         return f"the cluster has feature level {NEWEST} now; no node can go back to an older release"
 
     async def change_setting(self, name: str, value: str) -> str:
@@ -248,11 +232,8 @@ class ClusterAdmin:
         """
         if (name, value) == ("read-leases", "on") and (uneven := uneven_timeouts(await self.cluster())):
             raise PreconditionFailed(uneven[0])
-        await self._update(lambda metadata: with_setting(metadata, name, value))
+        await self._peers.update_metadata(lambda metadata: with_setting(metadata, name, value))
         return f"{name} is {value_as_text(name, value)} in the whole cluster"
-
-    async def _update(self, transform: Callable[[ClusterMetadata], ClusterMetadata]) -> ClusterMetadata:
-        return await wait_for_callback(partial(self._node.require_engine().replicated_metadata.update, transform))
 
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
@@ -270,7 +251,7 @@ class ClusterAdmin:
         unconfirmed: RaftCacheError | None = None
         try:
             # Refresh this node's copy of the metadata, which may be out of date.
-            await self._update(lambda metadata: metadata)
+            await self._peers.read_metadata()
         except RaftCacheError as error:
             # Nothing can be changed without the catalog. But if the shard refuses the change as well, its reason tells more.
             unconfirmed = error
@@ -309,7 +290,7 @@ class ClusterAdmin:
                 )
             ).job
         elif not dry_run:
-            await self._update(partial(_with_checked_cancel, spec, change))
+            await self._peers.update_metadata(partial(_with_checked_cancel, spec, change))
         if dry_run:
             return SubmitResult(f"{summary} (dry run: nothing was changed)")
         return SubmitResult(summary if job is None else f"{summary} (job {job.id}, {job.state.value})", job)

@@ -2,17 +2,13 @@
 needs a quorum.
 """
 
-import asyncio
-from dataclasses import asdict
-
 from raftcache.catalog.metadata import ClusterMetadata
-from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.errors import InvalidRequest
 from raftcache.ids import NodeId
-from raftcache.node.admin.event_replication import keeper_nodes
+from raftcache.node.admin.event_replication import LIST_EVENTS, keeper_nodes
 from raftcache.node.admin.model import EXAMINE_NODE, NodeExamination
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
-from raftcache.shard.rpc.kinds import KIND_EVENTS
 from raftcache.telemetry.events import EventFilter, JournalEvent
 from raftcache.telemetry.journal import BYTES_MAX, newest_lines
 
@@ -29,20 +25,10 @@ class DiagnosticsAdmin:
         not respond.
         """
         metadata = self._node.require_engine().metadata
-        lines: set[str] = set()
-        silent: list[str] = []
-
-        async def ask(node: NodeId) -> None:
-            try:
-                response = await self._peers.ask(node, KIND_EVENTS, asdict(wanted))
-            except RaftCacheError:
-                silent.append(metadata.display_name(node))
-            else:
-                lines.update(response["lines"])
-
-        async with asyncio.TaskGroup() as group:
-            for source in self._sources(metadata):
-                group.create_task(ask(source), name=f"events of {source}")
+        sources = self._sources(metadata)
+        responses = await self._peers.call_all(sources, LIST_EVENTS, wanted)
+        lines = {line for response in responses.values() for line in response}
+        silent = [metadata.display_name(node) for node in sources - responses.keys()]
         return _decode_events(newest_lines(lines, 2 * BYTES_MAX)[: wanted.limit], metadata), sorted(silent)
 
     def _sources(self, metadata: ClusterMetadata) -> set[NodeId]:

@@ -10,18 +10,14 @@ Rules of this file:
 - each keeper gets at most one page per second, the newest events first. Without new events nothing is sent.
 """
 
-import json
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId
 from raftcache.node.node import Node
-from raftcache.shard.rpc.answers import as_document, unwrap
-from raftcache.shard.rpc.kinds import KIND_EVENTS, KIND_KEEP_EVENTS
-from raftcache.shard.settings import MS
+from raftcache.shard.rpc.declaration import Rpc
 from raftcache.telemetry.events import LINE_BYTES_MAX, EventFilter
 from raftcache.telemetry.journal import EventJournal, newest_lines
 
@@ -31,7 +27,11 @@ PAGE_BYTES = LINE_BYTES_MAX
 """The maximum bytes of events in one request to a keeper node. That is some 150 events, so a whole journal takes half a
 minute.
 """
-TIMEOUT_NS = 2_000 * MS
+
+LIST_EVENTS = Rpc(76, EventFilter, list[str], timeout_ms=1500)
+"""The RPC that returns the encoded events in the receiver's journal that match a filter."""
+STORE_EVENTS = Rpc(77, list[str], str, timeout_ms=2000)
+"""The RPC that adds encoded events to the receiver's journal. It returns the id of the receiver's process."""
 
 
 def keeper_nodes(metadata: ClusterMetadata) -> list[NodeId]:
@@ -69,8 +69,8 @@ class EventReplicator:
         self._node = host
         self._journal = journal
         self._keepers: dict[NodeId, _KeeperProgress] = {}
-        host.serve(KIND_EVENTS, as_document(self._on_list_events))
-        host.serve(KIND_KEEP_EVENTS, as_document(self._on_page))
+        host.env.rpc.serve(LIST_EVENTS, journal.select)
+        host.env.rpc.serve(STORE_EVENTS, self._on_page)
 
     def tick(self) -> None:
         """Sends one page of events to each keeper node that lacks some. It must be called once a second."""
@@ -93,31 +93,20 @@ class EventReplicator:
             keeper.version = version
             return
         keeper.in_flight = True
-        payload, deadline_ns = json.dumps({"lines": page}).encode(), self._node.clock.monotonic_ns() + TIMEOUT_NS
-        self._node.network.request(
-            node, KIND_KEEP_EVENTS, payload, partial(self._on_page_stored, keeper, page), deadline_ns
-        )
+        self._node.env.rpc.call(node, STORE_EVENTS, page, partial(self._on_page_stored, keeper, page))
 
-    def _on_page_stored(self, keeper: _KeeperProgress, page: list[str], response: bytes | RaftCacheError) -> None:
+    def _on_page_stored(self, keeper: _KeeperProgress, page: list[str], run: str | RaftCacheError) -> None:
         """Records that the keeper has stored `page`. If the keeper has restarted, its earlier confirmations are
         forgotten.
         """
         keeper.in_flight = False
-        if isinstance(response, RaftCacheError):
-            return
-        try:
-            run = str(unwrap(response).get("run"))
-        except RaftCacheError:
+        if isinstance(run, RaftCacheError):
             return
         if run != keeper.run:
             keeper.run, keeper.stored = run, set()
         keeper.stored.update(page)
 
-    def _on_page(self, payload: bytes) -> dict[str, Any]:
+    def _on_page(self, page: list[str]) -> str:
         """Merges a page of another node's events into this node's journal, and returns the id of this process."""
-        self._journal.merge(json.loads(payload)["lines"])
-        return {"run": self._journal.run}
-
-    def _on_list_events(self, payload: bytes) -> dict[str, Any]:
-        """Returns the events in this node's journal that match the request's filter."""
-        return {"lines": self._journal.select(EventFilter(**json.loads(payload)))}
+        self._journal.merge(page)
+        return self._journal.run

@@ -5,7 +5,6 @@ The times come from `telemetry.problem_times` on each node.
 """
 
 from collections.abc import Iterator
-from typing import Any
 
 from raftcache.catalog.jobs import DecommissionSpec, JobState, ReplaceSpec, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
@@ -15,31 +14,34 @@ from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId, ReplicaId
 from raftcache.node.admin.failure_domains import label_findings, spread_findings
 from raftcache.node.admin.findings import NOTICES, PROBLEMS, Finding
 from raftcache.node.admin.model import ClusterInfo, ShardInfo
+from raftcache.node.status import LeaderStatus, NodeStatus, ReplicaStatus
 from raftcache.shard.raft_groups.log_latency import STUCK_NS, is_much_slower
 from raftcache.shard.settings import MS
 from raftcache.telemetry.events import redact_keys
 
-NodeStatuses = dict[NodeId, dict[str, Any]]
-ReplicaStatuses = dict[ReplicaId, dict[str, Any]]
+NodeStatuses = dict[NodeId, NodeStatus]
+"""The status reports of the nodes that responded."""
+ReplicaStatuses = dict[ReplicaId, ReplicaStatus]
+"""The status reports of the replicas on the nodes that responded."""
 
 
 def find_problems(
-    metadata: ClusterMetadata, info: ClusterInfo, responses: NodeStatuses, reports: ReplicaStatuses
+    metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses, reports: ReplicaStatuses
 ) -> list[Finding]:
     """Returns all problems and notices of the cluster, given the status reports of the nodes that responded and of
     their replicas.
 
     The texts quote no keys, because the admin port and support bundles show them.
     """
-    found = list(_absent_node_findings(metadata, responses))
+    found = list(_absent_node_findings(metadata, statuses))
     for shard in info.shards:
         # Nothing depends on a shard without slots.
         if shard.ranges or shard.shard == CATALOG_SHARD:
-            found.extend(_shard_findings(shard, responses, reports))
-    for node, response in responses.items():
-        found.extend(_node_findings(node, metadata.display_name(node), response))
-    found.extend(_slow_disk_findings(metadata, responses))
-    found.extend(_job_findings(metadata, responses))
+            found.extend(_shard_findings(shard, statuses, reports))
+    for node, status in statuses.items():
+        found.extend(_node_findings(node, metadata.display_name(node), status))
+    found.extend(_slow_disk_findings(metadata, statuses))
+    found.extend(_job_findings(metadata, statuses))
     found.extend(_cluster_findings(metadata, info))
     found.extend(label_findings(metadata))
     found.extend(spread_findings(metadata))
@@ -53,26 +55,26 @@ def uneven_timeouts(info: ClusterInfo) -> list[str]:
     timeouts = {node.name: node.election_timeout_ms for node in info.nodes if node.election_timeout_ms}
     if len(set(timeouts.values())) <= 1:
         return []
-    told = ", ".join(f"{name} {timeout_ms} ms" for name, timeout_ms in timeouts.items())
-    return [f"nodes have different election timeouts ({told}): give all of them the same settings in [raft]"]
+    found = ", ".join(f"{name} {timeout_ms} ms" for name, timeout_ms in timeouts.items())
+    return [f"nodes have different election timeouts ({found}): give all of them the same settings in [raft]"]
 
 
-def _earliest_onset(witnesses: list[dict[str, Any]], *keys: str) -> int:
+def _earliest_onset(witnesses: list[NodeStatus], *keys: str) -> int:
     """Returns the earliest time at which any of these nodes first saw one of the conditions `keys`, or 0 if none has.
 
     The earliest counts, because a node that has restarted saw only the end.
     """
-    times: list[int] = [each["since"][key] for each in witnesses for key in keys if key in each.get("since", ())]
+    times = [each.findings.since_ms[key] for each in witnesses for key in keys if key in each.findings.since_ms]
     return min(times, default=0)
 
 
-def _absent_node_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
+def _absent_node_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
     """Yields a problem for each node that did not respond, and for each node whose connections the others refuse."""
-    everybody = list(responses.values())
-    refused = {int(other): why for response in everybody for other, why in response.get("refused", {}).items()}
-    displaced = {node for response in everybody for node in response.get("displaced", ())}
+    everybody = list(statuses.values())
+    refused = {other: why for status in everybody for other, why in status.refused_peers.items()}
+    displaced = {node for status in everybody for node in status.displaced_peers}
     for node in metadata.nodes:
-        if node not in responses:
+        if node not in statuses:
             code, text = _describe_silent_node(metadata, node, displaced=node in displaced)
             yield Finding(code, text, node, since_ms=_earliest_onset(everybody, f"node_down/{node}"))
         if node in refused:
@@ -115,99 +117,105 @@ def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, displaced:
     return "node_down", f"{text}; {state}: `raftcache node remove {listed.name}` if it is gone for good"
 
 
-def _node_findings(node: NodeId, name: str, response: dict[str, Any]) -> Iterator[Finding]:
+def _node_findings(node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
     """Yields the problems and notices that one node reports about itself, such as a full disk or a replica that cannot
     be opened.
     """
-    told: list[tuple[str, str]] = []
-    if refusing := response.get("refusing"):
-        told.append(("memory_full" if refusing.startswith("the memory") else "disk_full", refusing))
-    if repairing := response.get("repairing"):
-        told.append(("log_damaged", repairing))
-    codes = response.get("codes", {})
-    for key, known, other in (("problems", PROBLEMS, "node_problem"), ("notices", NOTICES, "node_notice")):
-        told += [(codes[each] if codes.get(each, "") in known else other, each) for each in response.get(key, ())]
-    for code, text in told:
-        yield Finding(code, f"node {name}: {text}", node, since_ms=_earliest_onset([response], code))
-    if outpaced_ms := response.get("outpaced_ms"):
+    found: list[tuple[str, str]] = []
+    if refusing := status.write_refusal:
+        found.append(("memory_full" if refusing.startswith("the memory") else "disk_full", refusing))
+    if status.log_damage:
+        found.append(("log_damaged", status.log_damage))
+    # A newer release may report codes that this one does not know.
+    found += [(code if code in PROBLEMS else "node_problem", text) for text, code in status.findings.problems.items()]
+    found += [(code if code in NOTICES else "node_notice", text) for text, code in status.findings.notices.items()]
+    for code, text in found:
+        yield Finding(code, f"node {name}: {text}", node, since_ms=_earliest_onset([status], code))
+    if outpaced_ms := status.outpaced_latency_ms:
         text = f"node {name} leaves the leading to faster disks: each write to its log takes {outpaced_ms} ms"
-        yield Finding("disk_outpaced", text, node, since_ms=_earliest_onset([response], "disk_slow"))
-    for absent in response["absent"]:
-        shard = absent["shard"]
-        text = f"replica {absent['replica']} of shard {shard} is not running: {absent['reason']}"
-        yield Finding("replica_stopped", text, node, shard, _earliest_onset([response], f"replica_stopped/{shard}"))
+        yield Finding("disk_outpaced", text, node, since_ms=_earliest_onset([status], "disk_slow"))
+    for absent in status.unopened:
+        shard = absent.shard
+        text = f"replica {absent.replica} of shard {shard} is not running: {absent.reason}"
+        yield Finding("replica_stopped", text, node, shard, _earliest_onset([status], f"replica_stopped/{shard}"))
 
 
-def _slow_disk_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
+def _slow_disk_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
     """Yields a problem for each node whose log writes hang, or are so much slower than the best other node's that it
     gives up its leaderships.
     """
-    delays = {node: response["log_delay_ms"] for node, response in responses.items() if "log_delay_ms" in response}
-    for node, (now_ms, _) in delays.items():
-        best_ms = min((told for other, (_, told) in delays.items() if other != node), default=now_ms)
+    for node, status in statuses.items():
+        now_ms = status.log_latency_ms
+        others = (each.advertised_log_latency_ms for other, each in statuses.items() if other != node)
+        best_ms = min(others, default=now_ms)
         if now_ms * MS >= STUCK_NS or is_much_slower(here_ns=now_ms * MS, there_ns=best_ms * MS):
             text = f"the disk of node {metadata.display_name(node)} is slow: a write to its log takes {now_ms} ms now"
-            yield Finding("disk_slow", text, node, since_ms=_earliest_onset([responses[node]], "disk_slow"))
+            yield Finding("disk_slow", text, node, since_ms=_earliest_onset([statuses[node]], "disk_slow"))
 
 
-def _shard_findings(shard: ShardInfo, responses: NodeStatuses, reports: ReplicaStatuses) -> Iterator[Finding]:
+def _shard_findings(shard: ShardInfo, statuses: NodeStatuses, reports: ReplicaStatuses) -> Iterator[Finding]:
     """Yields the problems of one shard, such as a lost quorum, no leader, or replicas that are stopped, behind or
     inconsistent.
     """
-    number, leader = shard.shard, reports.get(shard.leader, {})
+    number = shard.shard
     if shard.failure_tolerance < 0:
         # If no replica is left to report it, the quorum has been lost at least since the last one went down.
-        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, responses), f"no_leader/{number}") or max(
-            [_earliest_onset(list(responses.values()), f"node_down/{each.node}") for each in shard.replicas], default=0
+        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"no_leader/{number}") or max(
+            [_earliest_onset(list(statuses.values()), f"node_down/{each.node}") for each in shard.replicas], default=0
         )
         yield Finding("quorum_lost", f"shard {number} has lost its quorum", shard=number, since_ms=since_ms)
     elif shard.leader == NO_REPLICA:
-        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, responses), f"no_leader/{number}")
+        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"no_leader/{number}")
         yield Finding("no_leader", f"shard {number} has no leader", shard=number, since_ms=since_ms)
     for replica in shard.replicas:
-        report = reports.get(replica.replica, {})
-        for key, code, state in (
-            ("stopped", "replica_stopped", "stopped"),
-            ("limbo", "log_incomplete", "has an incomplete log"),
-            ("replaying", "replica_behind", "is behind"),
+        if (report := reports.get(replica.replica)) is None:
+            continue
+        for why, code, state in (
+            (report.stopped, "replica_stopped", "stopped"),
+            (report.log_incomplete, "log_incomplete", "has an incomplete log"),
+            ("it is applying its log" if report.replaying else "", "replica_behind", "is behind"),
         ):
-            if why := report.get(key):
-                text = f"replica {replica.replica} of shard {number} {state}: {why}"
-                yield Finding(
-                    code,
-                    text,
-                    replica.node,
-                    number,
-                    _earliest_onset([responses.get(replica.node, {})], f"{code}/{number}"),
+            if why:
+                since_ms = _earliest_onset(
+                    [statuses[replica.node]] if replica.node in statuses else [], f"{code}/{number}"
                 )
-    if full := leader.get("full"):
+                text = f"replica {replica.replica} of shard {number} {state}: {why}"
+                yield Finding(code, text, replica.node, number, since_ms)
+    if shard.leader in reports and (leader := reports[shard.leader].as_leader):
+        yield from _leader_findings(shard, leader, statuses)
+
+
+def _leader_findings(shard: ShardInfo, leader: LeaderStatus, statuses: NodeStatuses) -> Iterator[Finding]:
+    """Yields the problems of a shard that only its leader knows: refused writes, and wrong, diverged or lagging members."""
+    number = shard.shard
+    if full := leader.write_refusal:
         since_ms = _earliest_onset(
-            _statuses_of_shard_nodes(shard, responses), f"shard_full/{number}", "disk_full", "memory_full"
+            _statuses_of_shard_nodes(shard, statuses), f"shard_full/{number}", "disk_full", "memory_full"
         )
         yield Finding("shard_full", f"shard {number} refuses writes: {full}", shard=number, since_ms=since_ms)
-    if disagreement := leader.get("disagreement"):
+    if disagreement := leader.repair_waits_for:
         text = f"shard {number} has other members than the cluster metadata lists; waits for {disagreement}"
         yield Finding("members_differ", text, shard=number)
-    if undecided := leader.get("undecided"):
+    if undecided := leader.diverged:
         text = (
             f"replicas {', '.join(map(str, undecided))} of shard {number} have different states, and no majority says "
             "which is right: bring its other replicas back, or replace one of these"
         )
-        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, responses), f"replicas_differ/{number}")
+        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"replicas_differ/{number}")
         yield Finding("replicas_differ", text, shard=number, since_ms=since_ms)
-    for behind in leader.get("behind", ()):
+    for behind in leader.needs_snapshot:
         text = f"replica {behind} of shard {number} is behind and waits for a snapshot: it cannot lead yet"
         yield Finding("replica_behind", text, shard=number)
 
 
-def _statuses_of_shard_nodes(shard: ShardInfo, responses: NodeStatuses) -> list[dict[str, Any]]:
+def _statuses_of_shard_nodes(shard: ShardInfo, statuses: NodeStatuses) -> list[NodeStatus]:
     """Returns the status reports of the responding nodes that hold a replica of the shard."""
-    return [responses[replica.node] for replica in shard.replicas if replica.node in responses]
+    return [statuses[replica.node] for replica in shard.replicas if replica.node in statuses]
 
 
-def _job_findings(metadata: ClusterMetadata, responses: NodeStatuses) -> Iterator[Finding]:
+def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
     """Yields a notice for each job that makes no progress, and for each drained node."""
-    stalled = {job_id for response in responses.values() for job_id in response.get("stalled_jobs", ())}
+    stalled = {job_id for status in statuses.values() for job_id in status.stalled_jobs}
     for job in metadata.open_jobs():
         if job.id in stalled:
             text = f"job {job.id} ({job.what}) makes no progress"

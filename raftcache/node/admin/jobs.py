@@ -21,9 +21,9 @@ from raftcache.catalog.jobs import (
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, Unavailable
 from raftcache.node.admin.model import ClusterInfo, SubmitResult
-from raftcache.node.admin.peer_client import PeerClient, wait_for_callback
+from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
-from raftcache.shard.rpc.kinds import KIND_IDENTIFY
+from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE
 
 
 class JobAdmin:
@@ -31,6 +31,7 @@ class JobAdmin:
 
     def __init__(self, host: Node, cluster: Callable[[], Awaitable[ClusterInfo]]) -> None:
         self._node = host
+        self._peers = PeerClient(host)
         self._cluster = cluster
 
     async def list_jobs(self, *, ended: bool = False) -> list[Job]:
@@ -48,7 +49,7 @@ class JobAdmin:
         engine = self._node.engine or self._node.require_engine()
         job = _find_by_name(engine.metadata, name)
         if job is None or (job.is_open and engine.registry.removed):
-            job = _find_by_name(await self._update(lambda metadata: metadata), name)
+            job = _find_by_name(await self._peers.read_metadata(), name)
         return job
 
     async def steps(self, job: Job) -> list[str]:
@@ -83,7 +84,7 @@ class JobAdmin:
 
         `submit` must add the job for `spec`, and may make other changes in the same write.
         """
-        before = await self._update(lambda metadata: metadata)
+        before = await self._peers.read_metadata()
         if (
             isinstance(spec, (ReplicaChangeSpec, DrainSpec, DecommissionSpec, ReplaceSpec))
             and (planned := submit(before)) is not before
@@ -96,7 +97,11 @@ class JobAdmin:
             )
 
         # A write whose response is lost is retried, and by then its job may have ended.
-        after = submit(before) if dry_run else await self._update(lambda old: old if submitted(old) else submit(old))
+        after = (
+            submit(before)
+            if dry_run
+            else await self._peers.update_metadata(lambda old: old if submitted(old) else submit(old))
+        )
         if job := submitted(after) or find_job(after, spec, origin.key):
             return submit_result(job, before, dry_run=dry_run)
         return SubmitResult(f"{spec.describe(after.short_name)}: nothing to do")
@@ -109,7 +114,7 @@ class JobAdmin:
         record = partial(
             record_rolling_restart, restart=roll, note=note, finished=finished, now_ms=self._node.clock.wall_ms()
         )
-        job = find_rolling_restart(await self._update(record), roll.runner)
+        job = find_rolling_restart(await self._peers.update_metadata(record), roll.runner)
         assert job is not None, f"runner {roll.runner} has no job"
         return job
 
@@ -119,7 +124,7 @@ class JobAdmin:
         Raises: `InvalidRequest` for an unknown job; `PreconditionFailed` if it is too late to cancel.
         """
         cancel = partial(cancel_job, job_id=job_id, now_ms=self._node.clock.wall_ms())
-        after = cancel(await self._update(lambda metadata: metadata)) if dry_run else await self._update(cancel)
+        after = cancel(await self._peers.read_metadata()) if dry_run else await self._peers.update_metadata(cancel)
         return after.jobs[job_id]
 
     async def _check_settings(self, spec: LabelSpec) -> None:
@@ -128,17 +133,14 @@ class JobAdmin:
         """
         for node in sorted(self._node.require_engine().metadata.nodes.keys() & spec.nodes):
             try:
-                response = await PeerClient(self._node).ask(node, KIND_IDENTIFY, {})
+                entry = (await self._peers.call(node, IDENTIFY_NODE, None)).entry
             except (Unavailable, OutcomeUnknown):
                 continue
-            for name, value in response.get("labels", {}).items():
+            for name, value in entry.labels.items():
                 if spec.labels.get(name, value) != value:
                     raise PreconditionFailed(
-                        f"node {response['name']} has node.{name} = {value!r} in its settings: change it there, and restart the node"
+                        f"node {entry.name} has node.{name} = {value!r} in its settings: change it there, and restart the node"
                     )
-
-    async def _update(self, transform: Callable[[ClusterMetadata], ClusterMetadata]) -> ClusterMetadata:
-        return await wait_for_callback(partial(self._node.require_engine().replicated_metadata.update, transform))
 
 
 def space_of(info: ClusterInfo) -> SpaceUsage:

@@ -6,20 +6,17 @@ it, so that a script can use a namespace in its next line. If that takes too lon
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
-from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ShardId
+from raftcache.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
-from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
+from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient
 from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
-from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NodeNamespaceUsage
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.shard.settings import MS
 from raftcache.statemachine.tables.namespaces import Eviction, Namespace
 
@@ -89,10 +86,7 @@ class NamespaceAdmin:
             changed = change(metadata.namespaces)
             return metadata if changed is metadata.namespaces else replace(metadata, namespaces=changed)
 
-        updated: ClusterMetadata = await wait_for_callback(
-            partial(self._node.require_engine().replicated_metadata.update, transform)
-        )
-        return updated.namespaces
+        return (await self._peers.update_metadata(transform)).namespaces
 
     async def _wait_until_propagated(self, listed: NamespaceList, response: str) -> str:
         """Waits until all shards and all responding nodes have the list `listed`, and returns `response`. After a
@@ -113,16 +107,8 @@ class NamespaceAdmin:
 
         Returns the lowest epoch of the namespace list among the nodes that responded, and their reports.
         """
-        responses: list[NodeNamespaceUsage] = []
-
-        async def ask(node: NodeId) -> None:
-            with suppress(RaftCacheError):
-                responses.append(await self._peers.call(node, NAMESPACE_USAGE, leaders))
-
-        nodes = list(self._node.require_engine().metadata.nodes)
-        async with asyncio.TaskGroup() as group:
-            for node in nodes:
-                group.create_task(ask(node), name=f"namespaces of {node}")
+        nodes = self._node.require_engine().metadata.nodes
+        responses = (await self._peers.call_all(nodes, NAMESPACE_USAGE, leaders)).values()
         epoch = min([response.epoch for response in responses], default=0)
         return epoch, [report for response in responses for report in read_reports(response)]
 

@@ -1,15 +1,18 @@
-"""Sends RPCs to other nodes for the admin calls, as coroutines: to members by id, and to any node by address.
+"""Coroutines through which the admin calls reach the rest of the cluster: RPCs to members by id and to any node by
+address, and reads and updates of the cluster metadata.
 
 An error response is raised as its exception, and so is a timeout or a failed connection.
 """
 
 import asyncio
-import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from raftcache.catalog.node_identity import NodeIdentity, decode_node_identity
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.errors import (
     DeadlineExpired,
     IdentityMismatch,
@@ -22,15 +25,10 @@ from raftcache.errors import (
 from raftcache.ids import NodeId
 from raftcache.net.addresses import parse_address
 from raftcache.node.node import Node
-from raftcache.shard.rpc.answers import unwrap
+from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE
 from raftcache.shard.rpc.declaration import RequestT, ResponseT, Rpc
-from raftcache.shard.rpc.kinds import KIND_IDENTIFY
 from raftcache.shard.settings import MS
 
-RPC_TIMEOUT_NS = 1_500 * MS
-"""The default timeout of an admin call's RPC. A node that is up responds in milliseconds, and one that is down must not
-delay `raftcache status` for longer.
-"""
 POLL_SECONDS = 0.05
 """The pause between two checks while an admin call waits for a condition."""
 
@@ -38,7 +36,7 @@ _Outcome = TypeVar("_Outcome")
 
 
 class PeerClient:
-    """Sends RPCs to other nodes on behalf of admin calls, and awaits their responses."""
+    """Sends RPCs to other nodes and updates the cluster metadata on behalf of admin calls, and awaits the results."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -51,47 +49,64 @@ class PeerClient:
         response: ResponseT = await wait_for_callback(partial(self._node.env.rpc.call, node, rpc, request))
         return response
 
-    async def ask(
-        self, node: NodeId, kind: int, document: dict[str, Any], timeout_ns: int = RPC_TIMEOUT_NS
-    ) -> dict[str, Any]:
-        """One request to a node of the cluster. Raises: its refusal, `Unavailable`, `OutcomeUnknown`."""
-        return unwrap(await self.ask_bytes(node, kind, json.dumps(document).encode(), timeout_ns))
+    async def call_with_retry(self, node: NodeId, rpc: Rpc[RequestT, ResponseT], request: RequestT) -> ResponseT:
+        """Calls an RPC on a node of the cluster, and retries for up to the RPC's timeout while the node is `Unavailable`.
 
-    async def ask_bytes(self, node: NodeId, kind: int, payload: bytes, timeout_ns: int) -> bytes:
-        """The same for an answer that is no JSON. Raises: `Unavailable`, `OutcomeUnknown`."""
-        if node == self._node.node:
-            return await wait_for_callback(partial(self._node.on_request, node, kind, payload))
-        deadline_ns = self._node.clock.monotonic_ns() + timeout_ns
-        return await wait_for_callback(lambda done: self._node.network.request(node, kind, payload, done, deadline_ns))
-
-    async def ask_with_retry(self, node: NodeId, kind: int, document: dict[str, Any]) -> dict[str, Any]:
-        """As `ask`, for an action that needs the answer: a node that started a moment ago is asked again until it is dialed.
-
-        The pause between two dials ends before `RPC_TIMEOUT_NS` does.
+        That outlasts the pause between two dials of a node that has just started.
         """
-        timeout_ends_ns = self._node.clock.monotonic_ns() + RPC_TIMEOUT_NS
+        give_up_ns = self._node.clock.monotonic_ns() + rpc.timeout_ms * MS
         while True:
             try:
-                return await self.ask(node, kind, document)
+                return await self.call(node, rpc, request)
             except Unavailable:
-                if self._node.clock.monotonic_ns() >= timeout_ends_ns:
+                if self._node.clock.monotonic_ns() >= give_up_ns:
                     raise
             await asyncio.sleep(POLL_SECONDS)
 
-    async def ask_address(
-        self, address: str, kind: int, payload: bytes, timeout_ns: int = RPC_TIMEOUT_NS
-    ) -> dict[str, Any]:
-        """One request to the node at an address. Raises: as `ask`; `InvalidRequest` for what is no address."""
+    async def call_all(
+        self, nodes: Iterable[NodeId], rpc: Rpc[RequestT, ResponseT], request: RequestT, *, retry: bool = False
+    ) -> dict[NodeId, ResponseT]:
+        """Calls an RPC on all `nodes` in parallel, and returns the responses. A node whose call fails is left out.
+
+        With `retry`, a node that is `Unavailable` is retried for up to the RPC's timeout.
+        """
+        call = self.call_with_retry if retry else self.call
+        responses: dict[NodeId, ResponseT] = {}
+
+        async def collect(node: NodeId) -> None:
+            with suppress(RaftCacheError):
+                responses[node] = await call(node, rpc, request)
+
+        async with asyncio.TaskGroup() as group:
+            for node in nodes:
+                group.create_task(collect(node), name=f"RPC {rpc.number} to {node}")
+        return responses
+
+    async def call_address(
+        self, address: str, rpc: Rpc[RequestT, ResponseT], request: RequestT, deadline_ns: int | None = None
+    ) -> ResponseT:
+        """Calls an RPC on whichever node listens at `address`, and returns its response.
+
+        Raises: `InvalidRequest` if `address` is not `HOST:PORT`; the error of the handler or of the connection.
+        """
         try:
             target = parse_address(address, port_min=1)
         except ValueError as error:
             raise InvalidRequest(f"the address {address!r} {error}") from error
-        deadline_ns = self._node.clock.monotonic_ns() + timeout_ns
-        return unwrap(
-            await wait_for_callback(
-                lambda done: self._node.network.request_address(target, kind, payload, done, deadline_ns)
-            )
-        )
+        call = partial(self._node.env.rpc.call_address, target, rpc, request, deadline_ns=deadline_ns)
+        response: ResponseT = await wait_for_callback(call)
+        return response
+
+    async def update_metadata(self, transform: Callable[[ClusterMetadata], ClusterMetadata]) -> ClusterMetadata:
+        """Applies the pure function `transform` to the cluster metadata by compare-and-swap, and returns the result.
+
+        Raises: whatever `transform` raises; `Unavailable`, `DeadlineExpired` or `OutcomeUnknown` if the catalog fails.
+        """
+        return await wait_for_callback(partial(self._node.require_engine().replicated_metadata.update, transform))
+
+    async def read_metadata(self) -> ClusterMetadata:
+        """Returns the current cluster metadata by a linearizable read of the catalog, which also refreshes this node's copy."""
+        return await self.update_metadata(lambda metadata: metadata)
 
     async def identify(self, address: str) -> NodeIdentity:
         """Asks the node at `address` who it is, and checks that it also answers at the address that it advertises to
@@ -118,7 +133,7 @@ class PeerClient:
         for the operator.
         """
         try:
-            response = await self.ask_address(address, KIND_IDENTIFY, b"{}")
+            response = await self.call_address(address, IDENTIFY_NODE, None)
         except IdentityMismatch as refusal:
             raise PreconditionFailed(
                 f"the node at {address} cannot be taken in: {refusal.message}. "
@@ -130,7 +145,7 @@ class PeerClient:
             raise Unavailable(
                 f"no node answers at {address}: check that it is a peer address (listen.peer), and that no firewall blocks it"
             ) from silence
-        return decode_node_identity(address, response)
+        return replace(response, address=address)
 
 
 async def wait_for_callback(start: Callable[[Callable[[_Outcome | RaftCacheError], None]], None]) -> _Outcome:

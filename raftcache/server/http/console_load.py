@@ -7,24 +7,21 @@ Rules of this file:
 - Rates are summed over the nodes. Percentiles cannot be summed, so the cluster's is that of its slowest node.
 """
 
-import asyncio
-import contextlib
 from bisect import bisect_left
 from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
-from functools import partial
 from itertools import accumulate, zip_longest
 from typing import TypeVar
 
+from msgspec import Struct, structs
+
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import RaftCacheError
-from raftcache.ids import NodeId, ReplicaId
-from raftcache.node.admin.peer_client import RPC_TIMEOUT_NS, wait_for_callback
+from raftcache.ids import ReplicaId
+from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
-from raftcache.node.relay import RelayCallback
 from raftcache.server.http.console_api import Document
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
-from raftcache.shard.rpc.answers import unwrap, wrap
+from raftcache.shard.rpc.declaration import Rpc
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.telemetry.metrics import Metrics
 
@@ -36,8 +33,23 @@ LoadHistory = dict[str, list[float | None]]
 """Time series by name, with one value for each window, newest first. None means that a window had no samples."""
 
 _Counted = TypeVar("_Counted")
-_TOPIC = b"console.load"
 _RATE = "operations_per_second"
+
+
+class NodeLoad(Struct):
+    """One node's report to the web console: its load in the latest window of 5 s, and the history of earlier windows."""
+
+    node: dict[str, float | None] = {}
+    """The node's request rate, latencies and CPU use by name. It is empty before the first window has ended."""
+    shards: list[tuple[int, float]] = []
+    """`(shard, requests per second)` for each replica that got requests."""
+    hot_keys: list[tuple[int, bytes, float]] = []
+    """`(namespace, key, operations per second)` for the most used keys."""
+    history: LoadHistory = {}
+
+
+CONSOLE_LOAD = Rpc(79, None, NodeLoad, timeout_ms=1500)
+"""The RPC that returns the receiver's load for the web console."""
 
 
 class LoadRecorder:
@@ -55,8 +67,8 @@ class LoadRecorder:
         self._offered: dict[ReplicaId, int] = {}
         self._buckets: dict[str, list[int]] = {}
         self._history: dict[str, deque[float | None]] = {}
-        self._latest: Document = {"node": {}, "shards": [], "hot_keys": []}
-        node.relay.handlers[_TOPIC] = self._on_request
+        self._latest = NodeLoad()
+        node.env.rpc.serve(CONSOLE_LOAD, self._report)
 
     def end_window(self) -> None:
         """Ends the current window and adds it to the history. Call it every `WINDOW_SECONDS`. If the process was
@@ -71,11 +83,11 @@ class LoadRecorder:
         point = {_RATE: round(operations / seconds, 1), **self._latencies()}
         for name, value in point.items():
             self._history.setdefault(name, deque(maxlen=WINDOWS_MAX)).extendleft([value] * windows)
-        self._latest = {
-            "node": point | {"cpu_cores": round((cpu_ns - self._cpu_ns) / (now_ns - self._began_ns), 3)},
-            "shards": self._shard_rates(seconds),
-            "hot_keys": [(namespace, key.hex(), count / seconds) for (namespace, key), count in hot.items()],
-        }
+        self._latest = NodeLoad(
+            node=point | {"cpu_cores": round((cpu_ns - self._cpu_ns) / (now_ns - self._began_ns), 3)},
+            shards=self._shard_rates(seconds),
+            hot_keys=[(namespace, key, count / seconds) for (namespace, key), count in hot.items()],
+        )
         self._began_ns, self._cpu_ns = now_ns, cpu_ns
 
     def _latencies(self) -> dict[str, float | None]:
@@ -104,8 +116,8 @@ class LoadRecorder:
         counts = ((each.shard, each.requests_received - before.get(number, 0)) for number, each in replicas.items())
         return [(shard, count / seconds) for shard, count in counts if count > 0]
 
-    def _on_request(self, message: bytes, done: RelayCallback) -> None:
-        done(wrap(self._latest | {"history": {name: list(values) for name, values in self._history.items()}}))
+    def _report(self, _: None) -> NodeLoad:
+        return structs.replace(self._latest, history={name: list(values) for name, values in self._history.items()})
 
 
 def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) -> float | None:
@@ -127,14 +139,14 @@ async def fetch_cluster_load(node: Node, *, key_names: bool) -> Document:
 
     Raises: `Unavailable` if the node belongs to no cluster; `UnsupportedVersion`.
     """
-    reports = await _collect_reports(node)
+    reports = await PeerClient(node).call_all(node.require_engine().metadata.nodes, CONSOLE_LOAD, None)
     shards: defaultdict[int, float] = defaultdict(float)
     keys: defaultdict[NamespacedKey, float] = defaultdict(float)
     for report in reports.values():
-        for shard, rate in report["shards"]:
+        for shard, rate in report.shards:
             shards[shard] += rate
-        for namespace, key, rate in report["hot_keys"]:
-            keys[namespace, bytes.fromhex(key)] += rate
+        for namespace, key, rate in report.hot_keys:
+            keys[namespace, key] += rate
     engine = node.require_engine()
     namespaces = {each.number: name for name, each in engine.metadata.namespaces.by_name.items()}
     return {
@@ -149,29 +161,9 @@ async def fetch_cluster_load(node: Node, *, key_names: bool) -> Document:
             for (namespace, key), rate in _busiest_first(keys)[:HOT_KEYS_MAX]
         ],
         "shards": [{"shard": shard, "requests_per_second": rate} for shard, rate in _busiest_first(shards)],
-        "nodes": [
-            {"node": str(node_id), **report["node"]} for node_id, report in sorted(reports.items()) if report["node"]
-        ],
-        "history": merge_histories([report["history"] for report in reports.values()]),
+        "nodes": [{"node": str(node_id), **report.node} for node_id, report in sorted(reports.items()) if report.node],
+        "history": merge_histories([report.history for report in reports.values()]),
     }
-
-
-async def _collect_reports(node: Node) -> dict[NodeId, Document]:
-    """Asks all nodes in parallel for their load reports, and returns those that arrive in time."""
-    nodes = node.require_engine().metadata.nodes
-    deadline_ns = node.clock.monotonic_ns() + RPC_TIMEOUT_NS
-    reports = {}
-
-    async def ask(node_id: NodeId) -> None:
-        with contextlib.suppress(RaftCacheError):
-            reports[node_id] = unwrap(
-                await wait_for_callback(partial(node.relay.send, node_id, _TOPIC, b"", deadline_ns=deadline_ns))
-            )
-
-    async with asyncio.TaskGroup() as tasks:
-        for node_id in nodes:
-            tasks.create_task(ask(node_id), name=f"load of {node_id}")
-    return reports
 
 
 def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:

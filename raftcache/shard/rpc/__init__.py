@@ -10,8 +10,7 @@ An RPC is declared once, served by one handler on each node, and called by node 
 - `declaration`: `Rpc`, which binds a number to its types and timeout, and encodes them.
 - `endpoint`: `RpcEndpoint`, through which a node calls and serves RPCs.
 - `messages`: the RPCs that the parts of `shard` serve. Higher layers declare theirs beside their handlers.
-- `kinds`: the numbers of the requests that are not typed yet.
-- `answers`: the JSON envelope of those requests.
+- `bootstrap`: the RPCs that identify a node and make it a member, which need no common cluster.
 
 Raft messages and snapshots are not RPCs: they have frames of their own (`transport`).
 """

@@ -12,8 +12,8 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_me
 from raftcache.catalog.shard_change import NewShard
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError
 from raftcache.ids import ClusterId, NodeId, ShardId, Slot
+from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.node.admin.model import ClusterInfo
-from raftcache.node.status import cluster_info, local_status
 from raftcache.statemachine.operations import SetOwnership, WriteResult
 from tests.framework.fakes.disk import SimulatedCrash
 from tests.framework.nodes.cluster import CATALOG, InProcessCluster, InProcessNode, ProcessEnded
@@ -36,7 +36,7 @@ def grown(nodes: InProcessCluster) -> bool:
 
 
 def status(nodes: InProcessCluster) -> ClusterInfo:
-    answers = {node.node: local_status(node.engine, version="test", build="interpreted") for node in nodes}
+    answers = {node.node: node.host.status() for node in nodes}
     return cluster_info(nodes[1].engine.metadata, answers)
 
 

@@ -9,7 +9,7 @@ from raftcache.catalog.jobs import JobState, RollingRestartSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_metadata
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ClusterId, NodeId
-from raftcache.node.status import cluster_info, local_status
+from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.raft import Ready
 from raftcache.raft.log import PAGE_ENTRIES_MAX
 from raftcache.server.http.readiness import readiness_checks
@@ -103,7 +103,7 @@ def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeyp
 
     def watched(ready: Ready, now_ns: int) -> None:
         health = engine.leader_transfers.on_health_request(replica.replica_id)
-        info = cluster_info(engine.metadata, {NodeId(3): local_status(engine, version="", build="")})
+        info = cluster_info(engine.metadata, {NodeId(3): late.host.status()})
         if ready.committed:
             pages.append((len(ready.committed), health.accepts_leadership, "applying its log" in str(info.problems)))
         take(ready, now_ns)

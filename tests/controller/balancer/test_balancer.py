@@ -8,9 +8,9 @@ from raftcache.catalog.jobs import DecommissionSpec, ReplaceSpec
 from raftcache.catalog.settings import DEFAULTS, settings_as_text, with_changed_setting
 from raftcache.controller.balancer.cluster_view import MoveReplica
 from raftcache.controller.balancer.convert import apply_decisions
+from raftcache.controller.balancer.load_reports import LOAD_REPORT
 from raftcache.errors import InvalidRequest
 from raftcache.ids import ShardId
-from raftcache.shard.rpc.kinds import KIND_LOAD
 from raftcache.shard.settings import MIB, MS
 from tests.framework.nodes.balanced_cluster import cluster, configure, planned
 from tests.framework.nodes.cluster import (
@@ -60,11 +60,11 @@ def test_status_says_why_nothing_heals() -> None:
     """And a node that joins is used at once."""
     nodes = cluster("heal.after 1s", spares=0)
     nodes[3].crash()
-    nodes.until(lambda: bool(nodes[1].engine.balancer.notices()), "a notice")
+    nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "a notice")
     assert any("no other host" in notice for notice in administer(nodes, nodes[2].administration.cluster()).notices)
     join(nodes, nodes.add(), nodes[1])
     nodes.until(lambda: {1, 2, 4} == set(replica_ids(nodes)), "healing")
-    assert [] == nodes[1].engine.balancer.notices()
+    assert [] == nodes[1].engine.controller.notices()
 
 
 def test_balance_leaves_what_an_operator_placed() -> None:
@@ -161,12 +161,12 @@ def test_a_leader_that_is_elected_again_watches_anew() -> None:
     """Also if no tick fell between its two terms."""
     nodes = cluster("heal.after 4s", "heal off", "balance off")
     nodes[3].crash()
-    nodes.until(lambda: bool(nodes[1].engine.balancer.notices()), "the node to count as dead")
+    nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "the node to count as dead")
     for leader in (nodes[2], nodes[1]):
         nodes.make_leader(leader, CATALOG)
     nodes.tick(15)
-    assert [] == nodes[1].engine.balancer.notices()
-    nodes.until(lambda: bool(nodes[1].engine.balancer.notices()), "the node to count as dead again")
+    assert [] == nodes[1].engine.controller.notices()
+    nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "the node to count as dead again")
 
 
 @pytest.mark.slow
@@ -191,16 +191,16 @@ def test_a_new_leader_does_not_count_the_time_that_it_was_cut_off() -> None:
     nodes.tick(5)
     nodes.make_leader(nodes[2], CATALOG)
     nodes.tick(40)
-    assert [] == nodes[2].engine.balancer.notices()
-    nodes.until(lambda: bool(nodes[2].engine.balancer.notices()), "the node to count as dead")
+    assert [] == nodes[2].engine.controller.notices()
+    nodes.until(lambda: bool(nodes[2].engine.controller.notices()), "the node to count as dead")
 
 
 def test_the_round_of_a_deposed_leader_files_nothing() -> None:
     """Its last answers come after the hand-over."""
     nodes = cluster("heal.after 1s", "heal off", "balance off")
     nodes[3].crash()
-    nodes.until(lambda: bool(nodes[1].engine.balancer.notices()), "the node to count as dead")
-    nodes.hold_calls = lambda call: call.kind == KIND_LOAD
+    nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "the node to count as dead")
+    nodes.hold_calls = lambda call: call.kind == LOAD_REPORT.number
     nodes.until(lambda: bool(nodes.held), "a round")
     configure(nodes, "heal on")
     nodes.make_leader(nodes[2], CATALOG)

@@ -519,7 +519,7 @@ class InProcessCluster:
 
         def arrive(peer: InProcessNode) -> None:
             if peer.host is not None:
-                peer.host.on_request(call.origin.node, call.kind, call.payload, answer)
+                peer.host.env.rpc.on_request(call.origin.node, call.kind, call.payload, answer)
 
         self.post(call.origin, call.target, arrive)
 

@@ -1,8 +1,8 @@
 """Events in a cluster: reasons, copies, lost nodes, and the times of problems."""
 
-from raftcache.node.admin.event_replication import EventReplicator, keeper_nodes
-from raftcache.node.status import cluster_info, local_status
-from raftcache.shard.rpc.kinds import KIND_KEEP_EVENTS
+from raftcache.node.admin.cluster_status import cluster_info
+from raftcache.node.admin.event_replication import STORE_EVENTS, EventReplicator, keeper_nodes
+from raftcache.node.status import ProcessFindings
 from raftcache.telemetry.events import LIMIT_MAX, EventFilter, JournalEvent
 from raftcache.telemetry.journal import BYTES_MAX, EventJournal
 from raftcache.telemetry.problem_times import ProblemTimes
@@ -37,7 +37,7 @@ class Journals:
                 if node.host is not None:
                     copies.tick()
             self.nodes.run()
-        return [call for call in self.nodes.calls[before:] if call.kind == KIND_KEEP_EVENTS]
+        return [call for call in self.nodes.calls[before:] if call.kind == STORE_EVENTS.number]
 
     def ask(self, node: InProcessNode) -> tuple[list[JournalEvent], list[str]]:
         return administer(self.nodes, node.administration.diagnostics.events(EventFilter(limit=LIMIT_MAX)))
@@ -75,7 +75,7 @@ def test_events_outlive_all_who_first_kept_them() -> None:
 def test_a_page_that_gets_lost_is_sent_again() -> None:
     """One is on its way at a time."""
     journals = Journals()
-    journals.nodes.hold_calls = lambda call: call.kind == KIND_KEEP_EVENTS
+    journals.nodes.hold_calls = lambda call: call.kind == STORE_EVENTS.number
     journals.of[journals.other].record("disk_low", {})
     assert [3, 0] == [len(journals.copy()), len(journals.copy())]
     journals.nodes.hold_calls = lambda call: False
@@ -140,7 +140,8 @@ def test_a_problem_dates_from_its_latest_beginning() -> None:
     began_ms = node.clock.wall_ms()
     nodes.isolate(node)
     nodes.tick(60)
-    answer = local_status(node.engine, version="", build="") | {"since": onsets.since_ms, "notices": ["b'key' is odd"]}
+    answer = node.host.status()
+    answer.findings = ProcessFindings(notices={"b'key' is odd": "of_a_newer_release"}, since_ms=onsets.since_ms)
     found = {each.code: each for each in cluster_info(node.engine.metadata, {node.node: answer}).findings}
     assert began_ms == found["memory_full"].since_ms
     assert began_ms < found["quorum_lost"].since_ms <= began_ms + 4000

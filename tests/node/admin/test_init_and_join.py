@@ -10,19 +10,18 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, initial_me
 from raftcache.errors import (
     DeadlineExpired,
     InvalidRequest,
-    OutcomeUnknown,
     PreconditionFailed,
     RaftCacheError,
     Unavailable,
 )
 from raftcache.ids import ClusterId, NodeId
-from raftcache.node.admin.bootstrap import INIT_SHARD_TIMEOUT_NS, INIT_TIMEOUT_NS
+from raftcache.node.admin.bootstrap import INIT_SHARD_TIMEOUT_NS
 from raftcache.node.node import Node
 from raftcache.shard.request import Request
 from raftcache.shard.routing.forwarding import encode_requests
-from raftcache.shard.rpc.answers import unwrap, wrap, wrap_error
-from raftcache.shard.rpc.kinds import KIND_IDENTIFY, KIND_INIT, KIND_JOIN
+from raftcache.shard.rpc.bootstrap import FETCH_INIT_PLAN, IDENTIFY_NODE, INIT_NODE, JOIN_CLUSTER
 from raftcache.shard.rpc.messages import FORWARD
+from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
 from tests.framework.fakes.disk import SimulatedCrash
@@ -49,11 +48,12 @@ def init(
     return administer(nodes, asked.administration.init(addresses, shards))
 
 
-def answer(host: Node, kind: int, payload: bytes) -> dict[str, object]:
-    """What the host answers at once."""
-    answers: list[bytes] = []
-    host.on_request(host.node, kind, payload, answers.append)
-    return unwrap(answers[0])
+def answer(host: Node, number: int, payload: bytes) -> None:
+    """Sends the node a request to which it responds at once, and raises the error if that is the response."""
+    responses: list[bytes | RaftCacheError] = []
+    host.env.rpc.on_request(host.node, number, payload, responses.append)
+    if isinstance(responses[0], RaftCacheError):
+        raise responses[0]
 
 
 def works(nodes: InProcessCluster) -> None:
@@ -99,14 +99,14 @@ def test_init_that_was_interrupted_is_finished_from_any_node(told: int, again: i
     counted: list[RecordedRpc] = []
 
     def die(call: RecordedRpc) -> bool:
-        if call.kind != KIND_INIT:
+        if call.kind != INIT_NODE.number:
             return False
         counted.append(call)
         return len(counted) > told
 
     nodes.hold_calls = die
     # Where both others are told, the last answer is lost instead.
-    nodes.lose_answers = lambda call: told == 2 and call.kind == KIND_INIT and len(counted) == 2
+    nodes.lose_answers = lambda call: told == 2 and call.kind == INIT_NODE.number and len(counted) == 2
     with pytest.raises((AssertionError, RaftCacheError)):
         administer(nodes, nodes[1].administration.init([node.address for node in nodes], 1), ticks=40)
     nodes[1].crash()
@@ -170,7 +170,7 @@ def test_member_that_is_down_is_named_and_nothing_is_lost() -> None:
 def test_member_on_another_port_by_now_is_told_there() -> None:
     """Between two attempts it was restarted elsewhere: the plan has the old address, and is not changed for it."""
     nodes = blank()
-    nodes.hold_calls = lambda call: call.kind == KIND_INIT and call.target == 3
+    nodes.hold_calls = lambda call: call.kind == INIT_NODE.number and call.target == 3
     with pytest.raises((AssertionError, RaftCacheError)):
         administer(nodes, nodes[1].administration.init([n.address for n in nodes], 1), ticks=300)
     nodes[3].crash()
@@ -265,7 +265,7 @@ def test_init_is_repeated_with_as_many_shards_or_refused() -> None:
 def test_plan_that_nobody_was_told_can_be_made_anew() -> None:
     """The first attempt found a member down before anybody was told; the second one wants other members and shards."""
     nodes = blank(4)
-    nodes.hold_calls = lambda call: call.kind == KIND_INIT
+    nodes.hold_calls = lambda call: call.kind == INIT_NODE.number
     with pytest.raises((AssertionError, RaftCacheError)):
         administer(nodes, nodes[1].administration.init([n.address for n in nodes], 1), ticks=300)
     nodes.hold_calls = lambda call: False
@@ -281,7 +281,7 @@ def test_init_waits_for_a_member_that_is_still_at_it() -> None:
     asked: list[RecordedRpc] = []
 
     def observe(call: RecordedRpc) -> bool:
-        if call.kind == KIND_INIT and call.target == 2:
+        if call.kind == INIT_NODE.number and call.target == 2:
             asked.append(call)
             nodes[2].host._init_running = len(asked) < 3  # type: ignore[union-attr]
         return False
@@ -290,7 +290,7 @@ def test_init_waits_for_a_member_that_is_still_at_it() -> None:
     began_ns = nodes[1].clock.monotonic_ns()
     init(nodes, nodes[1])
     assert 3 == len(asked)
-    assert asked[0].deadline_ns - began_ns >= 2 * INIT_SHARD_TIMEOUT_NS + INIT_TIMEOUT_NS
+    assert asked[0].deadline_ns - began_ns >= 2 * INIT_SHARD_TIMEOUT_NS + INIT_NODE.timeout_ms * MS
     works(nodes)
 
 
@@ -323,9 +323,9 @@ def test_member_that_makes_a_cluster_itself_joins_no_other() -> None:
     host.initializing_cluster = ClusterId(5)
     other = initial_metadata(ClusterId(6), [host.entry], 1)
     with pytest.raises(Unavailable):
-        answer(host, KIND_INIT, other.encode())
+        answer(host, INIT_NODE.number, other.encode())
     with pytest.raises(Unavailable):
-        answer(host, KIND_JOIN, (1).to_bytes(8, "little") + other.encode())
+        answer(host, JOIN_CLUSTER.number, (1).to_bytes(8, "little") + other.encode())
     assert host.cluster is None
 
 
@@ -358,7 +358,7 @@ def member_and_stranger() -> tuple[InProcessCluster, InProcessNode, InProcessNod
 def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
     """The node is in the directory and was not told: asked again, it is told."""
     nodes, member, newcomer = member_and_stranger()
-    nodes.hold_calls = lambda call: call.kind == KIND_JOIN
+    nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
     assert member.host is not None
     assert newcomer.host is not None
     with pytest.raises((AssertionError, RaftCacheError)):
@@ -382,7 +382,7 @@ def test_join_at_a_silent_port_asks_for_a_peer_address() -> None:
         call.answer(DeadlineExpired("the request never left"))
         return True
 
-    nodes.hold_calls = lambda call: call.kind == KIND_IDENTIFY and expire(call)
+    nodes.hold_calls = lambda call: call.kind == IDENTIFY_NODE.number and expire(call)
     with pytest.raises(Unavailable, match="check that it is a peer address"):
         administer(nodes, member.administration.node_join(newcomer.address))
 
@@ -414,7 +414,7 @@ def test_directory_that_does_not_name_the_node_makes_it_no_member() -> None:
     assert newcomer.host is not None
     payload = (7).to_bytes(8, "little") + member.engine.metadata.encode()
     with pytest.raises(InvalidRequest):
-        answer(newcomer.host, KIND_JOIN, payload)
+        answer(newcomer.host, JOIN_CLUSTER.number, payload)
     assert newcomer.host.cluster is None
 
 
@@ -424,28 +424,16 @@ def test_node_that_is_starting_refuses_forwarded_requests_definitely() -> None:
     request = Request("t", Put(b"k", b""), slot_of(b"k"), 10**12)
     answers: list[bytes] = []
     assert nodes[1].host is not None
-    nodes[1].host.on_request(NodeId(2), FORWARD.number, encode_requests(SHARD, [request], 0), answers.append)
+    nodes[1].host.env.rpc.on_request(NodeId(2), FORWARD.number, encode_requests(SHARD, [request], 0), answers.append)
     assert [Unavailable] == [type(answer) for answer in answers]
 
 
 # --- What goes between nodes --------------------------------------------------------------------------------------
 
 
-def test_refusals_between_nodes_keep_their_class() -> None:
-    """What one node raises, the other raises."""
-    assert {"a": 1} == unwrap(wrap({"a": 1}))
-    with pytest.raises(PreconditionFailed, match="because"):
-        unwrap(wrap_error(PreconditionFailed("because")))
-
-
-@pytest.mark.parametrize("payload", [b"", b"{", b"[]", b"{}", b'{"error": 1}', b'{"error": ["X"]}', b"\xff\xfe", b"1"])
-def test_answer_that_is_none_is_an_unknown_outcome(payload: bytes) -> None:
-    """Of another release, or a bug: an operator sees an error, and no traceback."""
-    with pytest.raises(OutcomeUnknown):
-        unwrap(payload)
-
-
-@pytest.mark.parametrize("kind", [*range(9), KIND_IDENTIFY, KIND_INIT, KIND_JOIN, 99])
+@pytest.mark.parametrize(
+    "kind", [*range(9), IDENTIFY_NODE.number, INIT_NODE.number, JOIN_CLUSTER.number, FETCH_INIT_PLAN.number, 99]
+)
 @pytest.mark.parametrize("payload", [b"", b"{", b"[]", b"\xff" * 20, b"1"])
 @pytest.mark.parametrize("joined", [True, False])
 def test_nonsense_of_every_kind_gets_one_answer_and_ends_nothing(kind: int, payload: bytes, joined: bool) -> None:
@@ -454,7 +442,7 @@ def test_nonsense_of_every_kind_gets_one_answer_and_ends_nothing(kind: int, payl
     node = nodes[1]
     assert node.host is not None
     answers: list[bytes] = []
-    node.host.on_request(NodeId(9), kind, payload, answers.append)
+    node.host.env.rpc.on_request(NodeId(9), kind, payload, answers.append)
     nodes.run()
     assert 1 == len(answers)
     assert "" == node.fatal_reason

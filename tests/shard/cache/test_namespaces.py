@@ -286,7 +286,7 @@ def test_no_share_moves_while_an_allotment_may_still_arrive(monkeypatch: pytest.
     """Its quota would be given out twice."""
     cluster = Cluster(InProcessCluster(1, shards=3), keys_max=60)
     cluster.nodes.tick(4)
-    allotting, cold = cluster.node.engine.quota_allocator, cluster.hot % 3 + 1
+    allotting, cold = cluster.node.engine.controller.parts.quota_allocator, cluster.hot % 3 + 1
     monkeypatch.setattr(allotting, "_submit", lambda requests, sink: None)
     allotment = cluster.node.replica(cold).machine.namespaces.allocation
     allotting._send(cold, replace(allotment, stamp=(allotment.stamp[0], allotment.stamp[1] + 1)))

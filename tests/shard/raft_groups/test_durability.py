@@ -8,7 +8,7 @@ import pytest
 
 from raftcache.errors import OutcomeUnknown, StorageFull
 from raftcache.ids import Index, NodeId, ShardId, Term
-from raftcache.node.status import cluster_info, local_status
+from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import AppendEntriesReply, Ready, VoteReply
 from raftcache.shard.raft_groups.lifecycle import BACKOFF_TICKS_MIN
@@ -473,16 +473,16 @@ def test_disk_below_its_floor_lets_the_directory_through() -> None:
     node.disk_free = 0
     nodes.tick(10)
     assert isinstance(nodes.put(node, b"k").result, StorageFull)
-    answers = {node.node: local_status(node.engine, version="", build="")}
+    answers = {node.node: node.host.status()}
     (problem,) = cluster_info(node.engine.metadata, answers).problems
     assert "the disk of this node is full" in problem
-    del answers[node.node]["refusing"]
-    assert not cluster_info(node.engine.metadata, answers).problems, "a node of an earlier release does not say"
-    answers[node.node]["notices"] = ["a certificate expires"]
+    answers[node.node].write_refusal = ""
+    assert not cluster_info(node.engine.metadata, answers).problems
+    answers[node.node].findings.notices = {"a certificate expires": "certificate_expires"}
     info = cluster_info(node.engine.metadata, answers)
     assert info.healthy
     assert ["a certificate expires"] == [notice.partition(": ")[2] for notice in info.notices]
-    answers[node.node]["problems"] = ["a certificate has expired"]
+    answers[node.node].findings.problems = {"a certificate has expired": "certificate_expired"}
     assert not cluster_info(node.engine.metadata, answers).healthy
     outcomes: list[object] = []
     node.engine.replicated_metadata.update(lambda directory: directory, outcomes.append)

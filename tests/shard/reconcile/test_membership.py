@@ -15,7 +15,7 @@ from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NodeId, ReplicaId, ShardId
-from raftcache.node.status import cluster_info, local_status
+from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import Raft
 from raftcache.shard.raft_groups.leader_transfer import DRAINS_MAX, TENURE_NS
@@ -629,10 +629,12 @@ def test_metadata_of_another_cluster_or_nonsense_is_not_adopted() -> None:
     answers: list[bytes] = []
     for data in (foreign.encode(), newer, b"{}", b"\xff", b"[]", b"\1"):
         changes = DocumentChanges(99, whole=data)
-        node.host.on_request(NodeId(2), PUSH_METADATA.number, PUSH_METADATA.request.encode(changes), answers.append)
+        node.host.env.rpc.on_request(
+            NodeId(2), PUSH_METADATA.number, PUSH_METADATA.request.encode(changes), answers.append
+        )
         node.engine.replicated_metadata._on_pulled(changes)
     for payload in (b"", b"\xc1", b"\1" * 9):
-        node.host.on_request(NodeId(2), PULL_METADATA.number, payload, answers.append)
+        node.host.env.rpc.on_request(NodeId(2), PULL_METADATA.number, payload, answers.append)
     assert 9 == len(answers)
     assert directory == node.engine.metadata
     assert "bad_request_from_node" in node.observer.names()
@@ -919,9 +921,9 @@ def test_status_names_a_member_that_is_not_let_in() -> None:
     """Once, whoever refuses it; strangers that knock are not the cluster's problem."""
     nodes = InProcessCluster()
     leader = nodes.lead()
-    answers = {node.node: local_status(node.engine, version="test", build="interpreted") for node in nodes}
+    answers = {node.node: node.host.status() for node in nodes}
     for answer in answers.values():
-        answer["refused"] = {"2": "an old copy", "99": "of another cluster"}
+        answer.refused_peers = {NodeId(2): "an old copy", NodeId(99): "of another cluster"}
     assert ["node n2 (2) is refused by the other nodes: an old copy"] == [
         problem for problem in cluster_info(leader.engine.metadata, answers).problems if "refused" in problem
     ]

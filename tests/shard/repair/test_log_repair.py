@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from raftcache.node.status import cluster_info, local_status
+from raftcache.node.admin.cluster_status import cluster_info
 from raftcache.statemachine.operations import GetResult, WriteResult
 from raftcache.storage.wal.inspection import inspect_wal
 from tests.framework.nodes.cluster import DATA, SHARD, InProcessCluster, InProcessNode, ProcessEnded
@@ -51,7 +51,7 @@ def scrub(node: InProcessNode) -> None:
 
 
 def problems(nodes: InProcessCluster) -> list[str]:
-    answers = {node.node: local_status(node.engine, version="", build="") for node in nodes if node.host is not None}
+    answers = {node.node: node.host.status() for node in nodes if node.host is not None}
     return cluster_info(nodes[min(answers)].engine.metadata, answers).problems
 
 

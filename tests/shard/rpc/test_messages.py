@@ -21,7 +21,7 @@ def test_every_rpc_is_served_and_survives_garbage() -> None:
     for name, rpc in RPCS.items():
         for payload in (b"\xc1", *map(msgpack.encode, (None, -1, 2**64 - 1, "x", [], [[]], [-1], {}, {"shard": 1}))):
             outcomes: list[bytes | RaftCacheError] = []
-            node.host.on_request(NodeId(9), rpc.number, payload, outcomes.append)
+            node.host.env.rpc.on_request(NodeId(9), rpc.number, payload, outcomes.append)
             nodes.run()
             assert 1 == len(outcomes), name
             assert "does not serve" not in str(outcomes[0]), name

@@ -17,7 +17,7 @@ from raftcache.catalog.shard_change import ReplicaChange
 from raftcache.errors import PreconditionFailed, RaftCacheError
 from raftcache.ids import NO_REPLICA, NodeId, ShardId
 from raftcache.shard.reconcile.replicated_document import pack_document
-from raftcache.shard.rpc.kinds import KIND_JOIN
+from raftcache.shard.rpc.bootstrap import JOIN_CLUSTER
 from raftcache.shard.settings import MS
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ class Operator:
             if isinstance(outcome, ClusterMetadata) and through.network is not None:
                 payload = pack_document(outcome)
                 deadline_ns = through.clock.monotonic_ns() + 1_000 * MS
-                through.network.request(entry.node, KIND_JOIN, payload, lambda _: None, deadline_ns)
+                through.network.request(entry.node, JOIN_CLUSTER.number, payload, lambda _: None, deadline_ns)
 
         engine.replicated_metadata.update(joined, tell)
 

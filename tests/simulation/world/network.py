@@ -106,7 +106,7 @@ class SimulatedNetwork:
                     outcome = reply if isinstance(reply, bytes) else decode_error(data)
                     world.deliver(peer.node, owner.node, data, lambda _: answer(outcome))
 
-            peer.host.on_request(owner.node, kind, payload, respond)
+            peer.host.env.rpc.on_request(owner.node, kind, payload, respond)
 
         if node not in world.nodes or not self.connected(node):
             world.after(MS, lambda: answer(Unavailable(f"node {node} is not connected")), node=owner)

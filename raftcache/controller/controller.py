@@ -1,0 +1,139 @@
+"""Starts the controller's parts when this node becomes the catalog's leader, and stops them when its term ends.
+
+The parts are built anew for each term. So none of them tests who leads, and none carries state from an earlier term.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.controller.balancer.balancer import Balancer, ReceiverInfo
+from raftcache.controller.job_runner import JobRunner
+from raftcache.controller.node_replacement import NodeReplacement
+from raftcache.controller.quota_allocator import QuotaAllocator
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, NodeId
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.reconcile.replicated_document import ReplicatedDocument
+from raftcache.shard.request import ReplySink, Request
+from raftcache.shard.settings import MS
+
+
+@dataclass(slots=True)
+class ControllerParts:
+    """The parts of the controller that run during one Raft term in which this node leads the catalog (shard 0)."""
+
+    term: int
+    job_runner: JobRunner
+    node_replacement: NodeReplacement
+    quota_allocator: QuotaAllocator
+    balancer: Balancer | None = None
+    """The balancer, or None while healing and balancing are off and no job is open."""
+
+
+class Controller:
+    """Runs the cluster-wide background work while this node leads the catalog (shard 0): jobs, node replacement, quota
+    allocation and balancing. Every node has one, and it is idle on all but the catalog's leader.
+    """
+
+    def __init__(
+        self,
+        env: Env,
+        registry: ReplicaRegistry,
+        leader_transfers: LeaderTransfers,
+        metadata: ReplicatedDocument[ClusterMetadata],
+        submit: Callable[[Sequence[Request], ReplySink], None],
+    ) -> None:
+        self.parts: ControllerParts | None = None
+        """The parts of the current term, or None while this node does not lead the catalog."""
+        self._env = env
+        self._registry = registry
+        self._leader_transfers = leader_transfers
+        self._metadata = metadata
+        self._submit = submit
+        self._last_metadata = registry.metadata
+        """The cluster metadata at the last tick. The job events up to it were logged by whichever node led then."""
+        self._away_ms: dict[NodeId, int] = {}
+        """For each node to which this one has no connection, how long that has lasted. Followers of the catalog count
+        too, so that a new leader need not wait for `heal.after` all over again.
+        """
+
+    def tick(self) -> None:
+        """Starts or stops the parts if the catalog's leader has changed, and gives each running part one tick."""
+        parts = self._follow_term()
+        self._last_metadata = self._registry.metadata
+        self._count_absences()
+        if parts is not None:
+            parts.job_runner.tick(parts.balancer.receivers if parts.balancer else ReceiverInfo())
+            parts.node_replacement.tick()
+            parts.quota_allocator.tick()
+            self._tick_balancer(parts)
+
+    def allocate_quotas_now(self) -> None:
+        """Sends a changed list of namespaces to the shards without waiting for the next tick, if this node leads the catalog."""
+        if (parts := self._follow_term()) is not None:
+            parts.quota_allocator.tick()
+
+    def notices(self) -> list[str]:
+        """Returns messages for `raftcache status` about what the balancer should do and cannot, such as rebuilding a
+        dead node's replicas.
+        """
+        return self.parts.balancer.notices if self.parts and self.parts.balancer else []
+
+    def stalled_jobs(self) -> list[int]:
+        """Returns the ids of the open jobs that have made no progress for a long time. It works on every node."""
+        now_ms = self._env.clock.wall_ms()
+        return [job.id for job in self._registry.metadata.jobs.values() if job.is_stalled(now_ms)]
+
+    def stop(self) -> None:
+        """Stops the running parts. Their rounds in progress will change nothing."""
+        parts, self.parts = self.parts, None
+        if parts is not None:
+            parts.quota_allocator.stop()
+            if parts.balancer is not None:
+                parts.balancer.stop()
+
+    def _follow_term(self) -> ControllerParts | None:
+        """Stops the parts of a term that has ended, and starts new ones if this node leads the catalog. Returns the running parts."""
+        env, registry = self._env, self._registry
+        catalog = registry.local(CATALOG_SHARD)
+        term = catalog.raft.term if catalog is not None and catalog.is_leader else None
+        if self.parts is not None and self.parts.term != term:
+            self.stop()
+        if self.parts is None and term is not None:
+            self.parts = ControllerParts(
+                term,
+                JobRunner(env, registry, self._leader_transfers, self._metadata, self._last_metadata),
+                NodeReplacement(env, registry, self._metadata),
+                QuotaAllocator(env, registry, self._submit, term),
+            )
+        return self.parts
+
+    def _tick_balancer(self, parts: ControllerParts) -> None:
+        """Gives the balancer one tick if anything needs it, and starts or stops it accordingly."""
+        metadata = self._registry.metadata
+        settings = metadata.settings
+        # Open jobs need the load reports even if healing and balancing are off.
+        if settings.heal or settings.balance or settings.balance_leaders or metadata.open_jobs():
+            parts.balancer = parts.balancer or Balancer(self._env, self._registry, self._metadata, self._away_ms)
+            parts.balancer.tick()
+        elif parts.balancer is not None:
+            parts.balancer.stop()
+            parts.balancer = None
+
+    def _count_absences(self) -> None:
+        """Adds one tick to the time for which each disconnected node has been unreachable, if this node has a replica of the catalog.
+
+        Time counts only while that replica knows a leader. Otherwise this node may be the one that is cut off.
+        """
+        catalog = self._registry.local(CATALOG_SHARD)
+        if catalog is None:
+            self._away_ms = {}
+            return
+        passed_ms = self._env.settings.tick_ns // MS if catalog.raft.leader != NO_REPLICA else 0
+        self._away_ms = {
+            node: self._away_ms.get(node, 0) + passed_ms
+            for node in self._registry.metadata.nodes
+            if node != self._registry.node and not self._env.network.connected(node)
+        }

@@ -1,0 +1,151 @@
+"""Combines the cluster metadata and the nodes' status reports into the status of the whole cluster.
+
+Rules of this file:
+- the functions are pure. A node without a report counts as down, and what only it knows is unknown;
+- the leader's report decides what is said of a shard. If two replicas claim to lead, the one with the higher term counts.
+"""
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from raftcache.catalog.changes.membership import failure_tolerance
+from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ReplicaMetadata, ShardMetadata
+from raftcache.catalog.settings import settings_as_text
+from raftcache.catalog.shard_change import ReplicaChange
+from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, Term
+from raftcache.node.admin.health import NodeStatuses, ReplicaStatuses, find_problems
+from raftcache.node.admin.model import ClusterInfo, NodeInfo, ReplicaInfo, ShardInfo
+from raftcache.node.status import NodeStatus, ReplicaStatus
+
+STEP_SHARDS: Final = 100
+"""The number of shards whose status is computed in one event-loop iteration. That takes a few milliseconds."""
+
+
+def cluster_info(metadata: ClusterMetadata, statuses: NodeStatuses) -> ClusterInfo:
+    """Returns the status of the cluster, given the reports of the nodes that responded. The other nodes count as down."""
+    info = ClusterInfo(metadata.cluster, metadata.epoch)
+    for _ in fill_in_steps(info, metadata, statuses):
+        continue
+    return info
+
+
+def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[None]:
+    """Fills the empty `info` with the status of the cluster, given the reports of the nodes that responded.
+
+    It is a generator that yields after every `STEP_SHARDS` shards, so that the caller can let the event loop run.
+    """
+    reports = {report.replica: report for status in statuses.values() for report in status.replicas}
+    info.feature_level = metadata.feature_level
+    info.settings = settings_as_text(metadata.settings)
+    info.jobs = metadata.open_jobs()
+    for listed in metadata.shards.values():
+        info.shards.append(_shard_info(listed, reports))
+        if len(info.shards) % STEP_SHARDS == 0:
+            yield
+    leaders = Counter([shard.leader_node for shard in info.shards])
+    replicas = Counter([replica.node for shard in info.shards for replica in shard.replicas])
+    for node, entry in metadata.nodes.items():
+        node_info = _node_info(entry, statuses.get(node))
+        node_info.replicas, node_info.leaders = replicas[node], leaders[node]
+        node_info.catalog_voter = any(voter.node == node for voter in metadata.shards[CATALOG_SHARD].voters())
+        info.nodes.append(node_info)
+    # Nothing depends on a shard without slots: it is new, and has one voter at first.
+    needed = [shard for shard in info.shards if shard.ranges or shard.shard == CATALOG_SHARD]
+    info.failure_tolerance = min((shard.failure_tolerance for shard in needed), default=0)
+    info.findings = find_problems(metadata, info, statuses, reports)
+    info.problems = [finding.text for finding in info.findings if finding.severity == "problem"]
+    info.notices = [finding.text for finding in info.findings if finding.severity == "notice"]
+    info.healthy = not info.problems
+
+
+def feature_level_blockers(info: ClusterInfo, level: int) -> list[str]:
+    """Returns a message for each node that keeps the cluster below a feature level, because it is down or too old."""
+    refusals = []
+    for node in info.nodes:
+        if not node.alive:
+            refusals.append(f"node {node.name} ({node.node}) does not answer: start it, or remove it from the cluster")
+        elif node.feature_level < level:
+            refusals.append(f"node {node.name} ({node.node}) runs release {node.version}: upgrade it")
+    return refusals
+
+
+def _node_info(entry: NodeMetadata, status: NodeStatus | None) -> NodeInfo:
+    """Returns the status of a node without its counts of replicas. `status` is None if the node did not respond."""
+    info = NodeInfo(
+        node=entry.node,
+        name=entry.name,
+        peer_address=entry.peer_address,
+        client_address=entry.client_address,
+        admin_address=entry.admin_address,
+        labels=entry.labels,
+        state=entry.state.value,
+        alive=status is not None,
+    )
+    if status is not None:
+        info.version, info.build, info.feature_level = status.version, status.build, status.feature_level
+        info.started_ms, info.free_bytes = status.started_ms, status.free_bytes
+        info.election_timeout_ms = status.election_timeout_ms
+    return info
+
+
+def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
+    """Returns the status of a shard by its leader's report, or by that of its most up-to-date replica if it has no leader."""
+    own = [reports[placed.replica] for placed in shard.replicas if placed.replica in reports]
+    leader = max((each for each in own if each.as_leader), key=lambda each: each.term, default=None)
+    best = leader or max(own, key=lambda each: (each.term, each.commit_index), default=None)
+    leading = leader.as_leader if leader else None
+    leader_entry = shard.replica(leader.replica) if leader else None
+    voters = set(best.voters) if best and best.voters else {placed.replica for placed in shard.voters()}
+    # Thesis §4.3: while the configuration is joint, each half needs its majority.
+    outgoing = set(best.voters_outgoing if best else ())
+    behind = leading.needs_snapshot if leading else []
+    up = {each.replica for each in own if not each.stopped and each.replica not in behind}
+    # A replica without its log or its state votes, but cannot lead.
+    able = {replica for replica in up if reports[replica].can_lead}
+    info = ShardInfo(
+        shard=shard.shard,
+        ranges=[(lo, hi) for lo, hi in shard.ranges],
+        leader=leader.replica if leader else NO_REPLICA,
+        leader_node=leader_entry.node if leader_entry else NodeId(0),
+        term=best.term if best else Term(0),
+        commit_index=best.commit_index if best else Index(0),
+        applied_index=best.applied_index if best else Index(0),
+        failure_tolerance=min(
+            min(failure_tolerance(half, up), len(half & able) - 1) for half in (voters, outgoing or voters)
+        ),
+        state_bytes=best.state_bytes if best else 0,
+        keys=best.keys if best else -1,
+    )
+    if shard.change is not None:
+        waits = leading.change_waits_for if leading else "a leader"
+        info.change = shard.change.describe() + (f"; waits for {waits}" if waits else "")
+    matches = leading.match_index | {leader.replica: leader.last_index} if leader and leading else {}
+    for placed in shard.replicas:
+        report, match = reports.get(placed.replica), matches.get(placed.replica)
+        info.replicas.append(
+            ReplicaInfo(
+                replica=placed.replica,
+                node=placed.node,
+                membership=_membership(placed, shard, best),
+                votes=placed.replica in voters | outgoing,
+                role=report.role if report else "unknown",
+                match_index=match or Index(0),
+                lag_entries=max(0, leader.last_index - match) if leader and match is not None else -1,
+            )
+        )
+    return info
+
+
+def _membership(placed: ReplicaMetadata, shard: ShardMetadata, report: ReplicaStatus | None) -> str:
+    """Returns `voter`, `learner`, `joining` or `leaving` for a replica of the shard.
+
+    The Raft configuration in `report` decides. Without a report the cluster metadata does.
+    """
+    if isinstance(shard.change, ReplicaChange) and placed.replica == shard.change.leaving:
+        return "leaving"
+    if report is None:
+        return placed.membership
+    if placed.replica in report.voters:
+        return "voter"
+    return "learner" if placed.replica in report.learners else "joining"

@@ -1,0 +1,43 @@
+"""The controller starts and stops its parts with the catalog's term."""
+
+from raftcache.ids import CATALOG_SHARD
+from tests.framework.nodes.cluster import InProcessCluster, administer
+
+
+def running(nodes: InProcessCluster) -> list[int]:
+    """Returns the ids of the nodes whose controller has running parts."""
+    return [node.node for node in nodes if node.engine.controller.parts is not None]
+
+
+def test_parts_run_on_the_catalogs_leader_only() -> None:
+    """The other nodes' controllers are idle."""
+    nodes = InProcessCluster()
+    leader = nodes.lead(CATALOG_SHARD)
+    nodes.tick()
+    assert [leader.node] == running(nodes)
+    assert leader.engine.local(CATALOG_SHARD).raft.term == leader.engine.controller.parts.term
+
+
+def test_parts_stop_with_the_term_and_start_on_the_next_leader() -> None:
+    """A leader that is cut off stops its parts, and the next one runs its own in a later term."""
+    nodes = InProcessCluster()
+    old = nodes.lead(CATALOG_SHARD)
+    nodes.tick()
+    term = old.engine.controller.parts.term
+    nodes.isolate(old)
+    nodes.until(lambda: running(nodes) and old.node not in running(nodes), "another node to take over")
+    [new] = running(nodes)
+    assert nodes[new].engine.controller.parts.term > term
+
+
+def test_balancer_runs_only_while_it_is_needed() -> None:
+    """It stops when healing and balancing are off, and starts when one of them is turned on."""
+    nodes = InProcessCluster()
+    leader = nodes.lead(CATALOG_SHARD)
+    for name in ("heal", "balance", "balance.leaders"):
+        administer(nodes, leader.administration.change_setting(name, "off"))
+    nodes.tick()
+    assert leader.engine.controller.parts.balancer is None
+    administer(nodes, leader.administration.change_setting("heal", "on"))
+    nodes.tick()
+    assert leader.engine.controller.parts.balancer is not None
