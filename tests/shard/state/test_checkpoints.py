@@ -194,7 +194,7 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
     kept = [node.replica(shard).log.start_index for shard in late]
     engine.checkpointer._settings = replace(settings, log_bytes_max=wal.log_bytes - 1)
     with monkeypatch.context() as patch:
-        patch.setattr(engine.wal, "collect", lambda: None)
+        patch.setattr(engine.wal, "delete_unneeded_segments", lambda: None)
         nodes.tick(10)
         assert wal.bytes_needed() < wal.log_bytes, "one let go, and nothing is collected yet"
     assert kept == [node.replica(shard).log.start_index for shard in late]
