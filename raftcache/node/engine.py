@@ -160,7 +160,7 @@ class Engine:
             env, self.registry, self.leader_transfers, self.replicated_metadata, self.router.submit
         )
         self.watches = WatchHub(env, self.registry, self.ready_queue, self.router.submit)
-        self.quiescer = Quiescer(env, self.registry, self.reconciler)
+        self.quiescer = Quiescer(env, self.registry, lambda shard: shard in self.reconciler.disagreements)
         self.misaddressed_messages = 0
         """The number of Raft messages that were dropped because their replica is not on this node, or their sender is
         not on the node that they came from.

@@ -16,14 +16,14 @@ Rules of this file:
 - the catalog never quiesces.
 """
 
+from collections.abc import Callable
 from functools import partial
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, Term
+from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.coalesced_heartbeats import QuiescedFollowers, QuiescedLeaders
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.reconcile.reconciler import Reconciler
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import COALESCED_HEARTBEAT
@@ -34,11 +34,12 @@ class Quiescer:
     them. It makes a replica active again when its leader or a follower goes missing. There is one per node.
     """
 
-    def __init__(self, env: Env, registry: ReplicaRegistry, reconciler: Reconciler) -> None:
+    def __init__(self, env: Env, registry: ReplicaRegistry, needs_reconciling: Callable[[ShardId], bool]) -> None:
+        """`needs_reconciling(shard)` returns whether the group's members differ from what the cluster metadata lists."""
         settings = self._settings = env.settings
         self._clock, self._network, self._rpc = env.clock, env.network, env.rpc
         self._registry = registry
-        self._reconciler = reconciler
+        self._needs_reconciling = needs_reconciling
         self._timeout_ns = settings.election_timeout_ticks * settings.tick_ns
         self._silent_ticks_max = max(settings.election_timeout_ticks // 2, settings.heartbeat_ticks + 1)
         self._sent: dict[NodeId, QuiescedLeaders] = {}
@@ -80,7 +81,7 @@ class Quiescer:
         the catalog's.
         """
         listed = self._registry.metadata.shards.get(replica.shard)
-        if listed is None or listed.change is not None or replica.shard in self._reconciler.disagreements:
+        if listed is None or listed.change is not None or self._needs_reconciling(replica.shard):
             return False
         return replica.shard != CATALOG_SHARD and replica.is_idle()
 

@@ -25,8 +25,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.staleness import STALENESS_CONTEXT, Staleness
-from raftcache.shard.request import Consistency, Request
-from raftcache.shard.routing.forwarding import response_full_error
+from raftcache.shard.request import Consistency, Request, response_full_error
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.result_codec import error_of
 from raftcache.statemachine.model.ttl import needs_renewal

@@ -14,9 +14,9 @@ Rules of this file:
 import struct
 from collections.abc import Callable
 
-from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
+from raftcache.errors import OutcomeUnknown, RaftCacheError, UnsupportedVersion
 from raftcache.ids import Index, ShardId, Slot
-from raftcache.shard.request import Consistency, Reply, Request, ResponseBudget
+from raftcache.shard.request import Consistency, Reply, Request, ResponseBudget, response_full_error
 from raftcache.statemachine.codec import decode_operation, encode_operation
 from raftcache.statemachine.model.result_codec import decode_outcome, encode_outcome
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
@@ -28,10 +28,6 @@ REPLY_BYTES_MAX = 4 << 20
 WRITE_REPLY_BYTES_MAX = 64 << 20
 """Once the results of one payload exceed this size, further large ones are replaced by errors. A sender plans for at
 most half of it, but cannot know the size of the result that a session has kept for a repeated write.
-"""
-RETRY_READ = {"again": "payload"}
-"""Error metadata that marks a forwarded read that was skipped because the response was full. The forwarding node sends
-it again, at once if other requests of the payload were served.
 """
 _HEADER = struct.Struct("<BII")  # format, shard, count
 _REQUEST = struct.Struct("<BiII")  # flags, slot, milliseconds left, operation bytes
@@ -69,13 +65,6 @@ def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> byt
         if traceparent:
             parts.append(_TRACEPARENT.pack(traceparent.encode()))
     return b"".join(parts)
-
-
-def response_full_error() -> Unavailable:
-    """Returns the error for a forwarded read that was skipped because the response is full. The forwarding node retries
-    it.
-    """
-    return Unavailable("the replies did not fit into one message between nodes", metadata=RETRY_READ)
 
 
 def decode_requests(

@@ -36,10 +36,9 @@ from raftcache.shard.raft_groups.space_guard import SpaceGuard
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.replica.tracing import TracingSubmitter
-from raftcache.shard.request import Consistency, ReplySink, Request, Submitter
+from raftcache.shard.request import RETRY_READ, Consistency, ReplySink, Request, Submitter
 from raftcache.shard.routing.forwarding import (
     REPLY_BYTES_MAX,
-    RETRY_READ,
     ForwardedReplySink,
     decode_replies,
     decode_requests,

@@ -12,10 +12,9 @@ from raftcache.errors import (
     UnsupportedVersion,
 )
 from raftcache.ids import Index, Revision, ShardId, Slot
-from raftcache.shard.request import Consistency, Reply, Request
+from raftcache.shard.request import RETRY_READ, Consistency, Reply, Request
 from raftcache.shard.routing.forwarding import (
     REPLY_BYTES_MAX,
-    RETRY_READ,
     decode_replies,
     decode_requests,
     encode_replies,

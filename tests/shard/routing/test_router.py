@@ -20,8 +20,8 @@ from raftcache.ids import Index, NodeId, Revision, ShardId, Slot
 from raftcache.raft.messages import AppendEntries, Heartbeat, Message, VoteReply
 from raftcache.shard.replica import writes
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
-from raftcache.shard.request import AGE_UNKNOWN_MS, Consistency, Reply, Request
-from raftcache.shard.routing.forwarding import RETRY_READ, decode_replies, encode_requests
+from raftcache.shard.request import AGE_UNKNOWN_MS, RETRY_READ, Consistency, Reply, Request
+from raftcache.shard.routing.forwarding import decode_replies, encode_requests
 from raftcache.shard.routing.router import RESPONSE_BYTES_WAITING_MAX
 from raftcache.shard.rpc.messages import FORWARD
 from raftcache.shard.settings import MS
