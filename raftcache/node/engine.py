@@ -39,7 +39,6 @@ from raftcache.raft.messages import (
     InstallSnapshot,
     Message,
     Ready,
-    Role,
     data_bytes_of,
 )
 from raftcache.shard.cache.clock_sync import ClockSync
@@ -48,7 +47,7 @@ from raftcache.shard.cache.expiry import KeyExpirer
 from raftcache.shard.cache.namespace_gc import NamespaceGc
 from raftcache.shard.cache.namespace_usage import node_usage
 from raftcache.shard.env import Env
-from raftcache.shard.raft_groups.election_events import report_role_change
+from raftcache.shard.raft_groups.election_events import on_leader_change, on_role_change
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_reserve import ReplicaReady
@@ -346,27 +345,15 @@ class Engine:
                 if ready.entries and ready.entries[-1].term != replica.clock.synced_term:
                     replica.clock.on_appended(ready.entries, replica.raft.term, now_ns)
                 self.log.add(replica, ready)
-            if replica.raft.role is not replica.known_role:
-                report_role_change(replica, self.registry, self._observer)
-                replica.known_role = replica.raft.role
-                replica.elections += replica.known_role is Role.CANDIDATE
-                replica.led_since_ns = now_ns
-            if replica.raft.leader != replica.known_leader:
-                self._on_leader_change(replica)
+            if replica.raft.role is not replica.election.role:
+                on_role_change(replica, self.registry, self._observer, now_ns)
+            if replica.raft.leader != replica.election.leader:
+                on_leader_change(replica, self._observer)
+                if replica.raft.leader != NO_REPLICA:
+                    self.router.unpark(replica.shard)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self.lifecycle.on_error(replica, error)
         return ready
-
-    def _on_leader_change(self, replica: Replica) -> None:
-        """Records and reports that the replica sees a different leader, and retries the requests that waited for
-        one.
-        """
-        replica.last_leader = replica.known_leader or replica.last_leader
-        replica.known_leader = replica.raft.leader
-        replica.leader_changes += 1
-        self._observer.event("leader_changed", shard=replica.shard, term=replica.raft.term, leader=replica.raft.leader)
-        if replica.raft.leader != NO_REPLICA:
-            self.router.unpark(replica.shard)
 
     def _apply_and_read(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> bool:
         """Queues the committed entries of `ready`, applies entries and serves reads of one replica, within this event
@@ -560,13 +547,7 @@ class Engine:
             if replica.stopped:
                 continue
             try:
-                replica.raft.log.write_stalled = log_hangs
-                if log_hangs and not replica.is_leader:
-                    # Its entries may be committed elsewhere, but cannot be applied here until the disk responds. Fail
-                    # the writes now, so that their clients turn to the next leader.
-                    replica.writes.fail_proposals(replica.raft.last_index, "the disk of its leader hung")
-                replica.raft.tick(now_ns)
-                replica.staleness.tick(now_ns)
+                replica.tick(now_ns, log_hangs=log_hangs)
                 if late:
                     replica.drop_replied()
                 if replica.raft.has_ready() or replica.can_make_progress():
@@ -582,7 +563,6 @@ class Engine:
         data directory. Another such loss could cost a write.
         """
         for replica in self.replicas.values():
-            found = replica.raft.log_regressions
-            if found > replica.known_regressions:
+            if replica.has_new_log_regressions():
+                found = replica.raft.log_regressions
                 self._observer.event("log_regressed", shard=replica.shard, leads=replica.is_leader, times=found)
-            replica.known_regressions = found

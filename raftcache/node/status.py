@@ -174,7 +174,7 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         voters_outgoing=configuration.voters_outgoing,
         can_lead=raft.promotable(),
         keys=replica.machine.record_count if replica.machine is not None else -1,
-        state_bytes=replica.state_bytes,
+        state_bytes=replica.space.state_bytes,
         stopped=replica.stopped,
         log_incomplete=log_incomplete,
         replaying=not log_incomplete and replica.is_replaying and raft.promotable(),
@@ -185,7 +185,7 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
 def _leader_status(engine: Engine, replica: Replica) -> LeaderStatus:
     raft = replica.raft
     return LeaderStatus(
-        write_refusal=replica.full or replica.short,
+        write_refusal=replica.space.local_refusal or replica.space.quorum_refusal,
         match_index={peer: progress.match for peer, progress in raft.progress.items()},
         needs_snapshot=[voter for voter in raft.configuration.voters if raft.needs_snapshot(voter)],
         change_waits_for=engine.reconciler.waiting_for.get(replica.shard, ""),

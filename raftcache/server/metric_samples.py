@@ -66,15 +66,15 @@ def _sample_replica(replica: Replica) -> ShardSample:
         commit_index=raft.commit,
         applied_index=raft.applied,
         last_index=raft.last_index,
-        leader_changes=replica.leader_changes,
-        elections=replica.elections,
+        leader_changes=replica.election.leader_changes,
+        elections=replica.election.campaigns,
         proposals_applied=replica.commands_applied,
         proposals_failed=replica.writes.failed,
         proposals_pending=len(replica.writes),
         follower_lag_entries=max(lags, default=0) if replica.is_leader else 0,
         records=replica.machine.record_count if replica.machine is not None else 0,
-        state_bytes=replica.state_bytes,
-        full=bool(replica.full),
+        state_bytes=replica.space.state_bytes,
+        full=bool(replica.space.local_refusal),
     )
 
 

@@ -133,4 +133,4 @@ class LoadReporter:
             node = self._registry.node_of(peer)
             if node is not None and raft.is_transfer_candidate(peer):
                 heard.append(node)
-        return ShardLoad(replica.shard, raft.term, replica.state_bytes, replica.requests_received, heard)
+        return ShardLoad(replica.shard, raft.term, replica.space.state_bytes, replica.requests_received, heard)

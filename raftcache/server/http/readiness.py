@@ -31,5 +31,9 @@ def readiness_checks(node: Node, *, draining: bool) -> list[ReadinessCheck]:
     # Replicas hold the same data, so disks, memory and shards fill up on all nodes at once. A full node stays ready: it
     # serves reads and the deletes that free space, and forwards writes to leaders that have space.
     found.append(ReadinessCheck("disk", True, engine.space_guard.write_refusal))
-    found.append(ReadinessCheck("space", True, "; ".join(r.full for r in engine.replicas.values() if r.full)))
+    found.append(
+        ReadinessCheck(
+            "space", True, "; ".join(r.space.local_refusal for r in engine.replicas.values() if r.space.local_refusal)
+        )
+    )
     return found

@@ -1,5 +1,6 @@
-"""Emits the events that tell operators why a shard's leader changed. Only the winner and a leader that steps down
-report, so each election appears once.
+"""Records each replica's changes of role and leader, and emits the events that tell operators about them.
+
+Only the winner and a leader that steps down give a reason, so each election is explained once.
 
 Caveat: a leader steps down silently. The engine notices at its next message or campaign, up to two election timeouts
 later.
@@ -11,31 +12,40 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 
 
-def report_role_change(replica: Replica, registry: ReplicaRegistry, observer: Observer) -> None:
-    """Emits `leader_elected` or `leader_stepped_down`, with the reason, if the replica's change of role calls for one.
-    Call it before the new role is recorded.
-    """
-    raft = replica.raft
+def on_role_change(replica: Replica, registry: ReplicaRegistry, observer: Observer, now_ns: int) -> None:
+    """Records the replica's new role, and emits `leader_elected` or `leader_stepped_down` if one of them applies."""
+    raft, election = replica.raft, replica.election
     if raft.role is Role.CANDIDATE:
         # Thesis §3.10: a leader transfer skips the pre-vote.
-        replica.called_to_lead = replica.known_role is Role.FOLLOWER
+        election.by_transfer = election.role is Role.FOLLOWER
+        election.campaigns += 1
     elif raft.role is Role.LEADER:
         observer.event(
             "leader_elected", shard=replica.shard, term=raft.term, reason=_election_reason(replica, registry)
         )
-    elif replica.known_role is Role.LEADER and raft.term == raft.log.last_term and not raft.leader:
+    elif election.role is Role.LEADER and raft.term == raft.log.last_term and not raft.leader:
         # A successor would have brought a new term, or its first entry and its name.
         reason = "no majority answered" if raft.promotable() else "its replica cannot lead any more"
         observer.event("leader_stepped_down", shard=replica.shard, term=raft.term, reason=reason)
+    election.role, election.role_since_ns = raft.role, now_ns
+
+
+def on_leader_change(replica: Replica, observer: Observer) -> None:
+    """Records that the replica sees another leader, or none, and emits `leader_changed`."""
+    raft, election = replica.raft, replica.election
+    election.previous_leader = election.leader or election.previous_leader
+    election.leader = raft.leader
+    election.leader_changes += 1
+    observer.event("leader_changed", shard=replica.shard, term=raft.term, leader=raft.leader)
 
 
 def _election_reason(replica: Replica, registry: ReplicaRegistry) -> str:
     """Returns a phrase for operators that says why the replica has just been elected."""
     if len(replica.raft.configuration.voters) == 1:
         return "it is the only voter"
-    if not replica.last_leader:
+    if not replica.election.previous_leader:
         return "no leader was heard since this replica started"
-    if replica.last_leader == replica.replica_id:
+    if replica.election.previous_leader == replica.replica_id:
         return "it had stepped down, and has a majority again"
-    before = registry.node_name_of(replica.last_leader)
-    return f"{before} handed over" if replica.called_to_lead else f"the leader on {before} fell silent"
+    before = registry.node_name_of(replica.election.previous_leader)
+    return f"{before} handed over" if replica.election.by_transfer else f"the leader on {before} fell silent"

@@ -126,9 +126,9 @@ class LeaderTransfers:
 
         Raises: `PreconditionFailed` if `to` cannot lead.
         """
-        if replica.leader_transfers[0] != replica.raft.term:
-            replica.leader_transfers = (replica.raft.term, {})
-        attempts = replica.leader_transfers[1]
+        if replica.transfer.term != replica.raft.term:
+            replica.transfer.term, replica.transfer.by_target = replica.raft.term, {}
+        attempts = replica.transfer.by_target
         if to == NO_REPLICA:
             candidates = [
                 (-attempts.get(peer, 0), not self._is_drained(self._registry.node_of(peer)), progress.match, -peer)
@@ -234,9 +234,10 @@ class LeaderTransfers:
         if not replica.is_leader or shard.change is not None or not shard.replicas:
             return False
         preferred = shard.replicas[0].replica
+        # After a failed attempt, wait as long again: writes stall during each one.
+        since_ns = max(replica.election.role_since_ns, replica.transfer.to_preferred_at_ns)
         return (
-            # After a failed attempt, wait as long again: writes stall during each one.
-            self._env.clock.monotonic_ns() - max(replica.led_since_ns, replica.sent_home_ns) >= TENURE_NS
+            self._env.clock.monotonic_ns() - since_ns >= TENURE_NS
             and replica.raft.is_transfer_candidate(preferred)
             and replica.raft.progress[preferred].match >= replica.raft.commit
             and replica.raft.lead_transferee == NO_REPLICA
@@ -261,7 +262,7 @@ class LeaderTransfers:
         if shard is None or replica is None or registry.metadata.epoch != epoch or self.draining:
             return
         if self._may_transfer_to_preferred(replica, shard):
-            replica.sent_home_ns = self._env.clock.monotonic_ns()
+            replica.transfer.to_preferred_at_ns = self._env.clock.monotonic_ns()
             self.transfer(replica, preferred, reason="that is the preferred node")
 
     # --- Away from a disk that is full or slow ----------------------------------------------------------------------------

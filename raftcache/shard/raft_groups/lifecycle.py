@@ -230,8 +230,6 @@ class ReplicaLifecycle:
             state.discard_live()
             raise
         replica = Replica(self._env, self._pending, raft=raft, log=log, state=state, machine=machine)
-        newest = log.snapshot()
-        replica.checkpoint_log_bytes = log.bytes_between(newest.index if newest is not None else Index(0), applied)
         self._registry.add(replica)
         self._ready_queue.remove(replica_id)
         self._observer.event(
@@ -400,9 +398,7 @@ class ReplicaLifecycle:
         if replica.stopped:
             return
         self._observer.event("state_lost", shard=replica.shard, replica=replica.replica_id, reason=reason)
-        replica.stopped = reason
-        replica.rebuilding = True
-        replica.refetching = from_peers
+        replica.stop_for_rebuild(reason, from_peers=from_peers)
         self._log.drop(replica)
         replica.fail_requests(Unavailable(f"shard {replica.shard} rebuilds its state on this node: {reason}"))
         applied, repeats = self._state_losses.get(replica.replica_id, (Index(0), 0))
@@ -423,7 +419,7 @@ class ReplicaLifecycle:
             if self._registry.replicas.get(replica.replica_id) is replica:
                 replica.state.discard_live()
                 replica.state.begin_open(
-                    lambda: between_syncs(name, lambda: self._reopen(replica)), afresh=replica.refetching
+                    lambda: between_syncs(name, lambda: self._reopen(replica)), afresh=replica.rebuilds_from_peers
                 )
 
         between_syncs(name, begin)
@@ -437,7 +433,7 @@ class ReplicaLifecycle:
         try:
             self._open(replica.replica_id, replica.shard, replica.state).inherit_counters(replica)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
-            replica.stopped = f"{type(error).__name__}: {error}"
+            replica.stop(f"{type(error).__name__}: {error}")
             applied, repeats = self._state_losses[replica.replica_id]
             self._state_losses[replica.replica_id] = (applied, repeats + 1)
             self._rebuild_ticks[replica.replica_id] = self._timers.now + _backoff_ticks(repeats + 1)
@@ -458,7 +454,7 @@ class ReplicaLifecycle:
         """Stops a replica until the node restarts, because of the bug that raised `error`, and fails its requests. The
         node's other replicas go on.
         """
-        replica.stopped = f"{type(error).__name__}: {error}"
+        replica.stop(f"{type(error).__name__}: {error}")
         self._log.drop(replica)
         replica.fail_requests(Unavailable(f"shard {replica.shard} stopped on this node: {replica.stopped}"))
         self._observer.event("replica_stopped", shard=replica.shard, replica=replica.replica_id, reason=replica.stopped)

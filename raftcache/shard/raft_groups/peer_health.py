@@ -80,7 +80,7 @@ class PeerHealthMonitor:
                 self._check_quorum_space(replica, before.get(replica.replica_id))
             else:
                 # Otherwise it would refuse writes for an old reason when it leads again.
-                replica.short, replica.jammed = "", False
+                replica.space.quorum_refusal, replica.space.refuses_deletes = "", False
 
     def _poll_peers(self) -> None:
         registry = self._registry
@@ -100,14 +100,18 @@ class PeerHealthMonitor:
         full = self._needed_for_quorum(
             replica, [node for node, there in self.peers.items() if not there.accepts_writes]
         )
-        begins = bool(full) and not replica.short
+        begins = bool(full) and not replica.space.quorum_refusal
         listed = self._registry.metadata.nodes
         where = " and ".join(listed[node].name if node in listed else f"node {node}" for node in full)
-        replica.short = f"no majority of its replicas has room: disk or memory is full on {where}" if full else ""
-        replica.jammed = False
+        replica.space.quorum_refusal = (
+            f"no majority of its replicas has room: disk or memory is full on {where}" if full else ""
+        )
+        replica.space.refuses_deletes = False
         if full or self._space_guard.write_refusal:
             cramped = self._needed_for_quorum(replica, [node for node in full if not self.peers[node].accepts_deletes])
-            replica.jammed = self._probe_stall(replica, probe or StallProbe(), anyway=begins) or bool(cramped)
+            replica.space.refuses_deletes = self._probe_stall(replica, probe or StallProbe(), anyway=begins) or bool(
+                cramped
+            )
 
     def _probe_stall(self, replica: Replica, probe: StallProbe, *, anyway: bool) -> bool:
         """Proposes an empty entry if the leader's entries are stuck behind a full log, or if `anyway` is set. Returns

@@ -65,7 +65,7 @@ class Quiescer:
             if not self._is_idle(replica):
                 replica.unquiesce()
             elif not replica.is_quiesced:
-                replica.idle_ticks += 1
+                replica.count_idle_tick()
                 if beats and replica.is_leader and self._idle_long_enough(replica):
                     self._maybe_quiesce_leader(replica, now_ns)
         if beats:
@@ -142,7 +142,7 @@ class Quiescer:
             groups.add(peer, replica)
         raft.quiesce()
         replica.staleness.quiesce(lambda: self._running_ns)
-        replica.on_unquiesce = partial(self._unquiesce_leader, replica, groups_by_follower)
+        replica.quiesce(partial(self._unquiesce_leader, replica, groups_by_follower))
         del self._registry.active[replica.replica_id]
 
     def _unquiesce_leader(self, replica: Replica, groups_by_follower: dict[ReplicaId, QuiescedLeaders]) -> None:
@@ -199,7 +199,7 @@ class Quiescer:
         groups.active.remove(replica.replica_id)
         groups.quiesced[replica.replica_id] = replica
         replica.staleness.quiesce(lambda: groups.heard_ns)
-        replica.on_unquiesce = partial(self._unquiesce_follower, replica, groups)
+        replica.quiesce(partial(self._unquiesce_follower, replica, groups))
         del self._registry.active[replica.replica_id]
 
     def _unquiesce_follower(self, replica: Replica, groups: QuiescedFollowers) -> None:

@@ -47,7 +47,11 @@ class SpaceGuard:
 
     def delete_refusal(self, replica: Replica) -> str:
         """Returns why the leader `replica` must refuse even deletes, or "" if it may propose them."""
-        return (self.write_refusal or replica.short) if self.refuses_deletes or replica.jammed else ""
+        return (
+            (self.write_refusal or replica.space.quorum_refusal)
+            if self.refuses_deletes or replica.space.refuses_deletes
+            else ""
+        )
 
     def free_bytes(self) -> int:
         """Returns how many more bytes this node can store before it refuses writes, or 0 if it refuses them now."""

@@ -178,7 +178,9 @@ class ConsistencyCheck:
         if replica.machine.applied_index < request.index:
             # Do not respond from within apply: the response may lead to this replica being stopped.
             call_soon = self._env.scheduler.call_soon
-            replica.compare_at = request.index, lambda machine: call_soon(partial(respond, self._summarize(machine)))
+            replica.call_when_applied(
+                request.index, lambda machine: call_soon(partial(respond, self._summarize(machine)))
+            )
         elif replica.machine.mid_entry:
             respond(None)  # It is past the index, and a half-applied entry is not the state at any index.
         else:

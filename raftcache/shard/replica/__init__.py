@@ -2,6 +2,7 @@
 or does I/O.
 
 - `replica`: `Replica`, which ties a Raft core to its log and its state machine, and applies committed entries.
+- `bookkeeping`: the records in which other components note things about a replica.
 - `writes`: batches writes into log entries, and replies when they are applied.
 - `latches`: holds back writes to a slot while an optimistic transaction commits.
 - `batch_results`: matches the results of a log entry to its requests.

@@ -7,17 +7,22 @@ the engine (one iteration of the event loop) it goes through:
 
 `writes` and `reads` hold the waiting requests, and their modules explain them.
 
+Other modules read a replica's fields, and never assign them. They call a method, or write to their own record (see
+`bookkeeping`).
+
 Invariant: `machine.applied_index == raft.applied`, except inside `apply`.
 """
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 
 from raftcache.errors import RaftCacheError
-from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
+from raftcache.ids import NO_REPLICA, Index, Term
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import EntryKind, LogEntry, Ready, Role, data_bytes_of
 from raftcache.shard.env import Env
+from raftcache.shard.replica.bookkeeping import ElectionHistory, ReplicaSpace, TransferAttempts
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.shard_clock import ShardClock
@@ -51,13 +56,14 @@ class Replica:
     def __init__(
         self,
         env: Env,
-        requests: PendingRequests,
+        pending: PendingRequests,
         *,
         raft: Raft,
         log: ReplicaLog,
         state: StateStore,
         machine: StateMachine | None,
     ) -> None:
+        settings, tracer = env.settings, env.tracer
         self.shard = log.shard
         self.replica_id = log.replica
         self.raft = raft
@@ -67,72 +73,61 @@ class Replica:
         """The state machine. It is None until a snapshot is installed, if the replica has just joined its group or has
         lost its state.
         """
+        self._pending = pending
+
         self.stopped = ""
-        """Why this replica stopped for good (a bug was caught in it); empty while it runs."""
-        self.full = self.short = ""
-        """Why this replica, as leader, takes no writes that add to its state: there is no room here, or at no majority."""
-        self.jammed = False
-        """As leader it takes no deletes either: no majority has room even for them. Set by `PeerHealthMonitor`."""
-        self.state_bytes = 0
-        """What the live state takes, as last measured."""
-        settings = env.settings
+        """Why the replica has stopped, or "" while it runs. It never runs again: a rebuild makes a new `Replica`."""
+        self.rebuilding = False
+        """Whether the replica has stopped only until its state is rebuilt, and not because of a bug."""
+        self.rebuilds_from_peers = False
+        """Whether that rebuild discards the checkpoints too, and gets a snapshot from the leader."""
+
+        self.space = ReplicaSpace()
+        self.election = ElectionHistory()
+        self.transfer = TransferAttempts()
+
         self.staleness = Staleness(raft, settings.tick_ns * settings.election_timeout_ticks)
-        self.checkpoint_log_bytes = 0
-        """Bytes of log entries applied since the newest checkpoint; see `WORK_PER_LOG_BYTE`."""
+        self.clock = ShardClock(0 if machine is None else machine.clock_ms, env.clock.monotonic_ns())
+        self.traces = EntryTraces(tracer, self.shard) if tracer.active else None
+        self.writes = PendingWrites(env, pending, raft, self.shard, self.clock, self.traces)
+        committed = log.committed or log.last_index()
+        self.reads = PendingReads(env, pending, raft, self.shard, self.staleness, self.clock, committed)
+
         self.unapplied: deque[LogEntry] = deque()
         """Committed entries that the Raft core has handed out and that are not applied yet. The first one may be
         applied in part.
         """
         self.unapplied_bytes = 0
         """The total data bytes of the entries in `unapplied`."""
-        self.flush_waits = False
-        """Set by `Flusher` while a flush waits for the end of an entry. The turn then ends with that entry."""
+        checkpoint = log.snapshot()
+        self.checkpoint_log_bytes = log.bytes_between(
+            Index(0) if checkpoint is None else checkpoint.index, raft.applied
+        )
+        """The bytes of log entries that were applied since the newest checkpoint; see `WORK_PER_LOG_BYTE`."""
         self._step_bytes = max(1, settings.apply_bytes_per_turn // STEPS_PER_TURN)
         self._entry_work_bytes = 0
         """The work that the first entry of `unapplied` has caused so far."""
-        self.room_bytes = 0
-        """What the live state may still take, as last measured; 0 = not yet."""
-        self.known_leader = ReplicaId(0)
-        """The leader at the engine's last look; a change of it wakes parked requests."""
-        self.last_leader = ReplicaId(0)
-        """The one before it, however long there was none in between."""
-        self.called_to_lead = False
-        """Its last campaign was a hand-over."""
-        self.known_role, self.known_regressions = Role.FOLLOWER, 0
-        self.led_since_ns = 0
-        """Since when it has its present role."""
-        self.sent_home_ns = 0
-        """When its leadership was last handed to the preferred replica."""
-        self.leader_transfers: tuple[Term, dict[ReplicaId, int]] = (Term(0), {})
-        """In this term, how often each voter was told to take over. If the replica still leads, it was in vain."""
-        self.leader_changes = 0
-        self.elections = 0
-        """Campaigns of this replica; pre-votes do not count."""
+        self._pauses_between_entries = False
+        self._when_applied: tuple[Index, Callable[[StateMachine], None]] = (Index(0), lambda machine: None)
+        """An index, and the function to call when exactly the entries up to it are applied."""
+
+        self.idle_ticks = 0
+        """For how many ticks in a row the replica has been active and had nothing to do."""
+        self._on_unquiesce: Callable[[], None] | None = None
+        """What makes the replica active again while it is quiesced; otherwise None."""
+
         self.commands_applied = 0
         self.requests_received = 0
-        """Reads and writes that came to this replica: its load."""
-        self.rebuilding = False
-        """Stopped only until its state is rebuilt from checkpoint and log."""
-        self.refetching = False
-        """... and its checkpoints are as wrong as that: from a snapshot of its leader."""
-        self.compare_at: tuple[Index, Callable[[StateMachine], None]] = (Index(0), lambda machine: None)
-        """Whom to show the state when exactly this much is applied."""
-        self.idle_ticks = 0
-        self.on_unquiesce: Callable[[], None] | None = None
-        """Set by `Quiescer` while the replica sleeps."""
-        tracer = env.tracer
-        self.traces = EntryTraces(tracer, self.shard) if tracer.active else None
-        self.clock = ShardClock(0 if machine is None else machine.clock_ms, env.clock.monotonic_ns())
-        self.writes = PendingWrites(env, requests, raft, self.shard, self.clock, self.traces)
-        remembered = log.committed or log.last_index()
-        self.reads = PendingReads(env, requests, raft, self.shard, self.staleness, self.clock, remembered)
-        self._pending = requests
+        """The number of reads and writes that were queued here. The balancer takes it for the replica's load."""
+        self._reported_log_regressions = 0
 
     def inherit_counters(self, earlier: "Replica") -> None:
         """Copies the metrics' counters from the `Replica` object that this one replaces after a rebuild, so that they
         never go down while the process runs.
         """
-        self.leader_changes, self.elections = earlier.leader_changes, earlier.elections
+        self.election = ElectionHistory(
+            leader_changes=earlier.election.leader_changes, campaigns=earlier.election.campaigns
+        )
         self.commands_applied, self.writes.failed = earlier.commands_applied, earlier.writes.failed
         self.clock.last_leader_time, self.requests_received = earlier.clock.last_leader_time, earlier.requests_received
 
@@ -155,22 +150,61 @@ class Replica:
         """
         return self.is_leader and self.clock.synced_term == self.raft.term
 
-    # --- Sleep --------------------------------------------------------------------------------------------------------
+    def tick(self, now_ns: int, *, log_hangs: bool) -> None:
+        """Advances the Raft core and the staleness by one tick. `log_hangs` says that this node's disk does not respond."""
+        self.raft.log.write_stalled = log_hangs
+        if log_hangs and not self.is_leader:
+            # Its entries may be committed elsewhere, but cannot be applied here until the disk responds. Fail the
+            # writes now, so that their clients turn to the next leader.
+            self.writes.fail_proposals(self.raft.last_index, "the disk of its leader hung")
+        self.raft.tick(now_ns)
+        self.staleness.tick(now_ns)
+
+    def set_push_commits(self, push: bool) -> None:
+        """Sets whether this replica, as leader, tells its followers of each commit at once; see `RaftConfig`."""
+        self.raft.config = replace(self.raft.config, push_commits=push)
+
+    def has_new_log_regressions(self) -> bool:
+        """Returns whether the Raft core has found a log that lost acknowledged entries since the last call."""
+        before, self._reported_log_regressions = self._reported_log_regressions, self.raft.log_regressions
+        return self.raft.log_regressions > before
+
+    # --- Stopping -----------------------------------------------------------------------------------------------------
+
+    def stop(self, reason: str) -> None:
+        """Marks the replica as stopped, so that the engine no longer steps it. A later call updates the reason."""
+        self.stopped = reason
+
+    def stop_for_rebuild(self, reason: str, *, from_peers: bool) -> None:
+        """Marks the replica as stopped until its state is rebuilt from its checkpoint, or with `from_peers` from a
+        snapshot of its leader.
+        """
+        self.stopped, self.rebuilding, self.rebuilds_from_peers = reason, True, from_peers
+
+    # --- Quiescing ----------------------------------------------------------------------------------------------------
 
     @property
     def is_quiesced(self) -> bool:
         """Whether the replica is quiesced: its group is idle, so it gets no ticks and sends no heartbeats of its
         own.
         """
-        return self.on_unquiesce is not None
+        return self._on_unquiesce is not None
+
+    def count_idle_tick(self) -> None:
+        """Adds one to `idle_ticks`."""
+        self.idle_ticks += 1
+
+    def quiesce(self, on_unquiesce: Callable[[], None]) -> None:
+        """Marks the replica as quiesced. The next `unquiesce` calls `on_unquiesce`, which must resume its ticks."""
+        self._on_unquiesce = on_unquiesce
 
     def unquiesce(self) -> None:
         """Makes a quiesced replica active again, and restarts the count of idle ticks after which it quiesces."""
         self.idle_ticks = 0
-        on_wake = self.on_unquiesce
-        if on_wake is not None:
-            self.on_unquiesce = None
-            on_wake()
+        on_unquiesce = self._on_unquiesce
+        if on_unquiesce is not None:
+            self._on_unquiesce = None
+            on_unquiesce()
 
     def is_idle(self) -> bool:
         """Returns whether the replica may quiesce: it has no waiting request, and no background work that needs every
@@ -181,13 +215,13 @@ class Replica:
             return False
         if (
             self.staleness.unsure_after_pause
-            or self.full
+            or self.space.local_refusal
             or self.log.unreadable
             or self.log.snapshot() is None
             or self.unapplied
         ):
             return False
-        loaded = self.room_bytes > 0 and machine.checks_all_misses and machine.expiries.complete
+        loaded = self.space.free_bytes > 0 and machine.checks_all_misses and machine.expiries.complete
         return loaded and not machine.table.slot_indexes and not machine.namespaces.dropped_with_keys()
 
     # --- Requests -----------------------------------------------------------------------------------------------------
@@ -328,15 +362,31 @@ class Replica:
             self.unapplied_bytes -= len(entry.data)
             self.checkpoint_log_bytes += max(len(entry.data), self._entry_work_bytes // WORK_PER_LOG_BYTE)
             self._entry_work_bytes = 0
-            if entry.index == self.compare_at[0]:
-                self.compare_at[1](machine)
-            if self.flush_waits:
+            if entry.index == self._when_applied[0]:
+                self._when_applied[1](machine)
+            if self._pauses_between_entries:
                 budget.exhaust()
         self.writes.on_applied(entry, results, complete=complete)
         if span is not None and self.traces is not None:
             span.end()
             if complete:
                 self.traces.finish(entry.index)
+
+    def pause_between_entries(self, pause: bool) -> None:
+        """Sets whether `apply` ends the engine's turn after each entry. A flush needs that, because it cannot begin in
+        the middle of an entry.
+        """
+        self._pauses_between_entries = pause
+
+    def call_when_applied(self, index: Index, function: Callable[[StateMachine], None]) -> None:
+        """Calls `function` from within `apply`, when exactly the entries up to `index` are applied. This replaces an
+        earlier call that still waits.
+        """
+        self._when_applied = index, function
+
+    def on_checkpoint(self, index: Index) -> None:
+        """Restarts `checkpoint_log_bytes` from `index`, at which a checkpoint was taken."""
+        self.checkpoint_log_bytes = self.log.bytes_between(index, self.raft.applied)
 
     def replace_machine(self, machine: StateMachine) -> None:
         """Switches to a state machine that was restored from a snapshot, and drops the queued entries, which the

@@ -245,7 +245,7 @@ class Router:
         while the log has space for them, because they free a full state, and so do the sessions that they need, whose
         number is bounded.
         """
-        refusal = self._space_guard.write_refusal or replica.full or replica.short
+        refusal = self._space_guard.write_refusal or replica.space.local_refusal or replica.space.quorum_refusal
         if not refusal:
             return waiting
         kept = []

@@ -167,13 +167,13 @@ class BackupCopies:
             replica = held.replica
             if not self._is_running(replica):
                 self._fail(held, "its replica here is not running")
-            elif self._spare_disk_bytes() < replica.state_bytes:
+            elif self._spare_disk_bytes() < replica.space.state_bytes:
                 self._fail(
-                    held, f"it needs {replica.state_bytes} free bytes, in addition to twice storage.disk_free_bytes_min"
+                    held, f"it needs {replica.space.state_bytes} free bytes, in addition to twice storage.disk_free_bytes_min"
                 )
             elif replica.raft.applied >= held.index_min:
                 self._copying = held
-                self._copy_due_ns = self._clock.monotonic_ns() + COPY_NS + replica.state_bytes * COPY_NS_PER_BYTE
+                self._copy_due_ns = self._clock.monotonic_ns() + COPY_NS + replica.space.state_bytes * COPY_NS_PER_BYTE
                 self._flusher.flush(replica, partial(self._on_flushed, held))
             elif self._clock.monotonic_ns() - held.requested_ns > CATCH_UP_NS:
                 self._fail(held, "its replica here lags behind the leader")

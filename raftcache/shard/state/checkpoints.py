@@ -223,7 +223,7 @@ class Checkpointer:
             case CheckpointVerified():
                 self.checkpoints += 1
                 replica.log.set_snapshot(result.meta)
-                replica.checkpoint_log_bytes = replica.log.bytes_between(result.meta.index, replica.raft.applied)
+                replica.on_checkpoint(result.meta.index)
                 self._observer.event(
                     "checkpoint_taken", shard=replica.shard, index=result.meta.index, bytes=result.bytes
                 )

@@ -124,7 +124,7 @@ class Flusher:
         """
         machine = replica.machine
         assert machine is not None, f"replica {replica.replica_id} applied without a state"
-        if not replica.room_bytes:
+        if not replica.space.free_bytes:
             self._check_space(replica)
         unstored_bytes = machine.unstored_bytes
         grown = unstored_bytes - before_bytes
@@ -134,7 +134,7 @@ class Flusher:
         elif self._unstored_bytes >= self._env.settings.memtable_bytes:
             self._store(self._with_largest_memtable())
         emptied = machine.unstored_removals >= REMOVED_KEYS_MAX and machine.removed_together >= REMOVED_TOGETHER_MAX
-        if unstored_bytes * FREE_SPACE_DIVISOR >= replica.room_bytes or emptied:
+        if unstored_bytes * FREE_SPACE_DIVISOR >= replica.space.free_bytes or emptied:
             self._store(replica)
 
     def flush(self, replica: Replica, then: Callable[[], None]) -> None:
@@ -222,7 +222,7 @@ class Flusher:
         In that case the replica goes to the end of the queue. If the memtables are over their limit, the largest one
         starts to be stored meanwhile.
         """
-        replica.flush_waits = machine.mid_entry
+        replica.pause_between_entries(machine.mid_entry)
         if not machine.mid_entry:
             machine.begin_flush()
             return
@@ -237,7 +237,7 @@ class Flusher:
 
     def _end(self, replica: Replica) -> None:
         """Removes the replica from the write queue, and calls the callbacks that wait for its flush."""
-        replica.flush_waits = False
+        replica.pause_between_entries(False)
         self._storing.pop(replica.replica_id, None)
         for then in self._flush_callbacks.pop(replica.replica_id, []):
             then()
@@ -254,18 +254,22 @@ class Flusher:
         assert machine is not None, f"replica {replica.replica_id} has no state to measure"
         stored, limit = replica.state.space()
         taken = stored + PAGES_PER_RECORD * machine.unstored_bytes
-        replica.state_bytes = stored
-        replica.room_bytes = max(1, limit - taken) if limit else 1 << 62
-        full = taken * 100 >= limit * (STATE_RESUME_PERCENT if replica.full else STATE_FULL_PERCENT) if limit else False
+        replica.space.state_bytes = stored
+        replica.space.free_bytes = max(1, limit - taken) if limit else 1 << 62
+        full = (
+            taken * 100 >= limit * (STATE_RESUME_PERCENT if replica.space.local_refusal else STATE_FULL_PERCENT)
+            if limit
+            else False
+        )
         if full and machine.unstored_bytes:
             # Once written, the records may take less than this estimate.
             self._store(replica)
-        if full and not replica.full:
-            replica.full = (
+        if full and not replica.space.local_refusal:
+            replica.space.local_refusal = (
                 f"the state of shard {replica.shard} takes {taken} bytes, near storage.map_bytes ({limit}): delete keys, "
                 "raise that setting, or let a namespace evict: `raftcache namespace set default --max-bytes SIZE --evict lru`"
             )
-            observer.event("state_full", shard=replica.shard, reason=replica.full)
-        elif replica.full and not full:
-            replica.full = ""
+            observer.event("state_full", shard=replica.shard, reason=replica.space.local_refusal)
+        elif replica.space.local_refusal and not full:
+            replica.space.local_refusal = ""
             observer.event("state_space_recovered", shard=replica.shard)

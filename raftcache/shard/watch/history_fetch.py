@@ -14,7 +14,7 @@ Rules of this file:
 
 import struct
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -188,7 +188,7 @@ class HistoryFetcher:
     def _push_commits(self, shard: ShardId, push: bool) -> None:
         replica = self._registry.local(shard)
         if replica is not None:
-            replica.raft.config = replace(replica.raft.config, push_commits=push)
+            replica.set_push_commits(push)
 
 
 def _compacted_error(fetch: _PageFetch) -> Compacted:

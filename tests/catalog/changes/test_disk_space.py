@@ -58,7 +58,7 @@ def test_a_fresh_successor_needs_room_for_the_measured_shards() -> None:
     nodes = running_cluster(spares=0)
     nodes.put(nodes.make_leader(nodes[1]), b"k")
     nodes[3].crash()
-    nodes[1].replica().state_bytes = 100 * MIB
+    nodes[1].replica().space.state_bytes = 100 * MIB
     fresh = nodes.add()
     fresh.disk_free = nodes.settings.disk_free_bytes_min + 200 * MIB
     with pytest.raises(PreconditionFailed, match="shard 1, which take 300 MiB"):

@@ -277,7 +277,7 @@ def test_a_full_shard_takes_transactions_that_add_nothing() -> None:
     servers = RedisServers()
     wire = servers.connect()
     wire.call("MSET {t}a 1 {t}b 1")
-    servers.nodes.lead().replica().full = "the state is full"
+    servers.nodes.lead().replica().space.local_refusal = "the state is full"
     assert "OOM the state is full" == wire.call("MSET {t}a 2 {t}b 2")
     assert [b"1"] == wire.pipeline("MULTI", "GET {t}a", "EXEC")[-1]
     assert 2 == wire.call("DEL {t}a {t}b")

@@ -122,7 +122,7 @@ def test_leader_that_finds_its_successor_in_office_has_not_stepped_down() -> Non
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     nodes.until(nodes.level, "the first entry")
-    nodes[2].replica().known_role = nodes[1].replica().raft.role
+    nodes[2].replica().election.role = nodes[1].replica().raft.role
     nodes.put(nodes[1], b"k")
     nodes.run()
     assert [] == nodes[2].observer.of("leader_stepped_down")

@@ -458,7 +458,7 @@ def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.Monkey
     taken[SHARD] = 800
     nodes.tick(10)
     assert isinstance(nodes.put(leader, mine).result, WriteResult)
-    assert [800, 800, 800] == [node.replica().state_bytes for node in nodes]
+    assert [800, 800, 800] == [node.replica().space.state_bytes for node in nodes]
 
 
 def keys() -> Iterator[bytes]:

@@ -98,13 +98,13 @@ def test_node_whose_disk_hangs_does_not_campaign() -> None:
     """Whoever votes for it votes for nobody else in that term, and its own vote, which it cannot save, never comes."""
     nodes, leader = cluster()
     hung = next(node for node in nodes if node is not leader)
-    elections = hung.replica().elections
+    elections = hung.replica().election.campaigns
     hung.scheduler.hold = True
     nodes.put(leader, b"k")
     nodes.tick(6)
     leader.crash()
     nodes.tick(60)
-    assert elections == hung.replica().elections
+    assert elections == hung.replica().election.campaigns
     hung.scheduler.hold = False
     assert isinstance(nodes.put(nodes.lead(), b"k").result, WriteResult)
 

@@ -795,10 +795,10 @@ def test_leadership_does_not_return_to_a_node_that_sheds_it(reason: str) -> None
     else:
         home.disk_free = 0
         nodes.tick(10)
-    changes = away.replica().leader_changes
+    changes = away.replica().election.leader_changes
     nodes.tick(4 * TENURE_NS // nodes.settings.tick_ns)
     assert away.leads()
-    assert changes == away.replica().leader_changes
+    assert changes == away.replica().election.leader_changes
     # When it is well again, the shard comes home.
     home.engine.leader_transfers.draining = False
     home.disk_free = 1 << 40

@@ -39,7 +39,7 @@ def test_a_leader_proposes_while_it_refuses_the_writes_of_clients() -> None:
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
-        leader.replica().full = "the state is full"
+        leader.replica().space.local_refusal = "the state is full"
         assert isinstance(nodes.put(leader, b"k").result, RaftCacheError)
         proposals = Proposals(leader)
         proposals.propose(7)

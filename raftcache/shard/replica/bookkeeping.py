@@ -1,0 +1,59 @@
+"""What other components of the node note about one replica, in one record per concern.
+
+Only `Replica` assigns its own fields. A component that must remember something for as long as a replica runs has a
+record here. Everybody may read a record, and each field has one module that writes it, which its docstring names.
+`tests/shard/replica/test_ownership.py` checks both rules.
+"""
+
+from dataclasses import dataclass, field
+
+from raftcache.ids import NO_REPLICA, ReplicaId, Term
+from raftcache.raft.messages import Role
+
+
+@dataclass(slots=True)
+class ReplicaSpace:
+    """How much space a replica's state takes, and which writes the replica refuses, as leader, for lack of space."""
+
+    state_bytes: int = 0
+    """The size of the live state, as `flusher` last measured it."""
+    free_bytes: int = 0
+    """By how much the live state may still grow, as `flusher` last measured it; 0 until it has."""
+    local_refusal: str = ""
+    """Why writes that add data are refused because this replica's state is nearly full, or "". `flusher` sets it."""
+    quorum_refusal: str = ""
+    """Why writes that add data are refused because no majority has space for them, or "". `peer_health` sets it."""
+    refuses_deletes: bool = False
+    """Whether deletes are refused too, because no majority has space even for them. `peer_health` sets it."""
+
+
+@dataclass(slots=True)
+class ElectionHistory:
+    """The role and the leader that a replica had when the engine last stepped it, and how they came about.
+
+    `election_events` writes all fields.
+    """
+
+    role: Role = Role.FOLLOWER
+    role_since_ns: int = 0
+    """When the replica took on `role`, on the monotonic clock."""
+    leader: ReplicaId = NO_REPLICA
+    previous_leader: ReplicaId = NO_REPLICA
+    """The last leader before `leader`, however long there was none in between."""
+    by_transfer: bool = False
+    """Whether a leader transfer started the replica's last campaign."""
+    leader_changes: int = 0
+    """How often `leader` has changed, also to or from none. It feeds a metric."""
+    campaigns: int = 0
+    """How often the replica has campaigned; pre-votes do not count. It feeds a metric."""
+
+
+@dataclass(slots=True)
+class TransferAttempts:
+    """A leader's attempts to transfer its leadership. `leader_transfer` writes all fields."""
+
+    term: Term = Term(0)
+    by_target: dict[ReplicaId, int] = field(default_factory=dict)
+    """How often each voter was told to take over in `term`. If the replica still leads, all these attempts failed."""
+    to_preferred_at_ns: int = 0
+    """When the last transfer to the shard's preferred replica began, on the monotonic clock."""
