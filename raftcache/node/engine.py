@@ -346,6 +346,7 @@ class Engine:
                     replica.clock.on_appended(ready.entries, replica.raft.term, now_ns)
                 self.log.add(replica, ready)
             if replica.raft.role is not replica.election.role:
+                replica.writes.on_role_change()
                 on_role_change(replica, self.registry, self._observer, now_ns)
             if replica.raft.leader != replica.election.leader:
                 on_leader_change(replica, self._observer)

@@ -142,7 +142,7 @@ class Evictor:
                     progress = self._progress[replica, namespace] = EvictionProgress(replica.raft.term)
                 behind |= self._maybe_evict(replica, machine.table, namespace, progress, at_once=at_once)
         if replica.writes.evictions_only != behind:
-            replica.writes.evictions_only = behind
+            replica.writes.set_evictions_only(behind)
             self.stalls += behind
             self._ready_queue.add(replica)
 

@@ -4,7 +4,8 @@ or does I/O.
 - `replica`: `Replica`, which ties a Raft core to its log and its state machine, and applies committed entries.
 - `bookkeeping`: the records in which other components note things about a replica.
 - `writes`: batches writes into log entries, and replies when they are applied.
-- `latches`: holds back writes to a slot while an optimistic transaction commits.
+- `write_gates`: the reasons for which a leader holds writes back before they enter the log.
+- `latches`: the gate that holds back writes to a slot while an optimistic transaction commits.
 - `batch_results`: matches the results of a log entry to its requests.
 - `reads`: linearizable reads by read index, and stale reads.
 - `staleness`: how far a replica may be behind its leader, which a stale read reports as its age.

@@ -13,11 +13,12 @@ Rules of this file:
 
 from raftcache.clock import Clock
 from raftcache.ids import Slot
+from raftcache.shard.replica.write_gates import WriteGate
 from raftcache.shard.request import Latch, Request
 from raftcache.statemachine.operations import PutMany, Renew
 
 
-class Latches:
+class Latches(WriteGate):
     """The latches in force at one leader. A latch holds back other writes to a slot until a transaction has committed
     there.
     """
@@ -41,12 +42,15 @@ class Latches:
             return self.by_slot.get(request.slot) is request.latch
         return type(request.operation) is Renew
 
-    def blocks(self, request: Request) -> bool:
-        """Returns whether the write must wait for another transaction's latch. It also drops latches whose deadline has
-        passed.
-        """
-        now_ns, operation = self._clock.monotonic_ns(), request.operation
+    def is_in_force(self) -> bool:
+        """Drops the latches whose deadline has passed, and returns whether any are left."""
+        now_ns = self._clock.monotonic_ns()
         self.by_slot = {slot: latch for slot, latch in self.by_slot.items() if latch.deadline_ns > now_ns}
+        return bool(self.by_slot)
+
+    def blocks(self, request: Request) -> bool:
+        """Returns whether the write must wait for another transaction's latch."""
+        operation = request.operation
         if isinstance(operation, PutMany):
             return any(not latch.keys.isdisjoint(operation.keys) for latch in self.by_slot.values())
         return request.slot in self.by_slot and not self.may_overtake(request)

@@ -1,9 +1,10 @@
 """The write path of a shard's leader: how writes become log entries, and how their results become replies.
 
-    enqueue ──► queue ──propose──► one entry of many commands ──on_applied──► one reply each
+    enqueue ──► queue ──gates, propose──► one entry of many commands ──on_applied──► one reply each
 
 Rules of this file:
 - no timer holds a batch back. While `batches_in_flight_max` entries are on their way, the queue fills the next one;
+- whatever else keeps a write out of the log for a while is a gate (`write_gates`);
 - a write gets its reply when its entry is applied, and never earlier;
 - a write that was proposed in an older term waits until some entry is committed at its index. Only if that is a
   different entry has the write certainly had no effect.
@@ -16,13 +17,14 @@ from typing import Final
 from raftcache.errors import InvalidRequest, NotLeader, Overloaded, RaftCacheError, Unavailable
 from raftcache.ids import Index, ShardId, Term
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import LogEntry, Role
+from raftcache.raft.messages import LogEntry
 from raftcache.shard.env import Env
 from raftcache.shard.replica.batch_results import match_results
 from raftcache.shard.replica.latches import Latches
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.replica.tracing import EntryTraces
+from raftcache.shard.replica.write_gates import ClockGate, EvictionGate, WriteGate
 from raftcache.shard.request import Request
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
@@ -55,39 +57,67 @@ class PendingWrites:
     def __init__(
         self,
         env: Env,
-        requests: PendingRequests,
+        pending: PendingRequests,
         raft: Raft,
         shard: ShardId,
-        time: ShardClock,
+        shard_clock: ShardClock,
         traces: EntryTraces | None,
     ) -> None:
         self.needs_reroute = False
         """Whether the Raft core has refused a proposal, because it is not the leader or is transferring leadership. The
         queued writes must then go to the next leader.
         """
-        self.evictions_only = False
-        """Eviction has fallen behind: all other writes wait."""
         self.failed = 0
         """The number of writes that Raft refused, or whose entry another leader replaced. It feeds a metric."""
         self._settings = env.settings
         self._observer = env.observer
-        self._pending = requests
+        self._pending = pending
         self._raft = raft
         self._shard = shard
         self._traces = traces
         self._queue: deque[Request] = deque()
         self._latches = Latches(env.clock)
+        self._clock_gate = ClockGate(raft, shard_clock)
+        self._eviction_gate = EvictionGate()
+        self._gates: list[WriteGate] = [self._clock_gate]
+        """The gates that may be in force. It is empty at a leader that holds nothing back."""
         self._proposed: dict[tuple[Index, Term], list[Request]] = {}
         """The requests of each proposed entry that is not applied yet, by the entry's index and term."""
         self._timed_entry: tuple[Index, Term, int] = NOTHING_TIMED
         """The index, term and proposal time of the entry whose commit latency is being measured. Only one is timed at a
         time, so that the others cost nothing.
         """
-        self._shard_clock = time
+        self._shard_clock = shard_clock
 
     def __len__(self) -> int:
         """Returns the number of writes that are queued or proposed."""
         return len(self._queue) + sum(map(len, self._proposed.values()))
+
+    # --- Gates --------------------------------------------------------------------------------------------------------
+
+    def add_gate(self, gate: WriteGate) -> None:
+        """Makes writes pass `gate` until it is no longer in force. Adding it twice does nothing."""
+        if gate not in self._gates:
+            self._gates.append(gate)
+
+    def on_role_change(self) -> None:
+        """Makes writes wait for the shard clock again, the next time that the replica leads."""
+        self.add_gate(self._clock_gate)
+
+    @property
+    def evictions_only(self) -> bool:
+        """Whether all writes but evictions wait, because eviction has fallen behind."""
+        return self._eviction_gate.behind
+
+    def set_evictions_only(self, behind: bool) -> None:
+        """Makes all writes but evictions wait, or lets them pass again."""
+        self._eviction_gate.behind = behind
+        self.add_gate(self._eviction_gate)
+
+    def _is_blocked(self, request: Request) -> bool:
+        """Drops the gates that are no longer in force, and returns whether one of the others blocks `request`."""
+        self._gates = [gate for gate in self._gates if gate.is_in_force()]
+        return any(gate.blocks(request) for gate in self._gates)
 
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
@@ -111,18 +141,17 @@ class PendingWrites:
         return bool(self._queue)
 
     def can_propose(self) -> bool:
-        """Whether there are writes to propose, and fewer batches than allowed in flight. Batches of older terms do not count."""
+        """Returns whether the first queued write may be proposed: no gate blocks it, and fewer batches of this term than
+        allowed are in flight.
+        """
         current, limit = self._raft.term, self._settings.batches_in_flight_max
-        if self._shard_clock.synced_term != current and self._raft.role is Role.LEADER:
-            return False
         return self._has_next() and (
             len(self._proposed) < limit or sum(term == current for _, term in self._proposed) < limit
         )
 
     def _has_next(self) -> bool:
-        if self._latches.by_slot and self._queue and self._latches.blocks(self._queue[0]):
-            return False
-        return bool(self._queue) and (not self.evictions_only or type(self._queue[0].operation) is Evict)
+        """Returns whether a write is queued, and no gate blocks the first one."""
+        return bool(self._queue) and not (self._gates and self._is_blocked(self._queue[0]))
 
     def propose(self, machine: StateMachine, now_ns: int) -> None:
         """Proposes queued writes, with as many commands in each log entry as fit, until the queue is empty or must
@@ -147,6 +176,7 @@ class PendingWrites:
             except ValueError:
                 self._refuse_unencodable(batch)
                 continue
+            assert term == self._shard_clock.synced_term, f"entry {index} of term {term} has passed the clock gate"
             self._proposed[index, term] = batch
             if self._timed_entry[1] != term:
                 self._timed_entry = (index, term, now_ns)
@@ -177,6 +207,7 @@ class PendingWrites:
                 lone = puts = None
                 if request.latch is not None:
                     self._latches.on_proposed(request.slot, request.latch)
+                    self.add_gate(self._latches)
                 if type(operation) is OpenSession:
                     opened += 1
                     _close_sessions(machine, batch, commands, opening=opened)

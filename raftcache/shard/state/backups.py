@@ -169,7 +169,8 @@ class BackupCopies:
                 self._fail(held, "its replica here is not running")
             elif self._spare_disk_bytes() < replica.space.state_bytes:
                 self._fail(
-                    held, f"it needs {replica.space.state_bytes} free bytes, in addition to twice storage.disk_free_bytes_min"
+                    held,
+                    f"it needs {replica.space.state_bytes} free bytes, in addition to twice storage.disk_free_bytes_min",
                 )
             elif replica.raft.applied >= held.index_min:
                 self._copying = held

@@ -1,0 +1,67 @@
+"""Gates hold writes back at a leader, before they enter the log.
+
+    enqueue ──► queue ──► every gate in force lets the first write pass ──► log entry
+
+Whoever needs writes to wait passes a `WriteGate` to `PendingWrites.add_gate`. It stays in that list until it is no
+longer in force, so the usual case, an empty list, costs one test. The gates are:
+
+    `ClockGate`       a new leader proposes nothing until it has agreed the shard's time with the voters
+    `EvictionGate`    only evictions pass while eviction has fallen behind
+    `Latches`         writes to a slot wait while an optimistic transaction commits there (`latches`)
+
+Rules of this file:
+- a gate only delays. It refuses nothing, and a write that waits too long fails at its deadline;
+- writes keep their order: those behind a blocked one wait too;
+- a gate wakes nobody. The queue is tried again when the replica is stepped, and at each tick.
+"""
+
+from raftcache.raft.core import Raft
+from raftcache.raft.messages import Role
+from raftcache.shard.replica.shard_clock import ShardClock
+from raftcache.shard.request import Request
+from raftcache.statemachine.operations import Evict
+
+
+class WriteGate:
+    """The base class of the reasons for which a leader keeps queued writes out of its log for a while."""
+
+    def is_in_force(self) -> bool:
+        """Returns whether the gate may still block a write. Once it is False, the gate is dropped until added again."""
+        raise NotImplementedError
+
+    def blocks(self, request: Request) -> bool:
+        """Returns whether the write must wait. It is called only right after `is_in_force` has returned True."""
+        raise NotImplementedError
+
+
+class ClockGate(WriteGate):
+    """Blocks all writes at a new leader until it has synced its shard clock, whose time goes into every entry.
+
+    It stays in force while the replica does not lead, so that it is in place the moment the replica is elected.
+    """
+
+    def __init__(self, raft: Raft, clock: ShardClock) -> None:
+        self._raft = raft
+        self._clock = clock
+
+    def is_in_force(self) -> bool:
+        return self._raft.role is not Role.LEADER or self._clock.synced_term != self._raft.term
+
+    def blocks(self, request: Request) -> bool:
+        # A replica that does not lead must not keep writes waiting: they belong to the next leader.
+        del request
+        return self._raft.role is Role.LEADER
+
+
+class EvictionGate(WriteGate):
+    """Blocks all writes but evictions while a namespace has outgrown its limit faster than the leader could evict."""
+
+    def __init__(self) -> None:
+        self.behind = False
+        """Whether eviction has fallen behind."""
+
+    def is_in_force(self) -> bool:
+        return self.behind
+
+    def blocks(self, request: Request) -> bool:
+        return type(request.operation) is not Evict

@@ -1,0 +1,81 @@
+"""Gates hold writes back at a leader before they enter the log."""
+
+import pytest
+
+from raftcache.errors import DeadlineExpired
+from raftcache.shard.replica.write_gates import WriteGate
+from raftcache.shard.request import Request
+from raftcache.shard.settings import MS
+from raftcache.statemachine.operations import GetResult, Put, WriteResult
+from tests.framework.nodes.cluster import InProcessCluster
+
+
+class KeyGate(WriteGate):
+    """Blocks the puts of one key, until `key` is set to None."""
+
+    def __init__(self, key: bytes) -> None:
+        self.key: bytes | None = key
+
+    def is_in_force(self) -> bool:
+        return self.key is not None
+
+    def blocks(self, request: Request) -> bool:
+        return isinstance(request.operation, Put) and request.operation.key == self.key
+
+
+@pytest.mark.interpreted
+def test_gate_holds_back_a_write_and_those_behind_it() -> None:
+    """Earlier writes and reads pass, and the waiting writes keep their order when the gate is lifted."""
+    nodes = InProcessCluster(1)
+    leader, gate = nodes.lead(), KeyGate(b"b")
+    leader.replica().writes.add_gate(gate)
+    before, blocked, behind = (nodes.put(leader, key) for key in (b"a", b"b", b"c"))
+    nodes.tick(2)
+    assert isinstance(before.result, WriteResult)
+    assert isinstance(nodes.get(leader, b"b").result, GetResult)
+    assert ([], []) == (blocked.replies, behind.replies)
+    gate.key = None
+    nodes.tick()
+    assert isinstance(blocked.result, WriteResult)
+    assert isinstance(behind.result, WriteResult)
+    assert blocked.result.revision < behind.result.revision
+
+
+@pytest.mark.interpreted
+def test_blocked_write_fails_definitely_at_its_deadline() -> None:
+    """It never entered the log, and no longer holds up the writes behind it."""
+    nodes = InProcessCluster(1)
+    leader = nodes.lead()
+    leader.replica().writes.add_gate(KeyGate(b"b"))
+    blocked, behind = nodes.put(leader, b"b", timeout_ns=150 * MS), nodes.put(leader, b"c")
+    nodes.tick(3)
+    assert isinstance(blocked.result, DeadlineExpired)
+    assert isinstance(behind.result, WriteResult)
+
+
+def test_gates_leave_the_list_when_they_are_lifted() -> None:
+    """A leader that holds nothing back has an empty list, so its writes pay for no gate."""
+    nodes = InProcessCluster(1)
+    leader = nodes.lead()
+    writes = leader.replica().writes
+    writes.set_evictions_only(True)
+    assert writes.evictions_only
+    writes.set_evictions_only(False)
+    assert isinstance(nodes.put(leader, b"k").result, WriteResult)
+    assert [] == writes._gates
+
+
+def test_leader_that_is_elected_again_waits_for_its_clock_again() -> None:
+    """The clock gate, which was dropped in the first term, blocks writes in the next until the voters have responded."""
+    nodes = InProcessCluster(3)
+    first = nodes.make_leader(nodes[1])
+    assert isinstance(nodes.put(first, b"k").result, WriteResult)
+    second = nodes.make_leader(nodes[2])
+    nodes.hold_calls = lambda call: call.origin is first
+    second.engine.leader_transfers.transfer(second.replica(), first.replica().replica_id)
+    nodes.until(first.leads, "the transfer")
+    put = nodes.put(first, b"k")
+    assert [] == put.replies
+    nodes.hold_calls = lambda call: False
+    nodes.until(lambda: bool(put.replies), "the clock to be synced")
+    assert isinstance(put.result, WriteResult)
