@@ -22,7 +22,7 @@ class NodeIdentity:
     feature_level: int
     """The newest feature level that the node's release supports."""
     realm: str = ""
-    """The node's realm: a configured name that keeps copies of a cluster apart; see `ids.in_realm`."""
+    """The node's realm: a configured name that keeps copies of a cluster apart; see `ids.cluster_id_in_realm`."""
     cores: int = 1
     """The number of CPU cores of the node's host."""
     siblings: tuple[str, ...] = ()

@@ -2,7 +2,7 @@
 
 - `controller`: starts the parts below when this node becomes the catalog's leader, and stops them when its term ends.
 - `job_runner`: advances the open jobs, such as replica moves, drains and decommissions.
-- `node_replacement`: replaces a node by a new one, automatically if the new one has its name and address.
+- `node_replacement`: replaces a member automatically when a new node appears with its name and address.
 - `quota_allocator`: sends the list of namespaces to the shards, each with its share of the namespaces' limits.
 - `quota_shares`: the arithmetic that divides one limit over the shards.
 - `balancer`: rebuilds lost replicas, and spreads replicas and leaders evenly over the nodes.

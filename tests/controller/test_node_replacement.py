@@ -2,11 +2,11 @@
 
 import pytest
 
+from raftcache.catalog.changes.node_replacement import replace_node
 from raftcache.catalog.jobs import OPERATOR
 from raftcache.catalog.metadata import NodeMetadata
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.settings import DEFAULTS
-from raftcache.controller.node_replacement import replace_node
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import ClusterId
 from raftcache.server.http.readiness import readiness_checks

@@ -8,6 +8,7 @@ membership change per affected shard, and each shard's leader carries its change
 
 - `job_submit`: validates and records a new job, and cancels a job.
 - `job_steps`: decides the next step of every open job.
+- `node_replacement`: submits the job that moves all replicas of a node to its successor.
 - `disk_space`: checks that the replicas of a job fit on the disks that are to receive them.
 - `rolling_restart`: records the progress of a rolling restart or upgrade.
 - `steps`: the actions that a shard's leader can take for its change.

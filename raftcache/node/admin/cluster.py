@@ -15,6 +15,7 @@ from raftcache.catalog.changes.disk_space import SpaceUsage, check_disk_space
 from raftcache.catalog.changes.job_steps import JobStepper, NodeConditions
 from raftcache.catalog.changes.job_submit import begin_replica_change, find_job, submit_job
 from raftcache.catalog.changes.membership import FailureTolerance, tolerance_of
+from raftcache.catalog.changes.node_replacement import replace_host, replacements_by
 from raftcache.catalog.jobs import OPERATOR, JobOrigin, ReplicaChangeSpec
 from raftcache.catalog.metadata import (
     ClusterMetadata,
@@ -26,7 +27,6 @@ from raftcache.catalog.metadata import (
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.settings import value_as_text
 from raftcache.catalog.shard_change import ReplicaChange, ShardChange
-from raftcache.controller.node_replacement import replace_host, replacements_by
 from raftcache.errors import (
     InvalidRequest,
     OutcomeUnknown,

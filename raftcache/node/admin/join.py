@@ -4,12 +4,12 @@ pure.
 
 from collections import Counter
 
+from raftcache.catalog.changes.node_replacement import is_automatic_successor, replace_node, replacements_by
 from raftcache.catalog.jobs import OPERATOR, JobState
 from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, NodeMetadata, NodeState, with_node
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.placement import missing_label
 from raftcache.catalog.settings import SETTINGS
-from raftcache.controller.node_replacement import is_automatic_successor, replace_node, replacements_by
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import CATALOG_SHARD
 from raftcache.node.admin.failure_domains import remaining_localities

@@ -1,6 +1,6 @@
 """The conditions under which a node is ready. /readyz lists them, and the gRPC health service reports their result."""
 
-from raftcache.controller.node_replacement import is_replacing_in_place
+from raftcache.catalog.changes.node_replacement import is_replacing_in_place
 from raftcache.node.node import Node
 from raftcache.server.http.server import ReadinessCheck
 from raftcache.telemetry.events import redact_keys
