@@ -390,7 +390,7 @@ def with_feature_level(metadata: ClusterMetadata, level: int, *, promised: set[N
     if metadata.feature_level >= level:
         return metadata
     if metadata.nodes.keys() - promised:
-        raise Unavailable("a node has joined meanwhile; ask again")
+        raise Unavailable("a node has joined meanwhile; try again")
     return replace(metadata, feature_level=level)
 
 

@@ -37,12 +37,12 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
     def describe(self) -> str:
         """Returns a description of the change for operators."""
         if self.action == "cancel":
-            return f"cancel: replica {self.incoming} is not to come after all"
+            return f"cancel: replica {self.incoming} is no longer to be added"
         parts = [self.action]
         if self.incoming:
-            parts.append(f"replica {self.incoming} comes")
+            parts.append(f"adding replica {self.incoming}")
         if self.outgoing:
-            parts.append(f"replica {self.outgoing} goes")
+            parts.append(f"removing replica {self.outgoing}")
         return ", ".join(parts)
 
 

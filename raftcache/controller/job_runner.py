@@ -60,7 +60,7 @@ class JobRunner:
         self,
         env: Env,
         registry: ReplicaRegistry,
-        leaderships: LeaderTransfers,
+        leader_transfers: LeaderTransfers,
         metadata: ReplicatedDocument[ClusterMetadata],
         logged: ClusterMetadata,
     ) -> None:
@@ -68,7 +68,7 @@ class JobRunner:
         self._env = env
         self._registry = registry
         self._metadata = metadata
-        self._leaderships = leaderships
+        self._leader_transfers = leader_transfers
         self._logged = logged
         """The version of the cluster metadata up to which job events have been logged, by this node or by an earlier
         leader.
@@ -131,7 +131,7 @@ class JobRunner:
         self._away_since_ns = {
             node: self._away_since_ns.get(node, now_ns) for node in metadata.nodes if node not in live
         }
-        full, stuck = self._leaderships.full_nodes(), self._leaderships.stuck_nodes()
+        full, stuck = self._leader_transfers.full_nodes(), self._leader_transfers.stuck_nodes()
         self._unable_since_ns = {node: self._unable_since_ns.get(node, now_ns) for node in full | stuck}
         unable = self._away_since_ns | self._unable_since_ns
         gone = {node for node, since_ns in unable.items() if now_ns - since_ns >= GIVE_UP_AFTER_NS}

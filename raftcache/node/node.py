@@ -218,7 +218,7 @@ class Node:
             )
         if self.engine.registry.removed:
             return (
-                f"this node was removed from cluster {self.cluster}: stop it, or take it in again with `raftcache node join` "
+                f"this node was removed from cluster {self.cluster}: stop it, or add it again with `raftcache node join` "
                 "against one of the cluster's nodes"
             )
         return ""
@@ -255,7 +255,7 @@ class Node:
     def save_plan(self, plan: ClusterMetadata) -> None:
         """Durably saves the initial metadata of a cluster that is being created. Raises: `StorageFull`."""
         if not self._files.save_plan(plan):
-            raise StorageFull("there is no room on the disk for the plan of the new cluster; free some and ask again")
+            raise StorageFull("there is no disk space for the metadata of the new cluster; free some and try again")
 
     # --- RPCs from other nodes ----------------------------------------------------------------------------------------
 
@@ -356,7 +356,7 @@ class Node:
         if self._init_running or self.initializing_cluster not in (None, plan.cluster):
             under_way = INIT_IN_PROGRESS if self._init_running else None
             raise Unavailable(
-                f"an init of node {self.node} is in progress; ask again when it is done", metadata=under_way
+                f"an init of node {self.node} is in progress; try again when it is done", metadata=under_way
             )
         self._init_running = True
         try:
@@ -392,7 +392,7 @@ class Node:
         if self.node not in metadata.nodes:
             raise InvalidRequest(f"node {self.node} is not in the metadata of cluster {metadata.cluster}")
         if self._init_running or self.initializing_cluster is not None:
-            raise Unavailable(f"an init of node {self.node} is in progress; ask again when it is done")
+            raise Unavailable(f"an init of node {self.node} is in progress; try again when it is done")
         for _ in self._enter_cluster(metadata, self._files.open_wal(metadata.cluster, fresh=True)):
             continue
 

@@ -1,4 +1,4 @@
-"""The directory as a document, and which changes of it are allowed."""
+"""The metadata as a document, and which changes of it are allowed."""
 
 import itertools
 from dataclasses import replace
@@ -37,7 +37,7 @@ def node(number: int) -> NodeMetadata:
     return NodeMetadata(NodeId(number), f"n{number}", address, address, address)
 
 
-def directory(nodes: int = 3, shards: int = 2, *, more: int = 2) -> ClusterMetadata:
+def metadata(nodes: int = 3, shards: int = 2, *, more: int = 2) -> ClusterMetadata:
     """A cluster of `nodes`, and `more` nodes that joined and hold nothing."""
     made = initial_metadata(ClusterId(9), [node(n) for n in range(1, nodes + 1)], shards)
     for number in range(nodes + 1, nodes + more + 1):
@@ -62,9 +62,9 @@ def finished(of: ClusterMetadata, *, voters: set[int], learners: set[int] | None
     return with_change_finished(of, shard_id=ONE, change=change, members=members)
 
 
-def test_first_directory_spreads_three_voters_of_each_shard_over_the_nodes() -> None:
+def test_initial_metadata_spreads_three_voters_of_each_shard_over_the_nodes() -> None:
     """Preferred leaders too: the first replica of each shard is on another node than that of its neighbour."""
-    made = directory(5, 10, more=0)
+    made = metadata(5, 10, more=0)
     assert all(3 == len(shard.voters()) for shard in made.shards.values())
     first = [shard.replicas[0].node for shard in made.shards.values()]
     assert all(a != b for a, b in itertools.pairwise(first))
@@ -90,9 +90,9 @@ def test_impossible_numbers_of_shards_are_refused(shards: int) -> None:
         initial_metadata(ClusterId(9), [node(1)], shards)
 
 
-def test_directory_of_a_newer_release_is_refused() -> None:
+def test_metadata_of_a_newer_release_is_refused() -> None:
     """Not misread."""
-    data = replace(directory(), feature_level=NEWEST + 1).encode()
+    data = replace(metadata(), feature_level=NEWEST + 1).encode()
     with pytest.raises(UnsupportedVersion, match="upgrade"):
         ClusterMetadata.decode(data, 1)
 
@@ -110,12 +110,12 @@ def test_directory_of_a_newer_release_is_refused() -> None:
 def test_changes_that_make_no_sense_are_refused(action: str, at: int, target: int | None, why: str) -> None:
     """As the caller's mistake."""
     with pytest.raises(InvalidRequest, match=why):
-        changed(directory(), action, at, target)
+        changed(metadata(), action, at, target)
 
 
 def test_changes_that_must_not_be_are_refused() -> None:
     """By a safety check, with what to do."""
-    made = directory()
+    made = metadata()
     with pytest.raises(PreconditionFailed, match="add one"):
         changed(made, "promote", 4)
     with pytest.raises(PreconditionFailed, match="no replica"):
@@ -125,7 +125,7 @@ def test_changes_that_must_not_be_are_refused() -> None:
     alone = initial_metadata(ClusterId(9), [node(1)], 1)
     with pytest.raises(PreconditionFailed, match="only voter"):
         changed(alone, "remove", 1)
-    full = directory(more=6)
+    full = metadata(more=6)
     for number in (4, 5, 6, 7):
         full = finished(changed(full, "add", number), voters=set(range(1, number + 1)))
     assert VOTERS_MAX == len(full.shards[ONE].voters())
@@ -136,14 +136,14 @@ def test_changes_that_must_not_be_are_refused() -> None:
 @pytest.mark.parametrize(("action", "at", "target"), [("add", 1, None), ("promote", 1, None), ("remove", 4, None)])
 def test_what_is_so_already_changes_nothing(action: str, at: int, target: int | None) -> None:
     """The very same document comes back."""
-    made = directory()
+    made = metadata()
     assert made is changed(made, action, at, target)
 
 
 @pytest.mark.parametrize(("action", "at", "target"), [("add", 4, None), ("move", 1, 4), ("remove", 1, None)])
 def test_change_that_is_asked_for_again_is_the_same_change(action: str, at: int, target: int | None) -> None:
     """No second replica is allocated, before or after it is done."""
-    once = changed(directory(), action, at, target)
+    once = changed(metadata(), action, at, target)
     assert once is changed(once, action, at, target)
     voters = {"add": {1, 2, 3, 4}, "move": {2, 3, 4}, "remove": {2, 3}}[action]
     done = finished(once, voters=voters)
@@ -152,7 +152,7 @@ def test_change_that_is_asked_for_again_is_the_same_change(action: str, at: int,
 
 def test_one_change_at_a_time() -> None:
     """A second one is refused, with the way out."""
-    once = changed(directory(), "add", 4)
+    once = changed(metadata(), "add", 4)
     for action, at, target in (("add", 5, None), ("move", 1, 5), ("remove", 1, None)):
         with pytest.raises(PreconditionFailed, match=r"in progress.*cancels"):
             changed(once, action, at, target)
@@ -161,23 +161,23 @@ def test_one_change_at_a_time() -> None:
 
 def test_removing_the_replica_that_comes_cancels_its_change() -> None:
     """Once and for all: asked again, it is the same cancellation; done, nothing is left of it but its id."""
-    once = changed(directory(), "move", 1, 4)
+    once = changed(metadata(), "move", 1, 4)
     cancelled = changed(once, "remove", 4)
     change = cancelled.shards[ONE].change
     assert isinstance(change, ReplicaChange)
     assert "cancel" == change.action
-    assert "not to come" in change.describe()
+    assert "no longer to be added" in change.describe()
     assert cancelled is changed(cancelled, "remove", 4)
     with pytest.raises(PreconditionFailed):
         changed(cancelled, "move", 1, 4)
     done = finished(cancelled, voters={1, 2, 3})
     assert {1, 2, 3} == {r.node for r in done.shards[ONE].replicas}
-    assert done.next_replica == once.next_replica == directory().next_replica + 1
+    assert done.next_replica == once.next_replica == metadata().next_replica + 1
 
 
 def test_a_replica_that_moves_keeps_its_place() -> None:
     """The first leads if it can: else the nodes that were never replaced would lead everything in the end."""
-    made = directory()
+    made = metadata()
     first, *others = (int(replica.node) for replica in made.shards[ONE].replicas)
     done = finished(changed(made, "move", first, 4), voters={4, *others})
     assert [4, *others] == [replica.node for replica in done.shards[ONE].replicas]
@@ -185,7 +185,7 @@ def test_a_replica_that_moves_keeps_its_place() -> None:
 
 def test_ids_of_replicas_are_never_used_twice() -> None:
     """Not even those of changes that were given up."""
-    made = directory()
+    made = metadata()
     seen = {r.replica for shard in made.shards.values() for r in shard.replicas}
     for _ in range(5):
         made = changed(made, "add", 4)
@@ -198,8 +198,8 @@ def test_ids_of_replicas_are_never_used_twice() -> None:
 def test_node_with_replicas_is_not_forgotten() -> None:
     """The message has all shards, however many; a node without any goes, and an unknown one is gone already."""
     with pytest.raises(PreconditionFailed, match=r"shards 0-1024;.*\n  raftcache shard replicas move 0 n1 TARGET"):
-        without_node(directory(shards=1024), NodeId(1))
-    made = directory()
+        without_node(metadata(shards=1024), NodeId(1))
+    made = metadata()
     with pytest.raises(PreconditionFailed):
         without_node(changed(made, "add", 4), NodeId(4))
     assert NodeId(4) not in without_node(made, NodeId(4)).nodes
@@ -225,7 +225,7 @@ def test_failure_tolerance_is_how_many_more_may_fail(voters: set[int], live: set
 
 def test_tolerance_of_a_replacement_of_a_dead_voter_does_not_fall() -> None:
     """What is allowed, and why."""
-    made = changed(directory(), "move", 3, 4)
+    made = changed(metadata(), "move", 3, 4)
     change = made.shards[ONE].change
     assert isinstance(change, ReplicaChange)
     ids = {r.node: r.replica for r in made.shards[ONE].replicas}

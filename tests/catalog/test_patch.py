@@ -1,4 +1,4 @@
-"""A change of the directory is stored, sent and saved as a patch, and every node ends with the same directory."""
+"""A change of the metadata is stored, sent and saved as a patch, and every node ends with the same metadata."""
 
 from contextlib import suppress
 from dataclasses import replace
@@ -31,15 +31,15 @@ def entry(number: int) -> NodeMetadata:
     return NodeMetadata(NodeId(number), f"n{number}", "p:1", "c:1", "a:1")
 
 
-def with_shards(directory: ClusterMetadata, count: int) -> ClusterMetadata:
+def with_shards(metadata: ClusterMetadata, count: int) -> ClusterMetadata:
     """More shards, without replicas. Each call adds others, so a patch that is left out shows."""
-    numbers = map(ShardId, range(len(directory.shards), len(directory.shards) + count))
-    return replace(directory, shards=directory.shards | {shard: ShardMetadata(shard, (), ()) for shard in numbers})
+    numbers = map(ShardId, range(len(metadata.shards), len(metadata.shards) + count))
+    return replace(metadata, shards=metadata.shards | {shard: ShardMetadata(shard, (), ()) for shard in numbers})
 
 
 def grow(node: InProcessNode, count: int = 1) -> ClusterMetadata:
     outcomes: list[object] = []
-    node.engine.replicated_metadata.update(lambda directory: with_shards(directory, count), outcomes.append)
+    node.engine.replicated_metadata.update(lambda metadata: with_shards(metadata, count), outcomes.append)
     node.nodes.until(lambda: bool(outcomes), "the change")
     assert isinstance(outcomes[0], ClusterMetadata), outcomes
     return outcomes[0]
@@ -51,7 +51,7 @@ def stored(node: InProcessNode) -> dict[bytes, bytes]:
     return {each.key: each.value for each in result.entries}
 
 
-def test_patch_of_a_large_directory_is_small_and_exact() -> None:
+def test_patch_of_large_metadata_is_small_and_exact() -> None:
     """Entries come, change and go among 1,000 shards and 100 nodes; the others stay the same objects."""
     old = with_node(initial_metadata(ClusterId(7), [entry(n) for n in range(2, 102)], 1000), entry(200))
     new = with_replica_change(with_node(old, entry(1)), ShardId(5), action="add", node=NodeId(1))
@@ -112,7 +112,7 @@ def test_node_that_missed_changes_catches_up(missed: int, way: str, monkeypatch:
 
 
 def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
-    """A node that cannot use its file builds the directory from the catalog's base document and patches."""
+    """A node that cannot use its file builds the metadata from the catalog's base document and patches."""
     node = InProcessCluster(1).lead(CATALOG)
     grow(node, 400)
     grow(node)
@@ -120,7 +120,7 @@ def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
     assert b"" == stored(node)[METADATA_KEY]
     node.stop()
     node.disk.flip_bit(f"{DATA}/directory.patch", 40, 2)
-    with pytest.raises(Corruption, match=r"directory\.patch"):
+    with pytest.raises(Corruption, match=r"metadata\.patch"):
         read_metadata(node.disk, DATA)
     node.start()
     assert last == node.engine.metadata == read_metadata(node.disk, DATA)

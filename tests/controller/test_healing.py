@@ -72,7 +72,7 @@ def test_an_operators_move_over_a_broken_link_ends_with_the_reason() -> None:
     nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the job to end", GIVE_UP_TICKS)
     [job] = nodes[1].engine.metadata.jobs.values()
     assert JobState.CANCELLED is job.state
-    assert "it waited in vain for a connection between node n4 and the shard's leader n2" == job.note
+    assert "it timed out waiting for a connection between node n4 and the shard's leader n2" == job.note
     assert {1, 2, 3} == set(replica_ids(nodes))
 
 
@@ -85,7 +85,7 @@ def test_a_move_ends_if_the_link_works_and_new_connections_fail() -> None:
     nodes.no_new_connections.add((nodes[2].node, nodes[4].node))
     nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the job to end", GIVE_UP_TICKS)
     [job] = nodes[1].engine.metadata.jobs.values()
-    assert "it waited in vain for a connection between node n4 and the shard's leader n2" == job.note
+    assert "it timed out waiting for a connection between node n4 and the shard's leader n2" == job.note
 
 
 def test_healing_avoids_a_node_that_the_shards_leader_cannot_reach() -> None:

@@ -30,7 +30,7 @@ from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
 from raftcache.statemachine.operations.internal.restore import SavedKey
 from tests.framework.nodes.cluster import CATALOG, SHARD, InProcessCluster, InProcessNode, administer, voters
-from tests.framework.nodes.job_cluster import ASKED, FIRST, SPARE, cluster, file
+from tests.framework.nodes.job_cluster import ASKED, FIRST, SPARE, cluster, submit
 from tests.simulation.zoo import broken
 
 MINE = JobOrigin(key="mine")
@@ -98,10 +98,10 @@ CHANGES = {
     "remove": (lambda asked, _: asked.change_replicas(ReplicaChangeSpec(SHARD, "remove", FIRST), MINE), {2, 3, 4}),
     "move": (lambda asked, _: asked.change_replicas(MOVE, MINE), {2, 3, 4}),
     "cancel": (lambda asked, _: asked.jobs.cancel(2), {1, 2, 3}),
-    "drain": (lambda asked, _: asked.jobs.file(DrainSpec((FIRST,)), MINE), {1, 2, 3}),
-    "undrain": (lambda asked, _: asked.jobs.file(UndrainSpec((SPARE,)), MINE), {1, 2, 3}),
-    "label": (lambda asked, _: asked.jobs.file(LabelSpec((FIRST,), {"zone": "z"}), MINE), {1, 2, 3}),
-    "decommission": (lambda asked, _: asked.jobs.file(DecommissionSpec((FIRST,)), MINE), {2, 3, 4}),
+    "drain": (lambda asked, _: asked.jobs.submit(DrainSpec((FIRST,)), MINE), {1, 2, 3}),
+    "undrain": (lambda asked, _: asked.jobs.submit(UndrainSpec((SPARE,)), MINE), {1, 2, 3}),
+    "label": (lambda asked, _: asked.jobs.submit(LabelSpec((FIRST,), {"zone": "z"}), MINE), {1, 2, 3}),
+    "decommission": (lambda asked, _: asked.jobs.submit(DecommissionSpec((FIRST,)), MINE), {2, 3, 4}),
     "replace": (lambda asked, nodes: asked.node_replace([FIRST], nodes[SPARE].address, MINE, force=True), {2, 3, 4}),
     "restore": (lambda asked, _: restore(asked), {1, 2, 3}),
 }
@@ -113,12 +113,12 @@ def survives(kind: str, step: int) -> bool:
     """Runs a change whose leader is lost at that step; False if it has fewer steps."""
     nodes, (call, wanted) = cluster(empty=kind == "restore"), CHANGES[kind]
     if kind in BEFORE:
-        file(nodes, BEFORE[kind])
+        submit(nodes, BEFORE[kind])
         ended(nodes)
     job_id = nodes[ASKED].engine.metadata.next_change
     if kind == "cancel":
         nodes.hold_snapshots = True
-        file(nodes, MOVE)
+        submit(nodes, MOVE)
         nodes.until(lambda: bool(nodes.held_snapshots), "the learner")
     wire = Tripwire(nodes, step, partial(cut_power, nodes))
 
@@ -132,11 +132,11 @@ def survives(kind: str, step: int) -> bool:
     job = ended(nodes)
     tripped, wire.left = wire.left <= 0, 0
     nodes.until(lambda: not nodes.cuts, "the leader to return")
-    directory, leader = nodes[ASKED].engine.metadata, nodes.lead()
+    metadata, leader = nodes[ASKED].engine.metadata, nodes.lead()
     assert (job_id, "cancelled" if kind == "cancel" else "done") == (job.id, job.state), f"step {step}"
-    assert wanted == voters(leader) == {placed.node for placed in directory.shards[SHARD].replicas}
+    assert wanted == voters(leader) == {placed.node for placed in metadata.shards[SHARD].replicas}
     assert not leader.replica().raft.configuration.learners
-    assert (kind in ("decommission", "replace")) == (FIRST not in directory.nodes)
+    assert (kind in ("decommission", "replace")) == (FIRST not in metadata.nodes)
     assert kind != "drain" or leader is not nodes[FIRST]
     nodes.until(lambda: not leader.engine.metadata.restoring, "the leader to hear of the end")
     assert b"v" == nodes.get(leader, b"k").result.entry.value
@@ -183,7 +183,7 @@ def test_a_drain_lasts_over_a_restart_until_the_undrain() -> None:
     """The node is the catalog's preferred leader, and would get it back."""
     nodes = cluster()
     first = nodes[FIRST]
-    file(nodes, DrainSpec((FIRST,)))
+    submit(nodes, DrainSpec((FIRST,)))
     assert ("done", False, False) == (ended(nodes).state, first.leads(), first.leads(CATALOG))
     first.stop()
     first.labels = {"zone": "z"}
@@ -193,8 +193,8 @@ def test_a_drain_lasts_over_a_restart_until_the_undrain() -> None:
     listed = first.engine.metadata.nodes[FIRST]
     assert ("drained", "z", term) == (listed.state, listed.zone, first.replica(CATALOG).raft.term)
     with pytest.raises(PreconditionFailed, match="in its settings"):
-        file(nodes, LabelSpec((FIRST,), {"zone": "y"}))
-    file(nodes, UndrainSpec((FIRST,)))
+        submit(nodes, LabelSpec((FIRST,), {"zone": "y"}))
+    submit(nodes, UndrainSpec((FIRST,)))
     nodes.until(lambda: first.leads(CATALOG), "the leadership to come home")
 
 
@@ -214,7 +214,7 @@ def test_a_leadership_that_one_voter_refuses_goes_to_the_other(unwilling: int, t
     """Whichever is asked first."""
     nodes = cluster()
     nodes[unwilling].engine.leader_transfers.draining = True
-    file(nodes, DrainSpec((FIRST,)))
+    submit(nodes, DrainSpec((FIRST,)))
     assert ("done", True, True) == (ended(nodes).state, nodes[taker].leads(), nodes[taker].leads(CATALOG))
 
 
@@ -224,7 +224,7 @@ def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
     nodes.make_leader(nodes[2], CATALOG)
     for other in (2, 3):
         nodes[other].engine.leader_transfers.draining = True
-    file(nodes, DrainSpec((FIRST,)))
+    submit(nodes, DrainSpec((FIRST,)))
     nodes.tick(10)
     assert ["n1 to transfer leaderships"] == [job.note for job in nodes[ASKED].engine.metadata.open_jobs()]
     for codes in (["node_drained"], ["job_stalled", "node_drained"]):
@@ -237,7 +237,7 @@ def test_a_job_wakes_the_groups_that_it_needs(spec: JobSpec) -> None:
     """No client would."""
     nodes = cluster()
     nodes.until(lambda: nodes[FIRST].replica().is_quiesced, "the shard to sleep")
-    file(nodes, spec)
+    submit(nodes, spec)
     assert "done" == ended(nodes).state
 
 
@@ -246,26 +246,26 @@ def test_a_dead_node_is_drained_and_decommissioned() -> None:
     nodes = cluster()
     nodes[3].crash()
     for spec in (DrainSpec((NodeId(3),)), DecommissionSpec((NodeId(3),))):
-        file(nodes, spec)
+        submit(nodes, spec)
         assert "done" == ended(nodes).state
     assert {1, 2, 4} == voters(nodes.lead())
 
 
-def file_and_fill(nodes: InProcessCluster, spec: JobSpec) -> None:
+def submit_and_fill(nodes: InProcessCluster, spec: JobSpec) -> None:
     """Submits the job, and fills the spare node's disk before the job may begin."""
     administer(nodes, nodes[ASKED].administration.change_setting("jobs.moves-max", "0"))
-    file(nodes, spec)
+    submit(nodes, spec)
     nodes[SPARE].disk_free = 0
     nodes.tick(22)
     administer(nodes, nodes[ASKED].administration.change_setting("jobs.moves-max", "4"))
 
 
 @pytest.mark.slow
-def test_a_full_node_gets_no_replicas_until_it_has_room() -> None:
+def test_a_full_node_gets_no_replicas_until_it_has_space() -> None:
     """Moves to it would never end, and keep all others in the queue."""
     nodes = cluster()
     room = nodes[SPARE].disk_free
-    file_and_fill(nodes, DecommissionSpec((NodeId(3),)))
+    submit_and_fill(nodes, DecommissionSpec((NodeId(3),)))
     nodes.tick(6)
     assert [] == nodes[ASKED].engine.metadata.shards_on((SPARE,))
     nodes[SPARE].disk_free = room
@@ -281,7 +281,7 @@ def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int,
     for number in full:
         nodes[number].disk_free = 0
     nodes.tick(22)
-    file(nodes, ReplicaChangeSpec(SHARD, "move", leader.node, SPARE))
+    submit(nodes, ReplicaChangeSpec(SHARD, "move", leader.node, SPARE))
     assert "done" == ended(nodes).state
 
 
@@ -289,14 +289,14 @@ def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
     """The two that would stay are no majority without the dead one, and a configuration counts as soon as it is appended."""
     nodes = cluster()
     with patch.object(nodes[FIRST].engine.reconciler, "_reconcile_shards", return_value=False):
-        file(nodes, ReplicaChangeSpec(SHARD, "remove", NodeId(2)))
+        submit(nodes, ReplicaChangeSpec(SHARD, "remove", NodeId(2)))
         nodes.until(lambda: nodes[2].engine.metadata.shards[SHARD].change is not None, "the removal to begin")
         nodes[3].crash()
         nodes.tick(DOWN_TICKS)
     assert ("failed", "shard 1 would be left without a quorum") == (ended(nodes).state, ended(nodes).note)
     assert {1, 2, 3} == voters(nodes[FIRST])
     nodes.put(nodes[FIRST], b"still served")
-    file(nodes, ReplicaChangeSpec(SHARD, "move", NodeId(3), SPARE))
+    submit(nodes, ReplicaChangeSpec(SHARD, "move", NodeId(3), SPARE))
     assert ("done", {1, 2, 4}) == (ended(nodes).state, voters(nodes[FIRST]))
 
 
@@ -305,7 +305,7 @@ def test_no_voter_leaves_before_its_successor_is_filled() -> None:
     nodes = cluster()
     asked = nodes[ASKED].administration
     nodes.hold_snapshots = True
-    file(nodes, DecommissionSpec((NodeId(3),)))
+    submit(nodes, DecommissionSpec((NodeId(3),)))
     nodes.tick(20)
     assert {1, 2, 3} == voters(nodes.lead())
     assert [0, 0] == [pace() for pace in nodes.paces]
@@ -340,7 +340,7 @@ def test_a_removal_that_was_meant_as_a_cancel_takes_no_voter(monkeypatch: pytest
     nodes = cluster()
     asked = nodes[ASKED]
     nodes.hold_snapshots = True
-    file(nodes, MOVE)
+    submit(nodes, MOVE)
     nodes.until(lambda: bool(nodes.held_snapshots), "the learner")
     transforms = []
 
@@ -361,7 +361,7 @@ def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
     nodes.hold_calls = lambda call: (
         call.kind in (PULL_METADATA.number, PUSH_METADATA.number) and SPARE in (call.origin.node, call.target)
     )
-    file(nodes, DrainSpec((SPARE,)))
+    submit(nodes, DrainSpec((SPARE,)))
     nodes.tick(10)
     assert nodes[ASKED].engine.metadata.open_jobs()
     nodes.hold_calls = lambda _: False
@@ -377,7 +377,7 @@ def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
     nodes.heal()
     nodes.tick(STEP_EVERY_TICKS)
     nodes.isolate(nodes[SPARE])
-    file(nodes, DrainSpec((SPARE,)))
+    submit(nodes, DrainSpec((SPARE,)))
     nodes.tick(silent_ticks // 2)
     assert nodes[ASKED].engine.metadata.open_jobs()
     assert "done" == ended(nodes).state
@@ -387,9 +387,9 @@ def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
 def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
     """Its shard could get no other change."""
     nodes = cluster()
-    file_and_fill(nodes, MOVE)
+    submit_and_fill(nodes, MOVE)
     nodes.tick(GIVE_UP_AFTER_NS // nodes.settings.tick_ns // 2)
-    assert ["node n4 to have room"] == [job.note for job in nodes[ASKED].engine.metadata.open_jobs()]
+    assert ["node n4 to have free space"] == [job.note for job in nodes[ASKED].engine.metadata.open_jobs()]
     assert "node n4 is down, full or stuck" == ended(nodes).note
 
 
@@ -399,7 +399,7 @@ def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
     spare = nodes[SPARE]
     nodes.make_leader(nodes[2], CATALOG)
     nodes.cut(nodes[FIRST], spare)
-    file(nodes, ReplicaChangeSpec(SHARD, "move", NodeId(3), SPARE))
+    submit(nodes, ReplicaChangeSpec(SHARD, "move", NodeId(3), SPARE))
     nodes.until(lambda: bool(spare.engine.replicas), "the empty replica")
     nodes.heal()
     for _ in range(20):

@@ -104,7 +104,7 @@ def test_empty_nodes_make_no_majority(nodes: InProcessCluster) -> None:
 
 
 def test_next_leader_invites_a_successor_again(nodes: InProcessCluster) -> None:
-    """The catalog's leader dies between the change of the directory and the invitation."""
+    """The catalog's leader dies between the change of the metadata and the invitation."""
     nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
     new = empty_node(nodes, at=nodes[3])
     nodes.until(lambda: bool(nodes.held), "the invitation")
@@ -222,11 +222,11 @@ def test_replacements_that_would_wait_for_ever_are_refused(nodes: InProcessClust
 
 def test_member_of_another_cluster_is_no_successor(nodes: InProcessCluster) -> None:
     """It would never accept the invitation."""
-    directory, new = nodes[1].engine.metadata, nodes.add()
+    metadata, new = nodes[1].engine.metadata, nodes.add()
     entry = NodeMetadata(new.node, new.name, new.address, "", "")
-    found = NodeIdentity(new.address, entry, ClusterId(directory.cluster + 1), directory.feature_level)
+    found = NodeIdentity(new.address, entry, ClusterId(metadata.cluster + 1), metadata.feature_level)
     with pytest.raises(PreconditionFailed, match="belongs to cluster"):
-        replace_node(directory, old=nodes[3].node, new=found, origin=OPERATOR, now_ms=0)
+        replace_node(metadata, old=nodes[3].node, new=found, origin=OPERATOR, now_ms=0)
 
 
 def test_wiped_node_is_not_ready_before_it_votes_again(nodes: InProcessCluster) -> None:

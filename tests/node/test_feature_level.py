@@ -85,7 +85,7 @@ def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monke
 
 
 def test_node_that_cannot_promise_holds_the_level(nodes: InProcessCluster) -> None:
-    """Its disk is full, or it was just restarted with the older release: the directory stays as it is."""
+    """Its disk is full, or it was just restarted with the older release: the metadata stays as it is."""
     nodes.hold_calls = lambda call: call.kind == REQUIRE_FEATURE_LEVEL.number and call.target == 3
     with pytest.raises(Unavailable, match=r"stays 1, because of node n3 \(3\)"):
         raise_level(nodes)
@@ -132,12 +132,12 @@ def test_node_of_an_older_release_holds_the_level() -> None:
 
 
 def test_node_that_joins_while_the_level_is_raised_is_asked_first() -> None:
-    """Its promise is missing: the change of the directory fails, and the operator asks again."""
+    """Its promise is missing: the change of the metadata fails, and the operator asks again."""
     entries = [NodeMetadata(number, f"n{number}", "", "", "") for number in (1, 2)]  # type: ignore[arg-type]
-    directory = initial_metadata(ClusterId(7), entries, 1, feature_level=BASE)
+    metadata = initial_metadata(ClusterId(7), entries, 1, feature_level=BASE)
     with pytest.raises(Unavailable, match="joined meanwhile"):
-        with_feature_level(directory, NEXT_LEVEL, promised={entries[0].node})
-    raised = with_feature_level(directory, NEXT_LEVEL, promised=set(directory.nodes))
+        with_feature_level(metadata, NEXT_LEVEL, promised={entries[0].node})
+    raised = with_feature_level(metadata, NEXT_LEVEL, promised=set(metadata.nodes))
     assert NEXT_LEVEL == ClusterMetadata.decode(raised.encode(), 2).feature_level
     assert raised is with_feature_level(raised, BASE, promised=set()), "it never falls"
 
@@ -155,7 +155,7 @@ def test_node_that_returns_after_the_level_was_raised_promises_it(nodes: InProce
 
 
 def test_older_release_cannot_join_a_cluster_that_needs_a_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Refused before the directory lists it, with what to do."""
+    """Refused before the metadata lists it, with what to do."""
     nodes = InProcessCluster(3, init=False)
     nodes.init(1, feature_level=NEXT_LEVEL)
     fresh = nodes.add()

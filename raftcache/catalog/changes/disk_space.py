@@ -123,8 +123,8 @@ def _reserve_for_job(metadata: ClusterMetadata, job: Job, budget: DiskBudget, sp
         return ""
     lacking_mib = max(1, sum([space.needed_bytes(shard) for shard in unplaced]) // MIB)
     return (
-        f"there is no room for the replicas of {format_shards(sorted(set(unplaced)))}, which take {lacking_mib} MiB with their checkpoints. "
-        "A receiver needs that much disk space beyond storage.disk_free_bytes_min, and free memory: make room, or add a node"
+        f"there is not enough space for the replicas of {format_shards(sorted(set(unplaced)))}, which take {lacking_mib} MiB with their checkpoints. "
+        "A receiver needs that much disk space beyond storage.disk_free_bytes_min, and free memory: free some space, or add a node"
     )
 
 
@@ -163,4 +163,4 @@ def _drain_refusal(metadata: ClusterMetadata, spec: DrainSpec, space: SpaceUsage
     ]
     if not stuck:
         return ""
-    return f"the other voters of {format_shards(stuck)} have no room on disk or in memory, and cannot lead: make room there first"
+    return f"the other voters of {format_shards(stuck)} are out of disk space or memory, and cannot lead: free some space there first"

@@ -88,7 +88,7 @@ class NodeConditions:
         if receiver.node in self.gone:
             return f"node {receiver.name} is down, full or stuck"
         if (shard, receiver.node) in self.blocked_for_long:
-            return f"it waited in vain for {self.blocked[shard][receiver.node]}"
+            return f"it timed out waiting for {self.blocked[shard][receiver.node]}"
         return ""
 
 
@@ -247,7 +247,7 @@ class JobStepper:
         if receiver is not None and receiver not in self._conditions.live:
             return f"node {self.metadata.short_name(receiver)} to answer"
         if receiver is not None and receiver in self._conditions.full:
-            return f"node {self.metadata.short_name(receiver)} to have room"
+            return f"node {self.metadata.short_name(receiver)} to have free space"
         if receiver is not None and receiver in self._conditions.stuck:
             return f"the disk of node {self.metadata.short_name(receiver)} to answer"
         return "" if receiver is None else self._conditions.blocked.get(shard.shard, {}).get(receiver, "")
@@ -365,7 +365,7 @@ class JobStepper:
             else:
                 moving.append(number)
         return job.with_progress(
-            now_ms, left=left, waits_for=f"{format_shards(moving)} to move" if moving else obstacle
+            now_ms, left=left, waits_for=f"the replicas of {format_shards(moving)} to move" if moving else obstacle
         )
 
     def _move_off(self, job: Job, shard: ShardMetadata, nodes: tuple[NodeId, ...], successor: NodeId | None) -> str:
@@ -393,7 +393,7 @@ class JobStepper:
                     if node in blocked and not shard.on_node(node)
                 ]:
                     return links[0]
-                return f"an active node with room, on a host without a replica of shard {shard.shard}"
+                return f"an active node with free space, on a host without a replica of shard {shard.shard}"
         if obstacle := self._obstacle(shard, spec.target):
             return obstacle
         self.metadata = begin_replica_change(self.metadata, spec, job.id)

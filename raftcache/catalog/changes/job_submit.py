@@ -238,15 +238,15 @@ def _check_enough_hosts(metadata: ClusterMetadata) -> None:
     other voter of its shard.
     """
     hosts = {node.host_key for node in metadata.nodes.values() if node.state is NodeState.ACTIVE}
-    cramped = []
+    short_of_hosts = []
     for shard in metadata.shards.values():
         holders = [metadata.nodes[voter.node] for voter in shard.voters()]
         staying = [node.host_key for node in holders if node.state is not NodeState.LEAVING]
         if len(hosts - set(staying)) < len(holders) - len(staying):
-            cramped.append(shard.shard)
-    if cramped:
+            short_of_hosts.append(shard.shard)
+    if short_of_hosts:
         raise PreconditionFailed(
-            f"too few hosts would be left for the replicas of {format_shards(cramped)}: add or undrain a node first"
+            f"too few hosts would be left for the replicas of {format_shards(short_of_hosts)}: add or undrain a node first"
         )
 
 

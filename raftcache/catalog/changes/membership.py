@@ -84,7 +84,7 @@ def with_replica_change(
         return with_change(metadata, shard, wanted)
     if under_way == structs.replace(wanted, id=under_way.id):
         return metadata
-    way_out = ", or `remove` the replica that comes, which cancels it" if isinstance(under_way, ReplicaChange) else ""
+    way_out = ", or `remove` the new replica, which cancels it" if isinstance(under_way, ReplicaChange) else ""
     raise PreconditionFailed(
         f"shard {shard_id} has a change in progress ({under_way.describe()}); wait for it (`raftcache shard list` "
         f"shows what it waits for){way_out}"

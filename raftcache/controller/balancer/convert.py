@@ -139,11 +139,11 @@ def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) ->
     for number, shard in sorted(metadata.shards.items()):
         voters = tuple([placed.node for placed in shard.replicas if placed.membership == "voter"])
         measured, move = stats.shards.get(number), moving.get(number)
-        heard = measured.report.live_voters if measured is not None and measured.round == stats.round else []
+        live = measured.report.live_voters if measured is not None and measured.round == stats.round else []
         view = ShardView(
             number,
             voters,
-            live_voters=tuple([node for node in voters if node in heard]),
+            live_voters=tuple([node for node in voters if node in live]),
             state_bytes=0 if measured is None else measured.report.state_bytes,
             load=0 if measured is None else round(measured.load),
             busy=number in busy or len(voters) < len(shard.replicas),

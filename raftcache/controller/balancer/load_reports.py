@@ -78,15 +78,15 @@ class LoadReporter:
         env: Env,
         registry: ReplicaRegistry,
         lifecycle: ReplicaLifecycle,
-        leaderships: LeaderTransfers,
-        delay: LogLatency,
+        leader_transfers: LeaderTransfers,
+        latency: LogLatency,
         space: SpaceGuard,
     ) -> None:
         self._env = env
         self._registry = registry
         self._lifecycle = lifecycle
-        self._leaderships = leaderships
-        self._delay = delay
+        self._leader_transfers = leader_transfers
+        self._latency = latency
         self._space = space
         self._idle_ns = self._lost_ns = 0
         self._stopped_ms: dict[ReplicaId, int] = {}
@@ -118,8 +118,8 @@ class LoadReporter:
             at_ms=env.clock.monotonic_ns() // MS,
             lost_ms=self._lost_ns // MS,
             spare_bytes=env.disk_free() - 2 * env.settings.disk_free_bytes_min,
-            accepts_work=self._leaderships.accepts_leadership and self._delay.current_ns() < STUCK_NS,
-            slow_disk=self._delay.is_slow(),
+            accepts_work=self._leader_transfers.accepts_leadership and self._latency.current_ns() < STUCK_NS,
+            slow_disk=self._latency.is_slow(),
             led_shards=[self._shard_load(replica) for replica in registry.replicas.values() if replica.is_leader],
             free_bytes=self._space.free_bytes(),
             unreachable=[node for node in others if not network.connected(node) or network.drops_connections(node)],
@@ -128,9 +128,9 @@ class LoadReporter:
 
     def _shard_load(self, replica: Replica) -> ShardLoad:
         """Returns the load report on the shard that `replica` leads."""
-        raft, heard = replica.raft, [self._registry.node]
+        raft, live_voters = replica.raft, [self._registry.node]
         for peer in raft.configuration.voters:
             node = self._registry.node_of(peer)
             if node is not None and raft.is_transfer_candidate(peer):
-                heard.append(node)
-        return ShardLoad(replica.shard, raft.term, replica.space.state_bytes, replica.requests_received, heard)
+                live_voters.append(node)
+        return ShardLoad(replica.shard, raft.term, replica.space.state_bytes, replica.requests_received, live_voters)

@@ -115,7 +115,7 @@ def _wide_outage(cluster: ClusterView) -> str:
     if len({view.locality.host or view.name for view in silent}) <= 1 or len(silent) * 100 <= limit * len(counted):
         return ""
     return (
-        f"nothing is healed or balanced while more than {limit}% of the nodes are silent. If they are lost for good: "
+        f"nothing is healed or balanced while more than {limit}% of the nodes do not respond. If they are lost for good: "
         "`raftcache cluster set heal.limit 100%`"
     )
 
@@ -139,12 +139,12 @@ class _Planner:
         """The bytes that must still move off each node to restore its reserve of disk space. It is not positive if the
         node has enough.
         """
-        self._answering = {node for node, view in cluster.nodes.items() if view.responsive}
+        self._responsive = {node for node, view in cluster.nodes.items() if view.responsive}
         self._steady = {node for node, view in cluster.nodes.items() if view.health is NodeHealth.STEADY}
         self._eligible_nodes = {
             node for node in self._steady if cluster.nodes[node].accepts_replicas and not cluster.nodes[node].suspect
         }
-        """The nodes that may get replicas and leaders for the sake of balance: steady, willing, and without a recent
+        """The nodes that may get replicas and leaders for the sake of balance: steady, not drained or full, and without a recent
         failure of a replica.
         """
         self._busy_shards = {shard.shard for shard in cluster.shards if shard.busy}
@@ -181,7 +181,7 @@ class _Planner:
                     yield CancelMove(move.shard, move.source, move.target, reason)
                 elif move.target in shard.blocked:
                     yield CancelMove(
-                        move.shard, move.source, move.target, f"it waited in vain for {shard.blocked[move.target]}"
+                        move.shard, move.source, move.target, f"it timed out waiting for {shard.blocked[move.target]}"
                     )
 
     def heal(self) -> Decisions:
@@ -189,12 +189,12 @@ class _Planner:
         where that is impossible.
         """
         dead = {node for node, view in self._nodes.items() if view.health is NodeHealth.DEAD}
-        hurt = [
+        degraded = [
             shard for shard in self._shards if not shard.busy and (shard.stopped or not dead.isdisjoint(shard.voters))
         ]
-        willing = {node for node in self._answering if self._nodes[node].accepts_replicas}
+        accepting = {node for node in self._responsive if self._nodes[node].accepts_replicas}
         obstacles: dict[NodeId, str] = {}
-        for shard in sorted(hurt, key=_urgency):
+        for shard in sorted(degraded, key=_urgency):
             failed = [node for node in shard.voters if node in dead or node in shard.stopped]
             lost = next(
                 (node for node in failed if node not in shard.live_voters and not self._nodes[node].leaving), None
@@ -205,7 +205,7 @@ class _Planner:
                 obstacles[lost] = "healing is off: `raftcache cluster set heal on`"
             elif 2 * len(shard.live_voters) <= len(shard.voters):
                 obstacles[lost] = "their shards have no leader or no majority: bring their other nodes back"
-            elif (target := self._healing_target(shard, lost, willing)) is None:
+            elif (target := self._healing_target(shard, lost, accepting)) is None:
                 links = [waits_for for node, waits_for in sorted(shard.blocked.items()) if node not in shard.voters]
                 obstacles[lost] = (
                     f"they wait for {links[0]}"
@@ -279,23 +279,23 @@ class _Planner:
     def balance_replicas(self) -> Decisions:
         """Yields moves from the nodes with the most and largest replicas to those with the fewest."""
         scores = self._replicas
-        sources, takers = scores.ascending(self._answering), scores.ascending(self._eligible_nodes)
-        while sources and takers and self.moves < MOVES_MAX:
+        sources, targets = scores.ascending(self._responsive), scores.ascending(self._eligible_nodes)
+        while sources and targets and self.moves < MOVES_MAX:
             source = sources.pop()
             for number in scores.shards_on(source):
                 # Skip the catalog: it is small, and a new leader of it would have to observe all nodes from scratch.
                 if (
                     number == CATALOG_SHARD
-                    or not scores.move_improves(number, source, takers[0])
+                    or not scores.move_improves(number, source, targets[0])
                     or not self._may_move(number)
                 ):
                     continue
                 shard = self._by_id[number]
-                if (target := self._lighter_node(shard, source, takers)) is not None:
+                if (target := self._lighter_node(shard, source, targets)) is not None:
                     yield self._move(
                         shard, source, target, f"{self._describe_replicas(source)}, {self._describe_replicas(target)}"
                     )
-                    sources, takers = scores.ascending({*sources, source}), scores.ascending(self._eligible_nodes)
+                    sources, targets = scores.ascending({*sources, source}), scores.ascending(self._eligible_nodes)
                     break
                 yield None
             yield None
@@ -331,7 +331,7 @@ class _Planner:
         """Returns whether all voters of the shard respond, and the shard has neither a change in progress nor a
         decision in this plan.
         """
-        whole = len(shard.live_voters) == len(shard.voters) and self._answering.issuperset(shard.voters)
+        whole = len(shard.live_voters) == len(shard.voters) and self._responsive.issuperset(shard.voters)
         return whole and shard.shard not in self._busy_shards
 
     def _may_move(self, number: ShardId) -> bool:
@@ -381,18 +381,18 @@ class _Planner:
         beside = [node for node in shard.voters if node != source]
         return choose_node(self._localities, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
 
-    def _healing_target(self, shard: ShardView, lost: NodeId, willing: set[NodeId]) -> NodeId | None:
-        """Chooses the node among `willing` that should get the shard's replica from the node `lost`, or returns None if
+    def _healing_target(self, shard: ShardView, lost: NodeId, accepting: set[NodeId]) -> NodeId | None:
+        """Chooses the node among `accepting` that should get the shard's replica from the node `lost`, or returns None if
         none can.
 
         It prefers another healthy node, then `lost` itself if only its replica has stopped, then a node on which a
         replica failed recently.
         """
-        trusted = {node for node in willing if not self._nodes[node].suspect}
+        trusted = {node for node in accepting if not self._nodes[node].suspect}
         target = self._choose_target(shard, lost, trusted, spare_bytes=0)
-        if target is None and lost in willing and lost not in shard.blocked:
+        if target is None and lost in accepting and lost not in shard.blocked:
             return lost
-        return target if target is not None else self._choose_target(shard, lost, willing - trusted, spare_bytes=0)
+        return target if target is not None else self._choose_target(shard, lost, accepting - trusted, spare_bytes=0)
 
     def _lighter_node(self, shard: ShardView, source: NodeId, ascending: list[NodeId]) -> NodeId | None:
         """Returns the least loaded node of `ascending` to which moving the shard's replica from `source` improves the

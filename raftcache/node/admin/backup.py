@@ -57,9 +57,9 @@ REQUEST_TIMEOUT_NS: Final = 10_000 * MS
 class BackupAdmin:
     """Serves the admin calls that copy shards for a backup, and that restore a backup into a new cluster."""
 
-    def __init__(self, host: Node) -> None:
-        self._node = host
-        self._peers = PeerClient(host)
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._peers = PeerClient(node)
 
     # --- Saving -------------------------------------------------------------------------------------------------------
 

@@ -52,8 +52,8 @@ class ClusterBootstrap:
     member.
     """
 
-    def __init__(self, host: Node, peers: PeerClient) -> None:
-        self._node = host
+    def __init__(self, node: Node, peers: PeerClient) -> None:
+        self._node = node
         self._peers = peers
 
     async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
@@ -68,19 +68,18 @@ class ClusterBootstrap:
         Raises: `PreconditionFailed` if a node belongs to another cluster; `InvalidRequest` for invalid arguments;
         `Unavailable` or `OutcomeUnknown` if the call should be repeated.
         """
-        host = self._node
-        if host.initializing_cluster is not None:
+        if self._node.initializing_cluster is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
         members = await self._first_members(peer_addresses)
         plan = await self._plan_for(members, shards, for_restore=for_restore)
-        if host.initializing_cluster is not None:
+        if self._node.initializing_cluster is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
-        host.initializing_cluster = plan.cluster
-        own_steps = host.init_steps(plan)
+        self._node.initializing_cluster = plan.cluster
+        own_steps = self._node.init_steps(plan)
         try:
             payload = plan.encode()
             give_up_ns = (
-                host.clock.monotonic_ns() + INIT_NODE.timeout_ms * MS + INIT_SHARD_TIMEOUT_NS * len(plan.shards)
+                self._node.clock.monotonic_ns() + INIT_NODE.timeout_ms * MS + INIT_SHARD_TIMEOUT_NS * len(plan.shards)
             )
             failures: list[RaftCacheError] = []
 
@@ -93,7 +92,7 @@ class ClusterBootstrap:
             async def create_own_replicas() -> None:
                 try:
                     for shard in plan.shards.values():
-                        if shard.on_node(host.node) and not failures:
+                        if shard.on_node(self._node.node) and not failures:
                             next(own_steps, None)
                             await asyncio.sleep(0)
                 except RaftCacheError as error:
@@ -101,7 +100,7 @@ class ClusterBootstrap:
 
             async with asyncio.TaskGroup() as group:
                 for node, member in members.items():
-                    if node != host.node:
+                    if node != self._node.node:
                         # At the address where it answered just now: the plan may be older than its present port.
                         group.create_task(make(member.entry.peer_address), name=f"init of {node}")
                 group.create_task(create_own_replicas(), name="own replicas")
@@ -112,9 +111,9 @@ class ClusterBootstrap:
                 own_steps.throw(Unavailable("the init was given up"))
             raise
         else:
-            await wait_for_callback(partial(host.finish_init, own_steps))
+            await wait_for_callback(partial(self._node.finish_init, own_steps))
         finally:
-            host.initializing_cluster = None
+            self._node.initializing_cluster = None
         return plan.cluster
 
     async def _make_member(self, address: str, payload: bytes, give_up_ns: int) -> None:
@@ -162,12 +161,11 @@ class ClusterBootstrap:
         Raises: `PreconditionFailed` if a node belongs to another cluster, or an `init` with other options has begun;
         `InvalidRequest` if two nodes have the same name.
         """
-        host = self._node
         made = {member.cluster: member for member in members.values() if member.cluster is not None}
         if len(made) > 1:
             where = ", ".join(f"{member.address} to {cluster}" for cluster, member in sorted(made.items()))
             raise PreconditionFailed(f"these nodes belong to different clusters ({where}): leave some out")
-        plan = host.load_plan()
+        plan = self._node.load_plan()
         for cluster, member in made.items():
             if plan is None or plan.cluster != cluster:
                 plan = await self._plan_of(member)
@@ -181,11 +179,11 @@ class ClusterBootstrap:
                 return plan
             if made and plan.restoring != for_restore:
                 raise PreconditionFailed(
-                    f"an init of these nodes {'with' if plan.restoring else 'without'} --for-restore has begun: ask for the same"
+                    f"an init of these nodes {'with' if plan.restoring else 'without'} --for-restore has begun: repeat it with the same options"
                 )
             if made:
                 raise PreconditionFailed(
-                    f"an init of these nodes with {len(plan.shards) - 1} shards is under way: ask for as many"
+                    f"an init of these nodes with {len(plan.shards) - 1} shards is in progress: repeat it with that number of shards"
                 )
         names: dict[str, str] = {}
         for member in members.values():
@@ -195,12 +193,12 @@ class ClusterBootstrap:
                 )
         entries = [member.entry for member in members.values()]
         level = min(member.feature_level for member in members.values())
-        cluster = ClusterId(host.env.random.getrandbits(62) + 1)
+        cluster = ClusterId(self._node.env.random.getrandbits(62) + 1)
         shards = shards or pick_shards(list(members.values()))
-        plan = initial_metadata(cluster, entries, shards, session_limits(host.env.limits), feature_level=level)
+        plan = initial_metadata(cluster, entries, shards, session_limits(self._node.env.limits), feature_level=level)
         if for_restore:
-            plan = submit_job(plan, RESTORE_AWAITED, OPERATOR, host.clock.wall_ms())
-        host.save_plan(plan)
+            plan = submit_job(plan, RESTORE_AWAITED, OPERATOR, self._node.clock.wall_ms())
+        self._node.save_plan(plan)
         return plan
 
     async def _plan_of(self, member: NodeIdentity) -> ClusterMetadata | None:

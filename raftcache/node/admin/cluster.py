@@ -66,16 +66,20 @@ class ClusterAdmin:
     jobs, namespaces, backups and diagnostics.
     """
 
-    def __init__(self, host: Node) -> None:
-        self._node = host
-        self._peers = PeerClient(host)
-        self.diagnostics = DiagnosticsAdmin(host)
-        self.namespaces = NamespaceAdmin(host)
-        self.jobs = JobAdmin(host, self.cluster)
-        self.backups = BackupAdmin(host)
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._peers = PeerClient(node)
+        self.diagnostics = DiagnosticsAdmin(node)
+        self.namespaces = NamespaceAdmin(node)
+        self.jobs = JobAdmin(node, self.cluster)
+        self.backups = BackupAdmin(node)
 
     async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
-        """See `ClusterBootstrap.init`."""
+        """Creates a cluster of the nodes at `peer_addresses`, which must include this node, and returns its id.
+
+        With `shards` 0 it chooses the number of shards. With `for_restore` the cluster refuses clients until a backup is
+        restored into it. A repeated call continues an interrupted one. `ClusterBootstrap.init` lists the errors.
+        """
         return await ClusterBootstrap(self._node, self._peers).init(peer_addresses, shards, for_restore=for_restore)
 
     # --- Status -------------------------------------------------------------------------------------------------------
@@ -320,7 +324,7 @@ class ClusterAdmin:
             raise InvalidRequest(f"there is no shard {shard}; `raftcache shard list` names them")
         listed = _shard_info(await self.cluster(), shard)
         if listed.leader == NO_REPLICA:
-            raise Unavailable(f"shard {shard} has no leader to hand over")
+            raise Unavailable(f"shard {shard} has no leader, so its leadership cannot be transferred")
         if target is not None and listed.leader_node == target:
             return f"node {engine.metadata.display_name(target)} leads shard {shard} already"
         to = await self._peers.call(listed.leader_node, TRANSFER_LEADER, TransferLeaderRequest(shard, target))
@@ -331,7 +335,7 @@ class ClusterAdmin:
             if now.leader == to:
                 return f"node {engine.metadata.display_name(now.leader_node)} leads shard {shard} now (term {now.term})"
         raise OutcomeUnknown(
-            f"shard {shard}: replica {to} was told to take over and has not within {TRANSFER_TIMEOUT_NS // MS} ms"
+            f"shard {shard}: replica {to} was told to take over, and has not become the leader within {TRANSFER_TIMEOUT_NS // MS} ms"
         )
 
 
@@ -378,7 +382,7 @@ def _shard_info(info: ClusterInfo, shard: ShardId) -> ShardInfo:
     """Returns the status of one shard. Raises: `Unavailable` if the cluster's status does not have that shard yet."""
     found = next((each for each in info.shards if each.shard == shard), None)
     if found is None:
-        raise Unavailable(f"shard {shard} is not in the cluster metadata of epoch {info.epoch}; ask again")
+        raise Unavailable(f"shard {shard} is not in the cluster metadata of epoch {info.epoch}; try again")
     return found
 
 

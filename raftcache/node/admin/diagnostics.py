@@ -16,9 +16,9 @@ from raftcache.telemetry.journal import BYTES_MAX, newest_lines
 class DiagnosticsAdmin:
     """Serves the admin calls behind `raftcache events` and `raftcache doctor`."""
 
-    def __init__(self, host: Node) -> None:
-        self._node = host
-        self._peers = PeerClient(host)
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._peers = PeerClient(node)
 
     async def events(self, wanted: EventFilter) -> tuple[list[JournalEvent], list[str]]:
         """Returns the cluster's newest events that match `wanted`, oldest first, and the names of the nodes that did

@@ -65,23 +65,23 @@ class EventReplicator:
     queries for events.
     """
 
-    def __init__(self, host: Node, journal: EventJournal) -> None:
-        self._node = host
+    def __init__(self, node: Node, journal: EventJournal) -> None:
+        self._node = node
         self._journal = journal
         self._keepers: dict[NodeId, _KeeperProgress] = {}
-        host.env.rpc.serve(LIST_EVENTS, journal.select)
-        host.env.rpc.serve(STORE_EVENTS, self._on_page)
+        node.env.rpc.serve(LIST_EVENTS, journal.select)
+        node.env.rpc.serve(STORE_EVENTS, self._on_page)
 
     def tick(self) -> None:
         """Sends one page of events to each keeper node that lacks some. It must be called once a second."""
         self._journal.end_round()
-        host, engine = self._node, self._node.engine
+        engine = self._node.engine
         if engine is None:
             return
-        others = [node for node in keeper_nodes(engine.metadata) if node != host.node]
+        others = [node for node in keeper_nodes(engine.metadata) if node != self._node.node]
         self._keepers = {node: self._keepers.get(node) or _KeeperProgress() for node in others}
         for node, keeper in self._keepers.items():
-            if keeper.version != self._journal.version and not keeper.in_flight and host.network.connected(node):
+            if keeper.version != self._journal.version and not keeper.in_flight and self._node.network.connected(node):
                 self._send_page(node, keeper)
 
     def _send_page(self, node: NodeId, keeper: _KeeperProgress) -> None:

@@ -132,7 +132,7 @@ def _node_findings(node: NodeId, name: str, status: NodeStatus) -> Iterator[Find
     for code, text in found:
         yield Finding(code, f"node {name}: {text}", node, since_ms=_earliest_onset([status], code))
     if outpaced_ms := status.outpaced_latency_ms:
-        text = f"node {name} leaves the leading to faster disks: each write to its log takes {outpaced_ms} ms"
+        text = f"node {name} transfers its leaderships to nodes with faster disks: each write to its log takes {outpaced_ms} ms"
         yield Finding("disk_outpaced", text, node, since_ms=_earliest_onset([status], "disk_slow"))
     for absent in status.unopened:
         shard = absent.shard

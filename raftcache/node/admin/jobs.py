@@ -29,9 +29,9 @@ from raftcache.shard.rpc.bootstrap import IDENTIFY_NODE
 class JobAdmin:
     """Serves the admin calls that submit, list and cancel jobs. A job is the record of one change of the cluster."""
 
-    def __init__(self, host: Node, cluster: Callable[[], Awaitable[ClusterInfo]]) -> None:
-        self._node = host
-        self._peers = PeerClient(host)
+    def __init__(self, node: Node, cluster: Callable[[], Awaitable[ClusterInfo]]) -> None:
+        self._node = node
+        self._peers = PeerClient(node)
         self._cluster = cluster
 
     async def list_jobs(self, *, ended: bool = False) -> list[Job]:
@@ -106,16 +106,16 @@ class JobAdmin:
             return submit_result(job, before, dry_run=dry_run)
         return SubmitResult(f"{spec.describe(after.short_name)}: nothing to do")
 
-    async def record_rolling_restart(self, roll: RollingRestartSpec, *, note: str, finished: bool) -> Job:
+    async def record_rolling_restart(self, restart: RollingRestartSpec, *, note: str, finished: bool) -> Job:
         """Records the progress of a rolling restart or upgrade, and returns its job.
 
         Raises: `PreconditionFailed` if the job was cancelled, or another command drives a rolling restart.
         """
         record = partial(
-            record_rolling_restart, restart=roll, note=note, finished=finished, now_ms=self._node.clock.wall_ms()
+            record_rolling_restart, restart=restart, note=note, finished=finished, now_ms=self._node.clock.wall_ms()
         )
-        job = find_rolling_restart(await self._peers.update_metadata(record), roll.runner)
-        assert job is not None, f"runner {roll.runner} has no job"
+        job = find_rolling_restart(await self._peers.update_metadata(record), restart.runner)
+        assert job is not None, f"runner {restart.runner} has no job"
         return job
 
     async def cancel(self, job_id: int, *, dry_run: bool = False) -> Job:

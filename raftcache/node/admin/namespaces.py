@@ -29,9 +29,9 @@ PROPAGATION_TIMEOUT_NS: Final = 5_000 * MS
 class NamespaceAdmin:
     """Serves the admin calls that create, change, drop and list namespaces."""
 
-    def __init__(self, host: Node) -> None:
-        self._node = host
-        self._peers = PeerClient(host)
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._peers = PeerClient(node)
 
     async def create(self, name: str, settings: NamespaceChange) -> str:
         """Creates a namespace, waits until the nodes and shards know it, and returns a message for the operator.

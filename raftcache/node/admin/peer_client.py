@@ -123,7 +123,7 @@ class PeerClient:
         try:
             there = await self._identify_at(advertised)
         except (InvalidRequest, PreconditionFailed, Unavailable, OutcomeUnknown) as error:
-            raise InvalidRequest(f"{hint}, and there nobody answers: {error.message}") from error
+            raise InvalidRequest(f"{hint}, but no node answers there: {error.message}") from error
         if there.entry.node != found.entry.node:
             raise InvalidRequest(f"{hint}, and there node {there.entry.node} answers")
         return found
@@ -136,7 +136,7 @@ class PeerClient:
             response = await self.call_address(address, IDENTIFY_NODE, None)
         except IdentityMismatch as refusal:
             raise PreconditionFailed(
-                f"the node at {address} cannot be taken in: {refusal.message}. "
+                f"the node at {address} cannot join: {refusal.message}. "
                 "Check the address; if it is right, start that node on an empty data directory"
             ) from refusal
         except DeadlineExpired as silence:

@@ -21,23 +21,23 @@ from raftcache.errors import PreconditionFailed
 from raftcache.shard.settings import MIB
 from tests.framework.nodes.balanced_cluster import cluster as running_cluster
 from tests.framework.nodes.cluster import SHARD, administer
-from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, file
+from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, submit
 
 SIZES = {ONE: 100 * MIB, TWO: 100 * MIB}
 REPLICA_BYTES = STATE_COPIES * 100 * MIB
 ROOM_FOR_ONE = REPLICA_BYTES + MIB
 
 
-def check(directory: ClusterMetadata, spec: JobSpec, free_bytes: dict[int, int]) -> None:
+def check(metadata: ClusterMetadata, spec: JobSpec, free_bytes: dict[int, int]) -> None:
     """Checks the submission of `spec` in a cluster with two shards of 100 MiB."""
-    check_disk_space(before=directory, after=file(directory, spec), space=SpaceUsage(free_bytes, SIZES))
+    check_disk_space(before=metadata, after=submit(metadata, spec), space=SpaceUsage(free_bytes, SIZES))
 
 
 @pytest.mark.parametrize("dry_run", [False, True])
 @pytest.mark.parametrize("lack", ["disk_free", "memory_free"])
 @pytest.mark.parametrize("command", ["decommission", "move", "add", "replace"])
 def test_no_job_is_submitted_whose_only_receiver_is_full(command: str, lack: str, dry_run: bool) -> None:
-    """Each command that copies replicas refuses, and leaves the directory as it was."""
+    """Each command that copies replicas refuses, and leaves the metadata as it was."""
     nodes = running_cluster()
     setattr(nodes[4], lack, 0)
     nodes.tick(10)
@@ -48,12 +48,12 @@ def test_no_job_is_submitted_whose_only_receiver_is_full(command: str, lack: str
         "add": lambda: asked.change_replicas(ReplicaChangeSpec(SHARD, "add", D), dry_run=dry_run),
         "replace": lambda: asked.node_replace([C], nodes[4].address, dry_run=dry_run, force=True),
     }
-    with pytest.raises(PreconditionFailed, match=r"no room for the replicas of (shard 1|shards 0-1),"):
+    with pytest.raises(PreconditionFailed, match=r"not enough space for the replicas of (shard 1|shards 0-1),"):
         administer(nodes, calls[command]())
     assert epoch == nodes[1].engine.metadata.epoch
 
 
-def test_a_fresh_successor_needs_room_for_the_measured_shards() -> None:
+def test_a_fresh_successor_needs_space_for_the_measured_shards() -> None:
     """It is no member yet and its disk is not full, but has less room than the lost node's data takes."""
     nodes = running_cluster(spares=0)
     nodes.put(nodes.make_leader(nodes[1]), b"k")
@@ -65,66 +65,66 @@ def test_a_fresh_successor_needs_room_for_the_measured_shards() -> None:
         administer(nodes, nodes[1].administration.node_replace([C], fresh.address))
 
 
-def test_a_decommission_needs_room_for_all_its_replicas() -> None:
+def test_a_decommission_needs_space_for_all_its_replicas() -> None:
     """Two nodes with room for one replica each are enough, unless they share a disk."""
     free_bytes = {D: ROOM_FOR_ONE, E: ROOM_FOR_ONE}
     check(cluster(), DecommissionSpec((A,)), free_bytes)
     with pytest.raises(PreconditionFailed, match="shard 2, which take 300 MiB"):
-        check(file(cluster(), LabelSpec((D, E), {"host": "h"})), DecommissionSpec((A,)), free_bytes)
+        check(submit(cluster(), LabelSpec((D, E), {"host": "h"})), DecommissionSpec((A,)), free_bytes)
     with pytest.raises(PreconditionFailed, match="shard 2, which take 300 MiB"):
         check(cluster(), ReplaceSpec(A, D), free_bytes)
 
 
 @pytest.mark.parametrize("begun", [False, True])
-def test_room_that_an_older_job_needs_is_not_promised_again(begun: bool) -> None:
+def test_space_that_an_older_job_needs_is_not_promised_again(begun: bool) -> None:
     """The older move counts once, whether it is queued or running."""
-    directory = file(cluster(), ReplicaChangeSpec(ONE, "move", A, D))
+    metadata = submit(cluster(), ReplicaChangeSpec(ONE, "move", A, D))
     if begun:
-        directory = advance_jobs(directory, NodeConditions(2, set(directory.nodes)))
-    check(directory, ReplicaChangeSpec(TWO, "move", A, D), {D: REPLICA_BYTES + ROOM_FOR_ONE})
+        metadata = advance_jobs(metadata, NodeConditions(2, set(metadata.nodes)))
+    check(metadata, ReplicaChangeSpec(TWO, "move", A, D), {D: REPLICA_BYTES + ROOM_FOR_ONE})
     with pytest.raises(PreconditionFailed, match="shard 2"):
-        check(directory, ReplicaChangeSpec(TWO, "move", A, D), {D: ROOM_FOR_ONE})
+        check(metadata, ReplicaChangeSpec(TWO, "move", A, D), {D: ROOM_FOR_ONE})
 
 
 def test_an_older_job_that_no_longer_fits_does_not_refuse_a_new_one() -> None:
     """The receiver of a queued move has become full, and the new move goes elsewhere."""
     check(
-        file(cluster(), ReplicaChangeSpec(ONE, "move", A, D)),
+        submit(cluster(), ReplicaChangeSpec(ONE, "move", A, D)),
         ReplicaChangeSpec(TWO, "move", A, E),
         {D: 0, E: ROOM_FOR_ONE},
     )
 
 
-def test_a_job_that_is_being_cancelled_needs_no_room_for_what_it_has_not_begun() -> None:
+def test_a_job_that_is_being_cancelled_needs_no_space_for_what_it_has_not_begun() -> None:
     """The decommission is taking back one of its two moves, and will never begin the other."""
-    directory = file(cluster(empty=1), DecommissionSpec((A,)))
-    directory = advance_jobs(
-        directory, replace(NodeConditions(2, set(directory.nodes)), space=SpaceUsage({D: ROOM_FOR_ONE}, SIZES))
+    metadata = submit(cluster(empty=1), DecommissionSpec((A,)))
+    metadata = advance_jobs(
+        metadata, replace(NodeConditions(2, set(metadata.nodes)), space=SpaceUsage({D: ROOM_FOR_ONE}, SIZES))
     )
-    (job,) = directory.open_jobs()
-    directory = cancel_job(directory, job.id, 3, "")
-    assert JobState.CANCELLING is directory.jobs[job.id].state
-    check(directory, ReplicaChangeSpec(TWO, "move", B, D), {D: ROOM_FOR_ONE})
+    (job,) = metadata.open_jobs()
+    metadata = cancel_job(metadata, job.id, 3, "")
+    assert JobState.CANCELLING is metadata.jobs[job.id].state
+    check(metadata, ReplicaChangeSpec(TWO, "move", B, D), {D: ROOM_FOR_ONE})
 
 
-def test_a_move_in_progress_is_no_lack_of_room() -> None:
+def test_a_move_in_progress_is_no_lack_of_space() -> None:
     """Its shard has replicas on all four nodes for the moment."""
-    directory = file(cluster(empty=1), ReplicaChangeSpec(ONE, "move", A, D))
+    metadata = submit(cluster(empty=1), ReplicaChangeSpec(ONE, "move", A, D))
     check(
-        advance_jobs(directory, NodeConditions(2, set(directory.nodes))), DecommissionSpec((B,)), {D: 3 * REPLICA_BYTES}
+        advance_jobs(metadata, NodeConditions(2, set(metadata.nodes))), DecommissionSpec((B,)), {D: 3 * REPLICA_BYTES}
     )
 
 
-def test_a_drain_needs_a_voter_with_room_to_lead() -> None:
+def test_a_drain_needs_a_voter_with_space_to_lead() -> None:
     """A full node accepts no leadership, so the drain would never end."""
     check(cluster(), DrainSpec((A,)), {B: 0, C: 1})
-    with pytest.raises(PreconditionFailed, match="shards 0-2 have no room"):
+    with pytest.raises(PreconditionFailed, match="shards 0-2 are out of disk space"):
         check(cluster(), DrainSpec((A,)), {B: 0, C: 0})
 
 
 def test_a_running_decommission_fills_no_disk() -> None:
     """The only receiver has room for one more replica, so the other one waits."""
-    directory = file(cluster(empty=1), DecommissionSpec((A,)))
-    facts = replace(NodeConditions(2, set(directory.nodes)), space=SpaceUsage({D: ROOM_FOR_ONE}, SIZES))
-    shards = advance_jobs(directory, facts).shards
+    metadata = submit(cluster(empty=1), DecommissionSpec((A,)))
+    facts = replace(NodeConditions(2, set(metadata.nodes)), space=SpaceUsage({D: ROOM_FOR_ONE}, SIZES))
+    shards = advance_jobs(metadata, facts).shards
     assert (D, None) == (shards[ONE].receiving_node(), shards[TWO].receiving_node())

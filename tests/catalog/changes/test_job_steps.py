@@ -30,32 +30,32 @@ from raftcache.catalog.restore import RestoreSpec, RestoreStage
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 from raftcache.raft.messages import Configuration
-from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, file
+from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, submit
 from tests.simulation.zoo import broken
 
 MOVE = ReplicaChangeSpec(ONE, "move", A, D)
 
 
-def step(directory: ClusterMetadata, *dead: NodeId, gone: bool = False) -> ClusterMetadata:
-    return advance_jobs(directory, NodeConditions(2, set(directory.nodes) - set(dead), set(dead if gone else ())))
+def step(metadata: ClusterMetadata, *dead: NodeId, gone: bool = False) -> ClusterMetadata:
+    return advance_jobs(metadata, NodeConditions(2, set(metadata.nodes) - set(dead), set(dead if gone else ())))
 
 
-def carried_out(directory: ClusterMetadata) -> ClusterMetadata:
+def carried_out(metadata: ClusterMetadata) -> ClusterMetadata:
     """As the leaders of all shards would."""
-    for shard in directory.shards.values():
+    for shard in metadata.shards.values():
         if shard.change is not None:
             voters = tuple(sorted(r.replica for r in shard.replicas if r.replica != shard.change.leaving))
-            directory = with_change_finished(
-                directory, shard_id=shard.shard, change=shard.change, members=Configuration(voters)
+            metadata = with_change_finished(
+                metadata, shard_id=shard.shard, change=shard.change, members=Configuration(voters)
             )
-    return directory
+    return metadata
 
 
-def receivers(directory: ClusterMetadata) -> list[NodeId]:
-    return [node for shard in directory.shards.values() if (node := shard.receiving_node())]
+def receivers(metadata: ClusterMetadata) -> list[NodeId]:
+    return [node for shard in metadata.shards.values() if (node := shard.receiving_node())]
 
 
-def test_every_kind_of_job_survives_the_directorys_format() -> None:
+def test_every_kind_of_job_survives_the_metadata_format() -> None:
     """With the labels and states that it gives to nodes."""
     specs = (
         MOVE,
@@ -65,20 +65,20 @@ def test_every_kind_of_job_survives_the_directorys_format() -> None:
         DecommissionSpec((C,)),
         ReplaceSpec(A, E),
     )
-    directory = step(file(cluster(), *specs, RestoreSpec(7, 8, RestoreStage.LOADING)))
-    read = ClusterMetadata.decode(directory.encode(), 1)
-    assert (directory, 7, True) == (read, len(read.jobs), read.restoring)
+    metadata = step(submit(cluster(), *specs, RestoreSpec(7, 8, RestoreStage.LOADING)))
+    read = ClusterMetadata.decode(metadata.encode(), 1)
+    assert (metadata, 7, True) == (read, len(read.jobs), read.restoring)
 
 
 def test_a_job_with_a_key_is_submitted_once_even_after_it_was_undone() -> None:
     """A script's late retry must not drain the node again. Without a key, only an open job is recognised."""
     mine = JobOrigin(key="ticket-7")
-    once = file(cluster(), DrainSpec((A,)), origin=mine)
-    assert once is file(once, DrainSpec((A,)))
-    undone = step(file(once, UndrainSpec((A,))))
-    assert ([], undone) == (undone.open_jobs(), file(undone, DrainSpec((A,)), origin=mine))
+    once = submit(cluster(), DrainSpec((A,)), origin=mine)
+    assert once is submit(once, DrainSpec((A,)))
+    undone = step(submit(once, UndrainSpec((A,))))
+    assert ([], undone) == (undone.open_jobs(), submit(undone, DrainSpec((A,)), origin=mine))
     with pytest.raises(PreconditionFailed, match="choose another one"):
-        file(undone, DrainSpec((B,)), origin=mine)
+        submit(undone, DrainSpec((B,)), origin=mine)
 
 
 @pytest.mark.parametrize(
@@ -98,59 +98,59 @@ def test_a_job_with_a_key_is_submitted_once_even_after_it_was_undone() -> None:
 )
 def test_the_second_of_two_operators_is_refused(first: JobSpec, second: JobSpec, why: str) -> None:
     """Each of the two jobs is fine alone."""
-    file(cluster(), second)
-    directory = file(cluster(), first)
+    submit(cluster(), second)
+    metadata = submit(cluster(), first)
     with pytest.raises(PreconditionFailed, match=why):
-        file(directory, second)
+        submit(metadata, second)
 
 
 @pytest.mark.parametrize(
     "spec", [DrainSpec(()), DrainSpec((NodeId(9),)), LabelSpec((A,), {"row": "1"}), LabelSpec((A,), {"zone": "a\n"})]
 )
 def test_nonsense_is_refused(spec: JobSpec) -> None:
-    """Nothing of it reaches the directory."""
+    """Nothing of it reaches the metadata."""
     with pytest.raises(InvalidRequest):
-        file(cluster(), spec)
+        submit(cluster(), spec)
 
 
 def test_decommission_moves_each_replica_once_within_the_limit() -> None:
     """Three of ten nodes go. The others end level, and no shard has two replicas on a host at any time."""
     leaving, host = (A, B, C), (NodeId(9), NodeId(10))
-    directory = file(cluster(shards=79, full=8), LabelSpec(host, {"host": "h"}), DecommissionSpec(leaving))
-    first_replica = directory.next_replica
+    metadata = submit(cluster(shards=79, full=8), LabelSpec(host, {"host": "h"}), DecommissionSpec(leaving))
+    first_replica = metadata.next_replica
     for _ in range(20):
-        directory = step(directory)
-        assert directory is step(directory), "jobs that wait write nothing"
-        assert len(receivers(directory)) <= directory.settings.jobs_moves_max
-        assert not any(all(map(shard.on_node, host)) for shard in directory.shards.values())
-        directory = carried_out(directory)
-    held = Counter(r.node for shard in directory.shards.values() for r in shard.voters())
-    assert ("done", 90, 90) == (directory.jobs[2].state, directory.jobs[2].done, directory.next_replica - first_replica)
-    assert (240, set(range(4, 11))) == (held.total(), set(directory.nodes))
+        metadata = step(metadata)
+        assert metadata is step(metadata), "jobs that wait write nothing"
+        assert len(receivers(metadata)) <= metadata.settings.jobs_moves_max
+        assert not any(all(map(shard.on_node, host)) for shard in metadata.shards.values())
+        metadata = carried_out(metadata)
+    held = Counter(r.node for shard in metadata.shards.values() for r in shard.voters())
+    assert ("done", 90, 90) == (metadata.jobs[2].state, metadata.jobs[2].done, metadata.next_replica - first_replica)
+    assert (240, set(range(4, 11))) == (held.total(), set(metadata.nodes))
     assert max(held.values()) <= 1.2 * 240 / 7
 
 
 def test_single_moves_go_first_and_a_stuck_one_blocks_nobody() -> None:
     """Healing must wait neither for a whole decommission, nor for the very node that has died."""
-    directory = step(file(with_setting(cluster(), "jobs.moves-max", "1"), DecommissionSpec((C,)), MOVE))
-    assert ([D], WAITS_FOR_MOVE_SLOT) == (receivers(directory), directory.jobs[1].note)
-    directory = step(directory, D)
-    assert ([E, D], "node n4 to answer") == (receivers(directory), directory.jobs[2].note)
+    metadata = step(submit(with_setting(cluster(), "jobs.moves-max", "1"), DecommissionSpec((C,)), MOVE))
+    assert ([D], WAITS_FOR_MOVE_SLOT) == (receivers(metadata), metadata.jobs[1].note)
+    metadata = step(metadata, D)
+    assert ([E, D], "node n4 to answer") == (receivers(metadata), metadata.jobs[2].note)
 
 
 def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
     """A single move ends, and a decommission chooses another node."""
-    directory = step(file(cluster(), MOVE, DecommissionSpec((C,))), E)
-    assert [D, D, D] == receivers(directory)
-    directory = step(carried_out(step(directory, D, gone=True)), D, gone=True)
-    assert [E, E, E] == receivers(directory)
-    assert ("cancelled", "node n4 is down, full or stuck") == (directory.jobs[1].state, directory.jobs[1].note)
+    metadata = step(submit(cluster(), MOVE, DecommissionSpec((C,))), E)
+    assert [D, D, D] == receivers(metadata)
+    metadata = step(carried_out(step(metadata, D, gone=True)), D, gone=True)
+    assert [E, E, E] == receivers(metadata)
+    assert ("cancelled", "node n4 is down, full or stuck") == (metadata.jobs[1].state, metadata.jobs[1].note)
 
 
 def test_a_queued_job_is_checked_again_when_it_begins() -> None:
     """Meanwhile its target has left, and another voter has died."""
-    directory = step(without_node(file(cluster(), MOVE, ReplicaChangeSpec(TWO, "remove", A)), D), B)
-    assert ["failed", "failed"] == [job.state for job in directory.jobs.values()]
+    metadata = step(without_node(submit(cluster(), MOVE, ReplicaChangeSpec(TWO, "remove", A)), D), B)
+    assert ["failed", "failed"] == [job.state for job in metadata.jobs.values()]
 
 
 @pytest.mark.interpreted
@@ -162,73 +162,73 @@ def test_build_that_trusts_a_queued_removal_is_caught() -> None:
 
 def test_a_shard_without_a_majority_waits() -> None:
     """And says so. When it can go on, the dead replica moves first."""
-    directory = step(file(cluster(), DecommissionSpec((A, B))), B, C)
-    assert ([], "a majority of shard 0 to answer") == (receivers(directory), directory.jobs[1].note)
-    assert [] == carried_out(step(directory, B)).shards_on((B,))
+    metadata = step(submit(cluster(), DecommissionSpec((A, B))), B, C)
+    assert ([], "a majority of shard 0 to answer") == (receivers(metadata), metadata.jobs[1].note)
+    assert [] == carried_out(step(metadata, B)).shards_on((B,))
 
 
 def test_a_cancelled_decommission_keeps_what_has_moved() -> None:
     """The node is active at once, and the job ends when its last move is undone."""
-    directory = file(with_setting(cluster(), "jobs.moves-max", "1"), DecommissionSpec((A,)))
-    directory = step(cancel_job(step(carried_out(step(directory))), 1, 3))
-    assert ("cancelling", NodeState.ACTIVE) == (directory.jobs[1].state, directory.nodes[A].state)
-    directory = step(carried_out(directory))
-    assert ("cancelled", 1, 2) == (directory.jobs[1].state, directory.jobs[1].done, len(directory.shards_on((A,))))
-    assert directory is cancel_job(directory, 1, 4)
+    metadata = submit(with_setting(cluster(), "jobs.moves-max", "1"), DecommissionSpec((A,)))
+    metadata = step(cancel_job(step(carried_out(step(metadata))), 1, 3))
+    assert ("cancelling", NodeState.ACTIVE) == (metadata.jobs[1].state, metadata.nodes[A].state)
+    metadata = step(carried_out(metadata))
+    assert ("cancelled", 1, 2) == (metadata.jobs[1].state, metadata.jobs[1].done, len(metadata.shards_on((A,))))
+    assert metadata is cancel_job(metadata, 1, 4)
 
 
 def test_what_cannot_be_taken_back_refuses_a_cancel() -> None:
     """A removal that has begun, and whatever has ended."""
-    directory = step(file(cluster(), ReplicaChangeSpec(ONE, "remove", A)))
-    for late, why in ((directory, "last step"), (carried_out(directory), "ended already: done")):
+    metadata = step(submit(cluster(), ReplicaChangeSpec(ONE, "remove", A)))
+    for late, why in ((metadata, "last step"), (carried_out(metadata), "ended already: done")):
         with pytest.raises(PreconditionFailed, match=why):
             cancel_job(late, 1, 3)
 
 
 def test_a_change_without_a_job_gets_one() -> None:
     """So operators see a leader's repair, and can cancel it."""
-    directory = step(with_replica_change(cluster(), ONE, action="move", node=A, target=D))
-    assert [(MOVE, "cluster")] == [(job.spec, job.origin.by) for job in directory.open_jobs()]
+    metadata = step(with_replica_change(cluster(), ONE, action="move", node=A, target=D))
+    assert [(MOVE, "cluster")] == [(job.spec, job.origin.by) for job in metadata.open_jobs()]
 
 
 def test_the_history_is_bounded_and_keeps_what_matters() -> None:
     """The planner pushes out no job of an operator, and nothing pushes out a cancelled restore, which keeps the cluster closed."""
-    directory = cancel_job(file(cluster(), RestoreSpec(7, 8, RestoreStage.LOADING)), 1, 0)
+    metadata = cancel_job(submit(cluster(), RestoreSpec(7, 8, RestoreStage.LOADING)), 1, 0)
     for by in ("operator", "planner"):
-        directory = file(
-            directory, *[LabelSpec((A,), {"rack": f"r{n}"}) for n in range(HISTORY_MAX + 5)], origin=JobOrigin(by)
+        metadata = submit(
+            metadata, *[LabelSpec((A,), {"rack": f"r{n}"}) for n in range(HISTORY_MAX + 5)], origin=JobOrigin(by)
         )
     assert {"operator": HISTORY_MAX + 1, "planner": HISTORY_MAX} == Counter(
-        job.origin.by for job in directory.jobs.values()
+        job.origin.by for job in metadata.jobs.values()
     )
-    assert directory.restoring
+    assert metadata.restoring
 
 
 def test_the_job_of_a_dead_node_overtakes_that_of_a_live_one() -> None:
     """The planner does not heal a leaving node, so its shards would lack a replica for as long as the older job takes."""
-    directory = file(with_setting(cluster(), "jobs.moves-max", "1"), ReplaceSpec(A, D), ReplaceSpec(B, E))
-    assert ([D], [E]) == (receivers(step(directory)), receivers(step(directory, B)))
+    metadata = submit(with_setting(cluster(), "jobs.moves-max", "1"), ReplaceSpec(A, D), ReplaceSpec(B, E))
+    assert ([D], [E]) == (receivers(step(metadata)), receivers(step(metadata, B)))
 
 
 def test_a_node_that_left_and_joined_again_is_no_part_of_its_old_job() -> None:
     """The job would move its replicas to itself."""
-    directory = file(cluster(), DecommissionSpec((A, D)))
-    directory = with_node(without_node(directory, D), cluster().nodes[D])
+    metadata = submit(cluster(), DecommissionSpec((A, D)))
+    metadata = with_node(without_node(metadata, D), cluster().nodes[D])
     for _ in range(2):
-        directory = carried_out(step(directory, E))
-    assert ("done", {B, C, D, E}) == (directory.jobs[1].state, set(directory.nodes))
+        metadata = carried_out(step(metadata, E))
+    assert ("done", {B, C, D, E}) == (metadata.jobs[1].state, set(metadata.nodes))
 
 
 def test_an_addition_on_a_node_that_is_gone_is_given_up_unless_it_is_a_repair() -> None:
     """Its shard could never be healed. A repair is the only record that a voter is missing."""
-    directory = with_replica_change(file(cluster(), ReplicaChangeSpec(ONE, "add", D)), TWO, action="add", node=D)
-    assert ["cancelling", "running"] == [job.state for job in step(step(directory), D, gone=True).open_jobs()]
+    metadata = with_replica_change(submit(cluster(), ReplicaChangeSpec(ONE, "add", D)), TWO, action="add", node=D)
+    assert ["cancelling", "running"] == [job.state for job in step(step(metadata), D, gone=True).open_jobs()]
 
 
 def test_a_cancelled_drain_leaves_a_later_decommission_alone() -> None:
     """The node would stay, and the decommission count as done."""
     assert (
-        NodeState.LEAVING is cancel_job(file(cluster(), DrainSpec((A,)), DecommissionSpec((A,))), 1, 2).nodes[A].state
+        NodeState.LEAVING is cancel_job(submit(cluster(), DrainSpec((A,)), DecommissionSpec((A,))), 1, 2).nodes[A].state
     )
 
 
@@ -237,7 +237,7 @@ def test_a_cancelled_drain_leaves_a_later_decommission_alone() -> None:
 )
 def test_stuck_moves_leave_one_slot_to_healing(healing: list[JobSpec]) -> None:
     """A learner that only its leader cannot reach looks healthy to the catalog. A limit of 0 still pauses everything."""
-    stuck = file(step(file(with_setting(cluster(shards=3), "jobs.moves-max", "1"), MOVE)), *healing)
+    stuck = submit(step(submit(with_setting(cluster(shards=3), "jobs.moves-max", "1"), MOVE)), *healing)
     assert 1 == len(receivers(step(stuck)))
     assert 2 == len(receivers(step(step(stuck, B), B)))
     assert 1 == len(receivers(step(with_setting(stuck, "jobs.moves-max", "0"), B)))
@@ -245,56 +245,56 @@ def test_stuck_moves_leave_one_slot_to_healing(healing: list[JobSpec]) -> None:
 
 def test_a_job_that_is_being_cancelled_does_not_stand_for_a_new_one() -> None:
     """The operator would be told that the node leaves, and it would stay."""
-    directory = file(cancel_job(step(file(cluster(), DecommissionSpec((A,)))), 1, 3), DecommissionSpec((A,)))
-    assert ["cancelling", "queued"] == [job.state for job in directory.open_jobs()]
-    assert NodeState.LEAVING is directory.nodes[A].state
+    metadata = submit(cancel_job(step(submit(cluster(), DecommissionSpec((A,)))), 1, 3), DecommissionSpec((A,)))
+    assert ["cancelling", "queued"] == [job.state for job in metadata.open_jobs()]
+    assert NodeState.LEAVING is metadata.nodes[A].state
 
 
 def test_a_restore_that_is_loaded_refuses_a_cancel() -> None:
     """Some shards may have left their restore."""
     with pytest.raises(PreconditionFailed, match="last step"):
-        cancel_job(file(cluster(), RestoreSpec(7, 8, RestoreStage.LOADED)), 1, 2)
+        cancel_job(submit(cluster(), RestoreSpec(7, 8, RestoreStage.LOADED)), 1, 2)
 
 
 def test_only_a_move_may_go_to_a_host_that_has_a_replica() -> None:
     """Its source is that replica. After an addition the host would have two."""
-    directory = file(cluster(), LabelSpec((A, D), {"host": "h"}))
-    assert [D] == receivers(step(file(directory, MOVE)))
+    metadata = submit(cluster(), LabelSpec((A, D), {"host": "h"}))
+    assert [D] == receivers(step(submit(metadata, MOVE)))
     with pytest.raises(PreconditionFailed, match="host h has a replica"):
-        file(directory, ReplicaChangeSpec(ONE, "add", D))
+        submit(metadata, ReplicaChangeSpec(ONE, "add", D))
 
 
-def test_a_drained_node_is_no_room_for_a_decommission() -> None:
+def test_a_drained_node_is_no_space_for_a_decommission() -> None:
     """It gets no replicas, so the job would never end."""
     with pytest.raises(PreconditionFailed, match="too few hosts"):
-        file(cluster(empty=1), DrainSpec((D,)), DecommissionSpec((A,)))
+        submit(cluster(empty=1), DrainSpec((D,)), DecommissionSpec((A,)))
 
 
 def test_a_move_to_a_node_that_begins_to_leave_is_given_up() -> None:
     """The replica would be copied twice."""
-    directory = step(file(step(file(cluster(), MOVE)), DecommissionSpec((D,))))
-    assert ("cancelling", "node n4 is leaving") == (directory.jobs[1].state, directory.jobs[1].note)
+    metadata = step(submit(step(submit(cluster(), MOVE)), DecommissionSpec((D,))))
+    assert ("cancelling", "node n4 is leaving") == (metadata.jobs[1].state, metadata.jobs[1].note)
 
 
 def test_a_successor_gets_no_replica_that_its_host_has_already() -> None:
     """Another node takes it."""
-    directory = step(file(cluster(), LabelSpec((B, D), {"host": "h"}), ReplaceSpec(A, D)))
-    assert [E, E, E] == receivers(directory)
+    metadata = step(submit(cluster(), LabelSpec((B, D), {"host": "h"}), ReplaceSpec(A, D)))
+    assert [E, E, E] == receivers(metadata)
 
 
 def test_a_queued_job_waits_for_a_repair_of_its_shard() -> None:
     """The repair began after the job was submitted, and is no reason to fail."""
-    directory = step(with_replica_change(file(cluster(), MOVE), ONE, action="add", node=E))
-    assert ("queued", "job 2 to finish with shard 1") == (directory.jobs[1].state, directory.jobs[1].note)
-    assert [D] == receivers(step(carried_out(directory)))
+    metadata = step(with_replica_change(submit(cluster(), MOVE), ONE, action="add", node=E))
+    assert ("queued", "job 2 to finish with shard 1") == (metadata.jobs[1].state, metadata.jobs[1].note)
+    assert [D] == receivers(step(carried_out(metadata)))
 
 
 @pytest.mark.parametrize(("blocked", "reached"), [(D, E), (E, D)])
 def test_a_decommission_chooses_a_receiver_that_the_shards_leader_reaches(blocked: NodeId, reached: NodeId) -> None:
     """It does not wait for a link to one spare while another one could take the replica."""
-    directory = file(cluster(), DecommissionSpec((A,)))
+    metadata = submit(cluster(), DecommissionSpec((A,)))
     facts = replace(
-        NodeConditions(2, set(directory.nodes)), blocked={shard: {blocked: "a link"} for shard in directory.shards}
+        NodeConditions(2, set(metadata.nodes)), blocked={shard: {blocked: "a link"} for shard in metadata.shards}
     )
-    shards = advance_jobs(directory, facts).shards
+    shards = advance_jobs(metadata, facts).shards
     assert [reached, reached] == [shards[ONE].receiving_node(), shards[TWO].receiving_node()]

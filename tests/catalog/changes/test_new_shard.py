@@ -107,7 +107,7 @@ def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch:
 
 
 @pytest.mark.slow
-def test_founder_without_room_on_its_disk_waits_for_it() -> None:
+def test_founder_without_space_on_its_disk_waits_for_it() -> None:
     """The node goes on with its other replicas, whichever step of the birth finds the disk full."""
     for operation in ("mkdir", "pwrite", "rename"):
         nodes = InProcessCluster(3)
@@ -121,11 +121,11 @@ def test_founder_without_room_on_its_disk_waits_for_it() -> None:
 def test_shard_that_cannot_be_is_refused() -> None:
     """On nobody, or twice on one node."""
     entries = [NodeMetadata(NodeId(number), f"n{number}", "", "", "") for number in (1, 2, 3)]
-    directory = initial_metadata(ClusterId(7), entries, 1)
+    metadata = initial_metadata(ClusterId(7), entries, 1)
     for on in ([], [1, 1], [1, 9]):
         with pytest.raises(InvalidRequest, match="different nodes"):
-            with_new_shard(directory, NEW, [NodeId(number) for number in on])
-    once = with_new_shard(directory, NEW, [NodeId(3), NodeId(1)])
+            with_new_shard(metadata, NEW, [NodeId(number) for number in on])
+    once = with_new_shard(metadata, NEW, [NodeId(3), NodeId(1)])
     assert once is with_new_shard(once, NEW, [NodeId(3), NodeId(1)]), "the answer was lost, and it is asked again"
     with pytest.raises(PreconditionFailed, match=r"shows what it waits for\)$"):
         with_replica_change(once, NEW, action="remove", node=NodeId(3))
@@ -136,13 +136,13 @@ def test_shard_that_cannot_be_is_refused() -> None:
 def test_founder_is_recorded_once() -> None:
     """A leader that is late does not end the next change of its shard; no id is ever used again."""
     entries = [NodeMetadata(NodeId(number), f"n{number}", "", "", "") for number in (1, 2, 3)]
-    directory = with_new_shard(initial_metadata(ClusterId(7), entries, 1), NEW, [NodeId(3), NodeId(1)])
-    shard = directory.shards[NEW]
-    assert max(placed.replica for placed in shard.replicas) < directory.next_replica
+    metadata = with_new_shard(initial_metadata(ClusterId(7), entries, 1), NEW, [NodeId(3), NodeId(1)])
+    shard = metadata.shards[NEW]
+    assert max(placed.replica for placed in shard.replicas) < metadata.next_replica
     assert isinstance(shard.change, NewShard)
     step = next_step(shard.change, NEW)
     assert isinstance(step, UpdateMetadataStep)
-    born = step.transform(directory)
+    born = step.transform(metadata)
     assert born.shards[NEW].change is None
     growing = with_replica_change(born, NEW, action="add", node=NodeId(2))
     assert growing is step.transform(growing)

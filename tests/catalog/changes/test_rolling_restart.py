@@ -18,8 +18,8 @@ from tests.framework.nodes.cluster import InProcessCluster
 FIRST, SECOND = RollingRestartSpec("", runner=1, done=(NodeId(1),)), RollingRestartSpec("", runner=2)
 
 
-def record(directory: ClusterMetadata, roll: RollingRestartSpec, *, finished: bool = False) -> ClusterMetadata:
-    return record_rolling_restart(directory, roll, note="the restart of n2", finished=finished, now_ms=1)
+def record(metadata: ClusterMetadata, roll: RollingRestartSpec, *, finished: bool = False) -> ClusterMetadata:
+    return record_rolling_restart(metadata, roll, note="the restart of n2", finished=finished, now_ms=1)
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def test_second_command_is_refused_until_the_first_has_paused(begun: ClusterMeta
     assert (structs.replace(SECOND, done=FIRST.done), 1, 3) == (job.spec, job.done, job.total)
 
 
-def test_another_release_supersedes_a_paused_roll(begun: ClusterMetadata) -> None:
+def test_another_release_supersedes_a_paused_rolling_restart(begun: ClusterMetadata) -> None:
     """That is the way back from half an upgrade."""
     after = record(record(begun, structs.replace(FIRST, paused=True)), RollingRestartSpec("0.3.1", runner=2))
     assert [("upgrade to 0.3.1", 0)] == [(job.what, job.done) for job in after.open_jobs()]
@@ -54,8 +54,8 @@ def test_another_release_supersedes_a_paused_roll(begun: ClusterMetadata) -> Non
 def test_upgrade_forgets_a_node_that_runs_the_old_release_again(begun: ClusterMetadata) -> None:
     """Its progress is what the nodes say now."""
     upgrade = RollingRestartSpec("0.3.1", runner=2, done=(NodeId(1), NodeId(2)))
-    directory = record(record(begun, FIRST, finished=True), upgrade)
-    [job] = record(directory, structs.replace(upgrade, done=(NodeId(2),))).open_jobs()
+    metadata = record(record(begun, FIRST, finished=True), upgrade)
+    [job] = record(metadata, structs.replace(upgrade, done=(NodeId(2),))).open_jobs()
     assert (NodeId(2),) == job.spec.done
 
 

@@ -41,7 +41,7 @@ def test_a_host_is_decommissioned_through_one_of_its_own_nodes(run: Run, nodes: 
     assert "replicas to move: 2 (dry run" in run("node", "decommission", "h", "--dry-run", "--wait").stdout
     result = run("node", "decommission", "h", "--wait")
     assert (ExitCode.OK, "job 2: decommission n2, n5; replicas to move: 2\ndone\n") == (result.exit_code, result.stdout)
-    assert "job 2: 0/2 waits for shards 0-1 to move\n" in result.stderr
+    assert "job 2: 0/2 waits for the replicas of shards 0-1 to move\n" in result.stderr
     assert {1, 3, 4} == nodes[1].engine.metadata.nodes.keys()
 
 

@@ -89,7 +89,7 @@ def test_a_move_that_an_operator_cancels_is_not_submitted_again() -> None:
     assert ["cancelled"] == [job.state for job in planned(nodes)]
 
 
-def test_a_decision_by_an_old_directory_is_dropped() -> None:
+def test_a_decision_by_old_metadata_is_dropped() -> None:
     """Balance was switched off meanwhile, the shard has changed, or the write is repeated."""
     seen = cluster()[1].engine.metadata
     steps = [MoveReplica(SHARD, 1, 4, "why not")]

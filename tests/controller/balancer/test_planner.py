@@ -283,7 +283,7 @@ def test_the_shard_nearest_to_losing_its_majority_is_healed_first() -> None:
     assert [0, 2, 1] == [move.shard for move in moves(decided_for(*shards, first=NodeHealth.DEAD))]
 
 
-def test_one_plan_does_not_promise_the_same_room_twice() -> None:
+def test_one_plan_does_not_promise_the_same_space_twice() -> None:
     """The only target is a byte short of room for both replicas with their checkpoints."""
     shards = [ShardView(n, (1, 2, 3, 4, 0), live_voters=(1, 2, 3, 4), state_bytes=MIB) for n in (1, 2)]
     decided = decided_for(*shards, first=NodeHealth.DEAD, room_bytes=2 * STATE_COPIES * MIB - 1)

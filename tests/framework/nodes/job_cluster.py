@@ -16,11 +16,11 @@ def cluster(*, empty: bool = False) -> InProcessCluster:
         nodes.put(nodes[FIRST], b"k")
     for _ in (SPARE, ASKED):
         join(nodes, nodes.add(), nodes[FIRST])
-    file(nodes, LabelSpec((NodeId(2), ASKED), {"host": "h"}))
+    submit(nodes, LabelSpec((NodeId(2), ASKED), {"host": "h"}))
     return nodes
 
 
-def file(nodes: InProcessCluster, spec: JobSpec) -> None:
+def submit(nodes: InProcessCluster, spec: JobSpec) -> None:
     administer(nodes, nodes[ASKED].administration.jobs.submit(spec))
 
 

@@ -13,11 +13,11 @@ ONE, TWO = ShardId(1), ShardId(2)
 
 def cluster(*, shards: int = 2, full: int = 3, empty: int = 2) -> ClusterMetadata:
     entries = [NodeMetadata(NodeId(n), f"n{n}", "", "", "") for n in range(1, full + empty + 1)]
-    directory = initial_metadata(ClusterId(1), entries[:full], shards)
-    return replace(directory, nodes={entry.node: entry for entry in entries})
+    metadata = initial_metadata(ClusterId(1), entries[:full], shards)
+    return replace(metadata, nodes={entry.node: entry for entry in entries})
 
 
-def file(directory: ClusterMetadata, *specs: JobSpec, origin: JobOrigin = OPERATOR) -> ClusterMetadata:
+def submit(metadata: ClusterMetadata, *specs: JobSpec, origin: JobOrigin = OPERATOR) -> ClusterMetadata:
     for spec in specs:
-        directory = submit_job(directory, spec, origin, 1)
-    return directory
+        metadata = submit_job(metadata, spec, origin, 1)
+    return metadata

@@ -28,10 +28,10 @@ def test_change_that_loses_its_majority_midway_has_an_unknown_outcome() -> None:
     nodes.tick(5)
     others = [node for node in nodes if node is not leader]
 
-    def change(directory: ClusterMetadata) -> ClusterMetadata:
+    def change(metadata: ClusterMetadata) -> ClusterMetadata:
         for node in others:
             node.kill()
-        return with_node(directory, replace(directory.nodes[others[0].node], admin_address="moved:1"))
+        return with_node(metadata, replace(metadata.nodes[others[0].node], admin_address="moved:1"))
 
     outcomes: list[ClusterMetadata | RaftCacheError] = []
     leader.engine.replicated_metadata.update(change, outcomes.append)

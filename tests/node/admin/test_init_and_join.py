@@ -356,7 +356,7 @@ def member_and_stranger() -> tuple[InProcessCluster, InProcessNode, InProcessNod
 
 
 def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
-    """The node is in the directory and was not told: asked again, it is told."""
+    """The node is in the metadata and was not told: asked again, it is told."""
     nodes, member, newcomer = member_and_stranger()
     nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
     assert member.host is not None
@@ -408,7 +408,7 @@ def test_joined_node_serves_clients_before_it_has_a_replica() -> None:
     assert isinstance(asked.result, WriteResult)
 
 
-def test_directory_that_does_not_name_the_node_makes_it_no_member() -> None:
+def test_metadata_that_does_not_name_the_node_makes_it_no_member() -> None:
     """A join with somebody else's invitation is refused."""
     _nodes, member, newcomer = member_and_stranger()
     assert newcomer.host is not None
@@ -449,8 +449,8 @@ def test_nonsense_of_every_kind_gets_one_answer_and_ends_nothing(kind: int, payl
     assert node.host.cluster == (77 if joined else None)
 
 
-def test_directory_survives_its_bytes() -> None:
+def test_metadata_survives_its_bytes() -> None:
     """Encoded and decoded it is the same, epoch and all."""
     nodes = InProcessCluster(3, shards=3)
-    directory = nodes[1].engine.metadata
-    assert directory == ClusterMetadata.decode(directory.encode(), directory.epoch)
+    metadata = nodes[1].engine.metadata
+    assert metadata == ClusterMetadata.decode(metadata.encode(), metadata.epoch)

@@ -145,7 +145,7 @@ def test_leader_leaves_a_disk_that_is_slow_but_answers_within_a_tick() -> None:
     write(nodes, 170, lambda node: 30 if node is home else 1)
     assert term == home.replica().raft.term
     (notice,) = administer(nodes, home.administration.cluster()).notices
-    assert f"n{home.node} ({home.node}) leaves the leading" in notice
+    assert f"n{home.node} ({home.node}) transfers its leaderships" in notice
     nodes.until(home.leads, "the leadership to go home", ticks=HOME_TICKS)
 
 

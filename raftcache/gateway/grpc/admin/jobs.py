@@ -50,11 +50,11 @@ class JobService:
                 f"name a runner, a state, and a release of at most {RELEASE_CHARACTERS_MAX} characters"
             )
         done = tuple(NodeId(node) for node in request.done_nodes)
-        roll = RollingRestartSpec(
+        restart = RollingRestartSpec(
             request.release, request.runner, done, paused=request.state == admin_pb2.ROLLING_RESTART_STATE_PAUSED
         )
         finished = request.state == admin_pb2.ROLLING_RESTART_STATE_FINISHED
-        job = await self._admin.jobs.record_rolling_restart(roll, note=request.note, finished=finished)
+        job = await self._admin.jobs.record_rolling_restart(restart, note=request.note, finished=finished)
         assert isinstance(job.spec, RollingRestartSpec), job
         return admin_pb2.RecordRollingRestartResponse(job=job.id, done_nodes=job.spec.done)
 
