@@ -1,7 +1,7 @@
 """The node-level files in a data directory: the cached cluster metadata, the plan of a running `init`, and the log.
 
-    directory.json      the newest cluster metadata seen: routes and addresses for the next start
-    directory.patch     if the metadata is large: what has changed since directory.json was written
+    metadata.json       the newest cluster metadata seen: routes and addresses for the next start
+    metadata.patch      if the metadata is large: what has changed since metadata.json was written
     init-plan.json      the cluster that an `init` on this node is creating, so that a repeated `init` continues it
 
 Rules of this file:
@@ -30,8 +30,8 @@ from raftcache.storage.data_directory import LOG, NO_CLUSTER, REPLICAS, DataDire
 from raftcache.storage.fs.disk import Disk, make_directory, read_file, remove_tree
 from raftcache.storage.wal.wal import Wal, WalConfig
 
-METADATA_FILE = "directory.json"
-PATCH_FILE = "directory.patch"
+METADATA_FILE = "metadata.json"
+PATCH_FILE = "metadata.patch"
 PLAN_FILE = "init-plan.json"
 
 PATCH_BYTES_MAX = 16 << 10

@@ -86,7 +86,7 @@ def test_change_moves_few_bytes() -> None:
     assert max(*sizes, nodes.answer_bytes_max) < 2000
     for node in nodes:
         assert last == node.engine.metadata == read_metadata(node.disk, DATA)
-        assert b"2 " == node.disk.open(f"{DATA}/directory.json").pread(2, 0)
+        assert b"2 " == node.disk.open(f"{DATA}/metadata.json").pread(2, 0)
 
 
 @pytest.mark.slow
@@ -119,7 +119,7 @@ def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
     last = grow(node)
     assert b"" == stored(node)[METADATA_KEY]
     node.stop()
-    node.disk.flip_bit(f"{DATA}/directory.patch", 40, 2)
+    node.disk.flip_bit(f"{DATA}/metadata.patch", 40, 2)
     with pytest.raises(Corruption, match=r"metadata\.patch"):
         read_metadata(node.disk, DATA)
     node.start()

@@ -41,7 +41,7 @@ _PATTERNS = {
         "boots.json",
         "*.mirror",
         "addresses.json",
-        "directory.json",
+        "metadata.json",
         "log/committed",
         "replicas/*/clean",
     ),

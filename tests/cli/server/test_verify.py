@@ -80,7 +80,7 @@ def test_sound_directory_is_left_as_it_is(run: Run, data: Path) -> None:
 @pytest.mark.parametrize(
     ("patterns", "verdict"),
     [
-        ("identity.json directory.json log/hard_state.a", "repairs_itself"),
+        ("identity.json metadata.json log/hard_state.a", "repairs_itself"),
         ("replicas/*/live/data.mdb", "repairs_itself"),
         ("replicas/*/checkpoints/*/header.json", "repairs_itself"),
         ("replicas/*/checkpoints/*/state replicas/*/clean", "needs_peers"),

@@ -87,7 +87,7 @@ def test_majority_proves_that_nothing_is_missing(disks: list[Path]) -> None:
 def test_logs_that_are_damaged_at_different_entries_fill_each_other(disks: list[Path]) -> None:
     """Neither has an unbroken log, or the list of shards."""
     for disk in disks:
-        (disk / "directory.json").unlink()
+        (disk / "metadata.json").unlink()
     damage(disks[0], "log/*.wal", VALUES[2])
     damage(disks[1], "log/*.wal", VALUES[4])
     assert (VALUES, "") == recovered(*disks[:2])

@@ -578,7 +578,7 @@ def test_lost_or_damaged_directory_file_is_replaced_by_the_others() -> None:
     for node in (with_catalog, without_catalog):
         expected = node.engine.metadata
         node.crash()
-        node.disk.flip_bit("data/directory.json", 40, 2)
+        node.disk.flip_bit("data/metadata.json", 40, 2)
         node.start()
         assert "metadata_lost" in node.observer.names()
         nodes.until(
@@ -596,15 +596,15 @@ def test_every_single_flipped_bit_of_the_directory_file_is_noticed() -> None:
     nodes = InProcessCluster(1)
     node = nodes.lead()
     node.crash()
-    size = len(node.disk.open("data/directory.json").pread(1 << 20, 0))
+    size = len(node.disk.open("data/metadata.json").pread(1 << 20, 0))
     data = DataDirectory.open(node.disk, "data", process_id=1, new_node_id=lambda: node.node)
     home = DiskNodeFiles(node.disk, data, WalConfig(), node.fatal)
     assert home.load_metadata() is not None
     for offset in range(0, size, 7):
-        node.disk.flip_bit("data/directory.json", offset, offset % 8)
+        node.disk.flip_bit("data/metadata.json", offset, offset % 8)
         with pytest.raises((Corruption, UnsupportedVersion)):
             home.load_metadata()
-        node.disk.flip_bit("data/directory.json", offset, offset % 8)
+        node.disk.flip_bit("data/metadata.json", offset, offset % 8)
 
 
 # --- Strangers ----------------------------------------------------------------------------------------------------

@@ -474,7 +474,7 @@ def test_response_that_all_is_done_is_not_given_from_old_metadata() -> None:
     nodes.until(lambda: {1, 2, 4} == voters(nodes.lead()), "the move")
     nodes.until(lambda: settled(nodes, nodes[1]), "the end of the move")
     assert asked.engine.metadata.shards[SHARD].on_node(NodeId(3)) is not None
-    assert "comes" in change(nodes, asked, "add", nodes[3])
+    assert "adding replica" in change(nodes, asked, "add", nodes[3])
 
 
 def test_member_that_the_metadata_no_longer_lists_is_removed_from_the_group() -> None:

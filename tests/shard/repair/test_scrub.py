@@ -23,7 +23,7 @@ FILES = [
     "log/hard_state.b",
     "identity.json",
     "boots.json.mirror",
-    "directory.json",
+    "metadata.json",
 ]
 
 
@@ -164,7 +164,7 @@ def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.M
 
 def test_file_that_was_saved_while_it_was_read_is_no_damage() -> None:
     """The thread only names suspects, and the loop looks again."""
-    assert not InProcessCluster(1).lead().engine.scrub._files.repair("data/directory.json")
+    assert not InProcessCluster(1).lead().engine.scrub._files.repair("data/metadata.json")
 
 
 def test_pass_leaves_a_state_that_a_snapshot_replaces() -> None:
