@@ -197,7 +197,7 @@ class Engine:
         serve(LOAD_REPORT, lambda _: self.load_reporter.report())
         serve(COUNT_LED_SHARDS, partial(count_led_shards, self.registry))
 
-    # --- Life ---------------------------------------------------------------------------------------------------------
+    # --- Starting and stopping ----------------------------------------------------------------------------------------
 
     def start(self) -> Iterator[None]:
         """Opens every replica that the write-ahead log knows, and yields after each so that the event loop can run.
@@ -230,7 +230,8 @@ class Engine:
         self.evictions.warmup.close()
         for replica in self.replicas.values():
             if replica.machine is not None and not replica.stopped and not replica.machine.mid_entry:
-                # A state without its marker is rebuilt at the next start. An error here must not cost the others theirs.
+                # A state that is not marked as clean is rebuilt at the next start. An error must not keep the others
+                # from being marked.
                 with contextlib.suppress(RaftCacheError, AssertionError):
                     replica.machine.flush()
                     replica.state.close_clean()
@@ -446,7 +447,7 @@ class Engine:
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self.lifecycle.on_error(replica, error)
 
-    # --- What comes in from other nodes -------------------------------------------------------------------------------
+    # --- Messages from other nodes ------------------------------------------------------------------------------------
 
     def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None:
         """Passes Raft messages from `from_node` to the replicas that they address. A message with an unknown recipient

@@ -98,7 +98,7 @@ class Network(Protocol):
         ...
 
     def enable_membership(
-        self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+        self, boot_ids: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
         """Starts to present this node to its peers as a member, with its boot ids and the position up to which its log
         and votes are durable. By these, peers recognize a stale copy of a data directory; see `storage.boot_ids`.
@@ -155,5 +155,5 @@ class Env:
     tracer: Tracer = NO_TRACER
     realm: str = ""
     """The name that keeps a copy of a cluster (for staging, say) apart from the original: nodes and clients talk only
-    to nodes of their own realm. See `ids.in_realm`.
+    to nodes of their own realm. See `ids.cluster_id_in_realm`.
     """

@@ -87,8 +87,9 @@ class EngineSettings:
     snapshots_out_max: int = 2
     """The most snapshots that this node sends at a time. Reading and sending a snapshot slows requests down."""
     sync_inline_below_ns: int = 1_000_000
-    """An fdatasync whose running mean is below this runs on the event loop. A hop to a thread costs 50 us, and 500 us beside a
-    busy loop (measured); 1 ms is a hundredth of a tick."""
+    """An fdatasync whose running mean is below this runs on the event loop. A hop to a thread costs 50 us, and 500 us
+    beside a busy loop (measured); 1 ms is a hundredth of a tick.
+    """
     committed_bytes_per_ready: int = 4 << 20
     append_bytes_max: int = 1 << 20
     inflight_messages_max: int = 256

@@ -161,11 +161,11 @@ class LeaderTransfers:
             placed = metadata.shards[shard].on_node(target)
             if placed is None or placed.replica not in replica.raft.configuration.voters:
                 raise PreconditionFailed(
-                    f"node {metadata.display_name(target)} has no voter of shard {shard} to hand over to"
+                    f"node {metadata.display_name(target)} has no voter of shard {shard} to transfer the leadership to"
                 )
             if self._is_drained(target):
                 raise PreconditionFailed(
-                    f"node {metadata.display_name(target)} is drained or leaving, and leads nothing"
+                    f"node {metadata.display_name(target)} is drained or leaving, so it may not lead"
                 )
             to = placed.replica
             if to != replica.replica_id and not replica.raft.is_transfer_candidate(to):
@@ -174,7 +174,7 @@ class LeaderTransfers:
                 )
         to = self.transfer(replica, to, reason="an operator asked")
         if to == NO_REPLICA:
-            raise PreconditionFailed(f"shard {shard} has no other live voter to hand over to")
+            raise PreconditionFailed(f"shard {shard} has no other live voter to transfer the leadership to")
         return to
 
     def drain(self) -> int:
@@ -194,7 +194,7 @@ class LeaderTransfers:
                     self.transfer(replica, reason="this node is stopping")
         return left
 
-    # --- Home -----------------------------------------------------------------------------------------------------------
+    # --- To the preferred replica -------------------------------------------------------------------------------------
 
     def _transfer_one_to_preferred(self) -> None:
         """Starts to transfer at most one leadership to its shard's *preferred* replica, the first that the cluster
@@ -265,7 +265,7 @@ class LeaderTransfers:
             replica.transfer.to_preferred_at_ns = self._env.clock.monotonic_ns()
             self.transfer(replica, preferred, reason="that is the preferred node")
 
-    # --- Away from a disk that is full or slow ----------------------------------------------------------------------------
+    # --- Away from a disk that is full or slow ------------------------------------------------------------------------
 
     def _compare_latency(self) -> None:
         """Marks this node's log as outpaced once a connected node's log has been far faster for `OUTPACED_TICKS` in a
@@ -375,7 +375,7 @@ class LeaderTransfers:
             faster = outpaces(there.latency, slow_ns=self._latency.steady_ns())
         return there.accepts_writes and (faster or not self.accepts_leadership)
 
-    # --- What other nodes ask ---------------------------------------------------------------------------------------------
+    # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_health_request(self, replica_id: ReplicaId) -> PeerHealth:
         """Serves the RPC that asks for this node's `PeerHealth`, including whether the named replica would accept a

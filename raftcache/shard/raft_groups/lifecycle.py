@@ -69,7 +69,7 @@ class ReplicaLifecycle:
     """
 
     def __init__(
-        self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, log: LogWriter, requests: PendingRequests
+        self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, log: LogWriter, pending: PendingRequests
     ) -> None:
         self.absent: dict[ReplicaId, AbsentReplica] = {}
         """The replicas that should run here and do not, each with the reason, which the node's status shows."""
@@ -80,7 +80,7 @@ class ReplicaLifecycle:
         self._ready_queue = ready_queue
         self._log = log
         self._wal = log.wal
-        self._pending = requests
+        self._pending = pending
         self._timers = env.timers
         self._state_losses: dict[ReplicaId, tuple[Index, int]] = {}
         """For each replica that has lost its state: the highest applied index at which that happened, and how often in
@@ -113,7 +113,7 @@ class ReplicaLifecycle:
         for replica_id, absent in list(self.absent.items()):
             if absent.due_tick <= self._timers.now:
                 absent.due_tick = NEVER
-                self._log.between_syncs(f"open {replica_id}", lambda r=replica_id: self._retry_open(r))  # type: ignore[misc]
+                self._log.between_syncs(f"open {replica_id}", partial(self._retry_open, replica_id))
         for replica_id, due_tick in list(self._rebuild_ticks.items()):
             if due_tick <= self._timers.now:
                 del self._rebuild_ticks[replica_id]
@@ -173,7 +173,7 @@ class ReplicaLifecycle:
             self._open(replica_id, shard)
         except UnsupportedVersion:
             raise
-        except Exception as error:  # noqa: BLE001 - the supervisor of replicas: one that cannot be opened stops no other
+        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._set_absent(replica_id, AbsentReplica(shard, f"{type(error).__name__}: {error}", 0, attempts))
 
     def _set_absent(self, replica_id: ReplicaId, absent: AbsentReplica) -> None:
@@ -304,7 +304,7 @@ class ReplicaLifecycle:
         records = state.open(keep_marker=True)
         return StateMachine(records, self._env.limits) if records is not None else None
 
-    # --- As the directory wants it ------------------------------------------------------------------------------------
+    # --- Following the cluster metadata -------------------------------------------------------------------------------
 
     def match_metadata_soon(self) -> None:
         """Schedules creating the replicas that the cluster metadata assigns to this node, and destroying those that

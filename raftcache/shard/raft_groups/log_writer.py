@@ -57,7 +57,7 @@ class LogWriter:
         env: Env,
         wal: Wal,
         ready_queue: ReadyQueue,
-        requests: PendingRequests,
+        pending: PendingRequests,
         *,
         persisted: Callable[[list[ReplicaReady]], None],
     ) -> None:
@@ -90,7 +90,7 @@ class LogWriter:
         self._tracer = env.tracer
         self._network = env.network
         self._ready_queue = ready_queue
-        self._pending = requests
+        self._pending = pending
         self._on_persisted = persisted
         self._batch: list[ReplicaReady] = []
         self._compactions: dict[ReplicaId, ReplicaWrite] = {}
@@ -104,7 +104,7 @@ class LogWriter:
         self._was_full = False
         """Whether the log was full at the last attempt to write, so that this has been reported already."""
 
-    # --- What is to become durable ------------------------------------------------------------------------------------
+    # --- Collecting the batch -----------------------------------------------------------------------------------------
 
     def add(self, replica: Replica, ready: Ready) -> None:
         """Adds a replica's `Ready` to the next batch, if it has anything to persist or any message that must wait for a
@@ -155,7 +155,7 @@ class LogWriter:
         self._between_syncs.clear()
         self._closed = True
 
-    # --- The turn -----------------------------------------------------------------------------------------------------
+    # --- Writing and syncing ------------------------------------------------------------------------------------------
 
     def persist(self) -> None:
         """Writes the batch to the log and starts its fdatasync. If a sync is in flight, it does nothing and the batch
@@ -243,7 +243,7 @@ class LogWriter:
         mark = partial(self.wal.mark_synced, anyway=slow)
         self.between_syncs("mark", lambda: self._run_disk_work(mark, _do_nothing, synced=slow))
 
-    # --- Inside -------------------------------------------------------------------------------------------------------
+    # --- Internals ----------------------------------------------------------------------------------------------------
 
     def _write(self, side: list[ReplicaWrite], batch: list[ReplicaReady]) -> bool:
         """Writes the compactions `side` and the `Ready`s of `batch` to the log, without a sync. Returns False if there
@@ -276,11 +276,11 @@ class LogWriter:
             passing = self._hold_back(passing, 0)
             return passing, self._write([], passing)
 
-    def _hold_back(self, batch: list[ReplicaReady], room_bytes: int) -> list[ReplicaReady]:
-        """Returns the part of `batch` that may be written with only `room_bytes` left in the log. The other entries,
+    def _hold_back(self, batch: list[ReplicaReady], free_bytes: int) -> list[ReplicaReady]:
+        """Returns the part of `batch` that may be written with only `free_bytes` left in the log. The other entries,
         and the messages that depend on them, go back into the next batch.
         """
-        entitled_to = allot_reserve(batch, room_bytes)
+        entitled_to = allot_reserve(batch, free_bytes)
         passing: list[ReplicaReady] = []
         held: list[ReplicaReady] = []
         behind: set[ReplicaId] = set()
@@ -384,4 +384,4 @@ class LogWriter:
 
 
 def _do_nothing() -> None:
-    """Nobody waits for it."""
+    """Stands for the `done` callback of disk work that nobody waits for."""

@@ -104,7 +104,7 @@ class PeerHealthMonitor:
         listed = self._registry.metadata.nodes
         where = " and ".join(listed[node].name if node in listed else f"node {node}" for node in full)
         replica.space.quorum_refusal = (
-            f"no majority of its replicas has room: disk or memory is full on {where}" if full else ""
+            f"no majority of the shard's voters has free space: disk or memory is full on {where}" if full else ""
         )
         replica.space.refuses_deletes = False
         if full or self._space_guard.write_refusal:

@@ -2,7 +2,7 @@
 heartbeats of all of them (`coalesced_heartbeats`).
 
                  quiesces when it is idle and            unquiesces at any request or Raft message, and when
-    leader       its followers have all its entries      a follower rejects a heartbeat, or a node falls silent or returns
+    leader       its followers have all its entries      a follower disagrees, or a node falls silent or returns
     follower     a heartbeat names its term and index    the heartbeats end, or no longer name it
 
 Rules of this file:
@@ -35,7 +35,7 @@ class Quiescer:
     """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, needs_reconciling: Callable[[ShardId], bool]) -> None:
-        """`needs_reconciling(shard)` returns whether the group's members differ from what the cluster metadata lists."""
+        """`needs_reconciling(shard)` returns whether the group's members differ from those in the cluster metadata."""
         settings = self._settings = env.settings
         self._clock, self._network, self._rpc = env.clock, env.network, env.rpc
         self._registry = registry
@@ -88,7 +88,7 @@ class Quiescer:
     def _idle_long_enough(self, replica: Replica) -> bool:
         return 0 < self._settings.quiesce_after_ticks <= replica.idle_ticks
 
-    # --- What wakes many at once --------------------------------------------------------------------------------------
+    # --- Unquiescing many replicas at once ----------------------------------------------------------------------------
 
     def _unquiesce_after_pause(self, now_ns: int) -> None:
         """Unquiesces all replicas if the process was paused for an election timeout, because leaders may be deposed by

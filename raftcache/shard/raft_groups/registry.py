@@ -182,7 +182,8 @@ class ReplicaRegistry:
     def shards_without_quorum(self) -> list[ShardId]:
         """Returns the shards, out of all in the cluster, for which this node cannot reach a majority of the voters.
 
-        A shard whose nodes are all down has no replica left to report it. A shard whose replica here has a leader is never listed.
+        It covers shards whose nodes are all down, which no replica could report. A shard whose replica here has a
+        leader is never listed.
         """
         away = {node for node in self.metadata.nodes if node != self.node and not self._network.connected(node)}
         if not away or self.removed:

@@ -4,7 +4,7 @@
                   < an eighth of that             memtables are not flushed, and the log accepts no client data at all
     the log       is full                         as below the minimum; once its reserve is low, deletes are refused too
     free memory   < its reserve                   as below the minimum, until a quarter more is free (hysteresis)
-                  < a quarter of that             the log accepts no client data, or a follower's state would keep growing
+                  < a quarter of that             the log accepts no client data, so that followers stop growing too
 
 The last eighth protects the live states: a failed flush would lose the replica's state.
 """
@@ -66,13 +66,13 @@ class SpaceGuard:
         self._disk_starved = f"{free} bytes are free" if is_disk_starved(env) else ""
         # A log that refuses entries only for lack of memory says nothing about the disk.
         low = ("" if log.full_reason == log.starved_reason else log.full_reason) or (
-            "the log has no room" if log.wal.full else ""
+            "the log has no free space" if log.wal.full else ""
         )
         if not low and free < floor:
             low = f"{free / MIB:.0f} MiB are free, less than storage.disk_free_bytes_min ({floor / MIB:.0f} MiB)"
         self.refuses_deletes = bool(low) and log.wal.is_low_on_space
         if low and not self.disk_low:
-            self.disk_low = f"the disk of this node is full: {low}; writes are refused until there is room"
+            self.disk_low = f"the disk of this node is full: {low}; writes are refused until space is freed"
             env.observer.event("disk_low", reason=self.disk_low)
         elif not low and self.disk_low:
             self.disk_low = ""
@@ -87,8 +87,9 @@ class SpaceGuard:
         free, reserve = env.memory_free(), env.settings.memory_reserve_bytes
         if free < reserve and not self.memory_low:
             self.memory_low = (
-                f"the memory of this node is full: less than {reserve // MIB} MiB are left; writes are refused until there is "
-                "room: delete keys, move shards away, or raise limits.memory_bytes_max or the container's limit"
+                f"the memory of this node is full: less than {reserve // MIB} MiB are left; writes are refused "
+                "until memory is freed: delete keys, move shards away, or raise "
+                "limits.memory_bytes_max or the container's limit"
             )
             env.observer.event("memory_low", reason=self.memory_low)
         elif self.memory_low and free >= reserve + reserve // 4:

@@ -88,7 +88,9 @@ class _ResultReader:
         if isinstance(last, Failure) and 1 == len({type(single) is Failure and single.reason for single in singles}):
             # All failed for one reason, such as an expired session, so nothing was applied.
             return last
-        return Unavailable(f"shard {self._shard}: the puts have results of their own", metadata=RETRY_PUTS_SINGLY)
+        return Unavailable(
+            f"shard {self._shard}: the puts have different results; retry each by itself", metadata=RETRY_PUTS_SINGLY
+        )
 
 
 def _split_result(result: PutManyResult, shard: ShardId) -> Iterator[Result]:

@@ -128,7 +128,7 @@ class PendingRequests:
         late = [request for request in self._sinks if request.deadline_ns <= now_ns]
         for request in late:
             where = (
-                "before there was an answer" if request.started or request.replica else "while its shard had no leader"
+                "before there was a reply" if request.started or request.replica else "while its shard had no leader"
             )
             self.fail(request, DeadlineExpired(f"the deadline passed {where}"))
         return bool(late)
@@ -141,7 +141,7 @@ class PendingRequests:
         while self._outbox:
             self.flush()
 
-    # --- Out ----------------------------------------------------------------------------------------------------------
+    # --- Delivering replies -------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
         """Delivers the queued replies, as one list per sink. If a sink raises, only its own replies are lost."""

@@ -46,11 +46,11 @@ class PendingReads:
     def __init__(
         self,
         env: Env,
-        requests: PendingRequests,
+        pending: PendingRequests,
         raft: Raft,
         shard: ShardId,
         staleness: Staleness,
-        time: ShardClock,
+        shard_clock: ShardClock,
         committed_at_start: Index,
     ) -> None:
         """`committed_at_start` is the last index known to be committed when the replica was opened, or the log's last
@@ -63,11 +63,11 @@ class PendingReads:
         self._rounds_max = env.settings.read_rounds_in_flight_max
         self._clock = env.clock
         self._observer = env.observer
-        self._pending = requests
+        self._pending = pending
         self._raft = raft
         self._shard = shard
         self._staleness = staleness
-        self._shard_clock = time
+        self._shard_clock = shard_clock
         self._committed_at_start = committed_at_start
         self.deferred: dict[tuple[int, bytes] | None, list[Request]] = {}
         """Reads that wait for a log entry, by the namespace and key whose sliding TTL that entry must renew. Those
@@ -91,7 +91,7 @@ class PendingReads:
         """Returns whether any read waits at this replica."""
         return bool(self._queue or self._rounds or self._confirmed or self._readable or self.deferred)
 
-    # --- To the read index --------------------------------------------------------------------------------------------
+    # --- Getting the read index ---------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
         """Queues a linearizable read for the next `start_round`."""
@@ -155,7 +155,7 @@ class PendingReads:
             if reads:
                 self._confirmed.append((read_state.index, reads))
 
-    # --- To the answer ------------------------------------------------------------------------------------------------
+    # --- Serving ------------------------------------------------------------------------------------------------------
 
     def on_applied(self, through: Index) -> None:
         """Makes the reads ready to be served whose read index is at most `through`, the applied index."""
@@ -266,8 +266,8 @@ class PendingReads:
         read there.
         """
         unknown = Unavailable(
-            f"this node has heard from no leader of shard {self._shard} since it started: what it does not have may exist all "
-            "the same",
+            f"this node has heard from no leader of shard {self._shard} since it started, "
+            "so it cannot tell whether it is missing keys",
             metadata={"shard": str(self._shard)},
         )
         if self._raft.leader == NO_REPLICA:
@@ -276,7 +276,7 @@ class PendingReads:
         else:
             self._pending.refuse(request, unknown, self._shard)
 
-    # --- What ends otherwise ------------------------------------------------------------------------------------------
+    # --- Requests that end without a result ---------------------------------------------------------------------------
 
     def take_queued(self) -> list[Request]:
         """Removes and returns the reads that wait for a read-index round to start."""

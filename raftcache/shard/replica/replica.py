@@ -44,8 +44,10 @@ four times what a leader has in flight to a follower, and about 0.1 s of work.
 STEPS_PER_TURN = 8
 """The apply budget of one event-loop iteration is spent in this many steps, and the clock is read between them."""
 WORK_PER_LOG_BYTE = 128
-"""An entry counts towards the next checkpoint with its size, or with its work divided by this if that is more. So the default of
-`storage.log_bytes_per_checkpoint` allows 8 GiB of work, and replaying it takes some seconds, however small the entries are."""
+"""An entry counts towards the next checkpoint with its size, or with its work divided by this if that is more. So the
+default of `storage.log_bytes_per_checkpoint` allows 8 GiB of work, which takes some seconds to replay however small the
+entries are.
+"""
 
 
 class Replica:
@@ -151,7 +153,7 @@ class Replica:
         return self.is_leader and self.clock.synced_term == self.raft.term
 
     def tick(self, now_ns: int, *, log_hangs: bool) -> None:
-        """Advances the Raft core and the staleness by one tick. `log_hangs` says that this node's disk does not respond."""
+        """Advances the Raft core and the staleness by one tick. `log_hangs` says that this node's disk is stuck."""
         self.raft.log.write_stalled = log_hangs
         if log_hangs and not self.is_leader:
             # Its entries may be committed elsewhere, but cannot be applied here until the disk responds. Fail the
@@ -303,7 +305,7 @@ class Replica:
         self.writes.clear()
         self.reads.clear()
 
-    # --- What the core hands out --------------------------------------------------------------------------------------
+    # --- Applying committed entries -----------------------------------------------------------------------------------
 
     def on_ready(self, ready: Ready, now_ns: int) -> None:
         """Queues the committed entries of `ready` for `apply`, and passes its confirmed and dropped read indexes to the

@@ -119,7 +119,7 @@ class Staleness:
         """Notes that the replica is active again. `running_ns` is when the process was last seen running, so that the
         quiesced time is not mistaken for a pause.
         """
-        assert self._quiesced_caught_up_ns is not None, f"replica {self._raft.id} does not sleep"
+        assert self._quiesced_caught_up_ns is not None, f"replica {self._raft.id} is not quiesced"
         self.caught_up_ns, self._quiesced_caught_up_ns, self._running_ns = (
             self._quiesced_caught_up_ns(),
             None,

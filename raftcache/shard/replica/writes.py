@@ -43,8 +43,9 @@ from raftcache.statemachine.operations import (
 )
 
 REPLY_BYTES_PER_ENTRY: Final = 128 << 20
-"""Maximum reply bytes of one log entry: enough for 128 conditional writes with the default `limits.value_bytes_max`. It keeps costly
-entries short, because the next entry waits for them. Replies leave with each step of apply, so they do not exist all at once."""
+"""The most reply bytes that the writes of one log entry may cause: enough for 128 conditional writes with the default
+`limits.value_bytes_max`. It keeps costly entries short, because the next entry waits for them.
+"""
 NOTHING_TIMED: Final = (Index(0), Term(0), 0)
 """The value of `PendingWrites._timed_entry` while no entry's commit latency is being measured."""
 
@@ -128,10 +129,10 @@ class PendingWrites:
         if type(request.operation) is Evict:
             self._queue.appendleft(request)
         elif self._latches.by_slot and self._latches.may_overtake(request):
-            place = 0
-            while place < len(self._queue) and type(self._queue[place].operation) is Evict:
-                place += 1
-            self._queue.insert(place, request)
+            position = 0
+            while position < len(self._queue) and type(self._queue[position].operation) is Evict:
+                position += 1
+            self._queue.insert(position, request)
         else:
             self._queue.append(request)
 
@@ -141,8 +142,8 @@ class PendingWrites:
         return bool(self._queue)
 
     def can_propose(self) -> bool:
-        """Returns whether the first queued write may be proposed: no gate blocks it, and fewer batches of this term than
-        allowed are in flight.
+        """Returns whether the first queued write may be proposed: no gate blocks it, and fewer batches of this term
+        than allowed are in flight.
         """
         current, limit = self._raft.term, self._settings.batches_in_flight_max
         return self._has_next() and (
@@ -256,7 +257,7 @@ class PendingWrites:
             request.started = False
         self._queue.extendleft(reversed(batch))
 
-    # --- From the log to the answers ----------------------------------------------------------------------------------
+    # --- From the log to the replies ----------------------------------------------------------------------------------
 
     def batches_in(self, entries: list[LogEntry]) -> list[list[Request]]:
         """Returns the list of requests of each of `entries` that this replica has proposed and not yet applied."""
@@ -282,7 +283,7 @@ class PendingWrites:
         """
         if not self._proposed:
             return
-        requests, shard = self._pending, self._shard
+        pending, shard = self._pending, self._shard
         batch = self._proposed.get((entry.index, entry.term))
         if batch is not None:
             outcomes: Sequence[Result | Unavailable] = results
@@ -294,19 +295,21 @@ class PendingWrites:
                 batch, self._proposed[entry.index, entry.term] = batch[: len(outcomes)], batch[len(outcomes) :]
             for request, result in zip(batch, outcomes, strict=True):
                 if isinstance(result, Failure):
-                    requests.refuse(request, error_of(result.reason, result.message, definite=True), shard)
+                    pending.refuse(request, error_of(result.reason, result.message, definite=True), shard)
                 else:
-                    requests.reply(request, result, shard, entry.index)
-        for place in [place for place in self._proposed if place[0] == entry.index and place[1] != entry.term]:
+                    pending.reply(request, result, shard, entry.index)
+        for position in [
+            position for position in self._proposed if position[0] == entry.index and position[1] != entry.term
+        ]:
             lost = NotLeader(f"shard {shard}: leadership was lost and the write was replaced; it had no effect")
-            self._refuse(self._proposed.pop(place), lost)
+            self._refuse(self._proposed.pop(position), lost)
 
     def _refuse(self, batch: list[Request], refusal: RaftCacheError) -> None:
         self.failed += len(batch)
         for request in batch:
             self._pending.refuse(request, refusal, self._shard)
 
-    # --- What ends otherwise ------------------------------------------------------------------------------------------
+    # --- Requests that end without a result ---------------------------------------------------------------------------
 
     def take_queued(self) -> list[Request]:
         """Removes and returns the queued writes, none of which has been proposed."""
@@ -319,8 +322,8 @@ class PendingWrites:
         """Fails the proposed writes up to index `through` with an unknown outcome, because this replica will not apply
         them soon. `why` is the error's message.
         """
-        for place in [place for place in self._proposed if place[0] <= through]:
-            for request in self._proposed.pop(place):
+        for position in [position for position in self._proposed if position[0] <= through]:
+            for request in self._proposed.pop(position):
                 self._pending.fail(request, Unavailable(why), self._shard)
 
     def drop_replied(self) -> None:
@@ -328,10 +331,10 @@ class PendingWrites:
         more.
         """
         self._queue = deque([request for request in self._queue if not request.replied])
-        for place, batch in list(self._proposed.items()):
-            if place[1] != self._raft.term and all(request.replied for request in batch):
+        for position, batch in list(self._proposed.items()):
+            if position[1] != self._raft.term and all(request.replied for request in batch):
                 # Its index may lie beyond the log's new end, so that no entry is ever applied there.
-                del self._proposed[place]
+                del self._proposed[position]
 
     def clear(self) -> None:
         """Forgets all writes without replying to them."""

@@ -31,12 +31,12 @@ class InternalProposals:
     one per node, used only on the event loop.
     """
 
-    def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, requests: PendingRequests) -> None:
+    def __init__(self, env: Env, registry: ReplicaRegistry, ready_queue: ReadyQueue, pending: PendingRequests) -> None:
         self._clock = env.clock
         self._timeout_ns = env.settings.leader_timeout_ns
         self._registry = registry
         self._ready_queue = ready_queue
-        self._pending = requests
+        self._pending = pending
         self._in_flight = 0
 
     def propose(self, shard: ShardId, operation: Operation, done: Callable[[Result | RaftCacheError], None]) -> None:

@@ -82,7 +82,7 @@ class Router:
         registry: ReplicaRegistry,
         ready_queue: ReadyQueue,
         space_guard: SpaceGuard,
-        requests: PendingRequests,
+        pending: PendingRequests,
     ) -> None:
         self._settings = env.settings
         self._value_bytes_max = env.limits.value_bytes_max
@@ -94,7 +94,7 @@ class Router:
         self._registry = registry
         self._ready_queue = ready_queue
         self._space_guard = space_guard
-        self._pending = requests
+        self._pending = pending
         self._parked: dict[ShardId, list[Request]] = {}
         """Requests that wait for a leader, by the shard at which they were tried last."""
         self._due: set[ShardId] = set()
@@ -119,13 +119,13 @@ class Router:
         self.forwarded = 0
         """The number of requests that were forwarded to another node since the start."""
 
-    # --- In -----------------------------------------------------------------------------------------------------------
+    # --- Admission ----------------------------------------------------------------------------------------------------
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
         """Admits requests for any shards and routes them. Each gets exactly one reply through `sink`, which is
         `Overloaded` if too many are in flight.
         """
-        registry, settings, value_bytes_max = self._pending, self._settings, self._value_bytes_max
+        pending, settings, value_bytes_max = self._pending, self._settings, self._value_bytes_max
         requests_max, bytes_max = settings.in_flight_requests_max, settings.in_flight_bytes_max
         feature_level = self._registry.metadata.feature_level
         behind = feature_level < NEWEST  # Else nothing that this release knows is too new.
@@ -142,14 +142,14 @@ class Router:
                     operation.reply_bytes_max(value_bytes_max), TRANSACTION_REPLY_BYTES_CEILING
                 )
             request.retry_until_ns = give_up_ns
-            registry.add(request, sink)
-            if len(registry) > requests_max or registry.bytes > bytes_max or registry.closed:
-                registry.reply(request, self._admission_error())
+            pending.add(request, sink)
+            if len(pending) > requests_max or pending.bytes > bytes_max or pending.closed:
+                pending.reply(request, self._admission_error())
             elif behind and operation.feature_level() > feature_level and request.response_budget is None:
                 # A forwarding node has checked this already, and may have heard of a new feature level first.
-                registry.reply(request, _too_new_error(operation, feature_level))
+                pending.reply(request, _too_new_error(operation, feature_level))
             elif restoring and not _serves_restore(request):
-                registry.reply(request, Unavailable(RESTORING_MESSAGE))
+                pending.reply(request, Unavailable(RESTORING_MESSAGE))
             elif type(operation) is ObserveLock and operation.wait_ms:
                 self.lock_waits.add(request, operation, now_ns)
             else:
@@ -171,7 +171,7 @@ class Router:
             f"limits.in_flight_bytes_max is {settings.in_flight_bytes_max}: retry later"
         )
 
-    # --- To a replica -------------------------------------------------------------------------------------------------
+    # --- Routing ------------------------------------------------------------------------------------------------------
 
     def _route(self, requests: Iterable[Request], now_ns: int) -> None:
         """Sends each request to its shard's leader, or to any replica if it is a stale read."""
@@ -278,7 +278,7 @@ class Router:
         if onward and nearest is not None:
             self._forward(shard, nearest, onward, now_ns, to_leader=False)
 
-    # --- One hop ------------------------------------------------------------------------------------------------------
+    # --- Forwarding ---------------------------------------------------------------------------------------------------
 
     def _forward(self, shard: ShardId, node: NodeId, waiting: list[Request], now_ns: int, *, to_leader: bool) -> None:
         """Forwards requests to `node`, split into payloads so that each, and its response, fits into a frame. An
@@ -366,7 +366,7 @@ class Router:
         if to_leader and not dropped:
             self._registry.update_leader_hint(shard, None, self.retry_soon)
         reason = Unavailable(
-            error.message if dropped else f"the leader of shard {shard} did not answer: {error.message}"
+            error.message if dropped else f"the leader of shard {shard} did not respond: {error.message}"
         )
         for request in part:
             if error.definite:
@@ -486,7 +486,7 @@ def _too_new_error(operation: Operation, feature_level: int) -> UnsupportedVersi
 
 def _no_leader_error(shard: ShardId) -> Unavailable:
     if shard < 0:
-        return Unavailable("no shard owns this slot, by the newest directory that this node has")
+        return Unavailable("no shard owns this slot, according to this node's newest cluster metadata")
     return Unavailable(
         f"shard {shard} has no reachable leader: a majority of its voters must be up and connected "
         "(`raftcache status` shows which are not)",

@@ -110,10 +110,10 @@ def test_elections_say_why() -> None:
     second = nodes.lead()
     assert ["an operator asked"] == reasons(first, "leader_transfer_started")
     assert [] == reasons(first, "leader_stepped_down")
-    assert [f"n{first.node} handed over"] == reasons(second, "leader_elected")
+    assert [f"n{first.node} transferred its leadership"] == reasons(second, "leader_elected")
     nodes.isolate(second)
     nodes.until(lambda: bool(reasons(second, "leader_stepped_down")), "the leader to give up")
-    assert ["no majority answered"] == reasons(second, "leader_stepped_down")
+    assert ["no majority responded"] == reasons(second, "leader_stepped_down")
     assert f"the leader on n{second.node} fell silent" == reasons(nodes.lead(), "leader_elected")[-1]
 
 

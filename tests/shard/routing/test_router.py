@@ -1034,7 +1034,7 @@ def test_a_leader_whose_answer_was_dropped_still_leads() -> None:
         assert leader.node == follower.engine.registry.known_leader(SHARD)
         nodes.run()
         assert isinstance(put.result, OutcomeUnknown)
-        assert "did not answer" not in put.result.message
+        assert "did not respond" not in put.result.message
         assert isinstance(get.result, GetResult)
 
 
