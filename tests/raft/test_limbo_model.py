@@ -34,10 +34,10 @@ def test_damage_at_different_places_ends_in_an_election(entries_by_term: tuple[i
 @pytest.mark.parametrize(
     ("bug", "invariant"),
     [
-        ("limbo_votes_freely", "leader completeness"),
-        ("limbo_campaigns", "leader completeness"),
-        ("heartbeat_trusted_in_limbo", "state machine safety"),
-        ("sound_log_mended", "state machine safety"),
+        ("incomplete_log_votes_freely", "leader completeness"),
+        ("incomplete_log_campaigns", "leader completeness"),
+        ("incomplete_log_trusts_heartbeat", "state machine safety"),
+        ("sound_log_refilled", "state machine safety"),
         ("floor_lowered_by_anybody", "leader completeness"),
         ("floor_forgotten_early", "state machine safety"),
     ],
@@ -52,5 +52,5 @@ def test_each_part_of_the_rule_is_needed(bug: str, invariant: str) -> None:
 @pytest.mark.interpreted
 def test_vote_floors_without_repair_deadlock() -> None:
     """Every entry is sound somewhere, and nobody is elected."""
-    with broken("no_mending"), pytest.raises(Violation, match="recovery"):
+    with broken("no_log_refill"), pytest.raises(Violation, match="recovery"):
         repair_all(entries_by_term=(1, 1))

@@ -1,4 +1,4 @@
-"""`make sim`: seeds until the time is up, or one seed again; `python -m tests.simulation --help`."""
+"""Runs fresh seeds until the time is up, or replays one seed. `make sim` calls this."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.simulation.world.timeline import Timeline
 
 @dataclass(slots=True)
 class Totals:
-    """Of many seeds."""
+    """The sums and maxima of the verdicts of many seeds."""
 
     seeds: int = 0
     events: int = 0
@@ -25,7 +25,7 @@ class Totals:
     unknown: int = 0
     retries: int = 0
     live_ms_max: int = 0
-    level_ms_max: int = 0
+    converged_ms_max: int = 0
     tally: dict[str, int] = field(default_factory=dict)
 
     def add(self, verdict: Verdict) -> None:
@@ -36,7 +36,7 @@ class Totals:
         self.unknown += verdict.unknown
         self.retries += verdict.retries
         self.live_ms_max = max(self.live_ms_max, verdict.live_ms)
-        self.level_ms_max = max(self.level_ms_max, verdict.level_ms)
+        self.converged_ms_max = max(self.converged_ms_max, verdict.converged_ms)
         for what, count in verdict.tally.items():
             self.tally[what] = self.tally.get(what, 0) + count
 
@@ -48,7 +48,7 @@ class Totals:
             f"{self.commands:,} commands ({self.commands / processor_s:,.0f}/s), {self.unknown:,} unknown outcomes, "
             f"{self.retries:,} retries",
             f"a healed majority committed in all shards after {self.live_ms_max} ms at most, all was level after "
-            f"{self.level_ms_max} ms at most",
+            f"{self.converged_ms_max} ms at most",
         ]
         rows += [f"  {count:10,}  {what}" for what, count in sorted(self.tally.items())]
         return "\n".join(rows)
@@ -73,7 +73,7 @@ def main() -> int:
         "--shrink", type=float, default=120.0, help="seconds for finding the shortest script that fails"
     )
     arguments = parser.parse_args()
-    # What is imported stays: nobody needs to look through it between two seeds.
+    # Keep the garbage collector from scanning the imported modules between two seeds.
     gc.freeze()
     if arguments.seed is not None:
         return replay(arguments)
@@ -96,7 +96,9 @@ def main() -> int:
 
 
 def replay(arguments: argparse.Namespace) -> int:
-    """One seed, whole or in part."""
+    """Runs one seed, or the part of its plan that the arguments select, and prints the result. Returns the exit
+    status.
+    """
     plan = draw_plan(arguments.seed, budget=arguments.damage, planner=arguments.planner)
     for change in filter(None, arguments.calm.split(",")):
         name, _, value = change.partition("=")
@@ -119,7 +121,7 @@ def replay(arguments: argparse.Namespace) -> int:
 
 
 def line_of(plan: Plan, verdict: Verdict) -> str:
-    """What became of one seed."""
+    """Returns the one-line summary of a seed's run."""
     return (
         f"seed {verdict.seed}: {verdict.events} events, {verdict.commands} commands, {len(plan.faults)} faults, "
         f"trace {verdict.trace_hash}, {'FAILED' if verdict.problems else 'no violation'}"
@@ -127,7 +129,9 @@ def line_of(plan: Plan, verdict: Verdict) -> str:
 
 
 def explain(plan: Plan, verdict: Verdict, *, budget_s: float) -> None:
-    """What is needed to understand a failure: the seed, the shortest script that still fails, and its lanes."""
+    """Prints what is needed to understand a failure: the seed, the shortest fault script that still fails, and its
+    timeline.
+    """
     problem = verdict.problems[0]
     command = f"make sim SEED={plan.seed}" + (
         f" DAMAGE={plan.budget}" if plan.budget else " PLANNER=1" if plan.planner else ""

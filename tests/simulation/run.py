@@ -1,4 +1,4 @@
-"""One seed, from start to verdict: a safety phase, a liveness phase, and what must be true in the end."""
+"""Runs one seed from start to verdict: the safety phase, the liveness phase, and the final checks."""
 
 from __future__ import annotations
 
@@ -23,40 +23,41 @@ from tests.simulation.world.timeline import Timeline
 from tests.simulation.world.world import Problem, World
 
 HEAL_MS = 20_000
-"""Within this, after everything healed, every shard has a leader, every change of membership has come to its end, all
-replicas are level and their hashes equal."""
+"""Within this time after all faults have ended, every shard must have a leader, every membership change must be
+complete, and all replicas must be equal.
+"""
 HOPE_MS = 5_000
-"""For which clients go on in a cluster that was damaged beyond the budget: time for a repair and two elections."""
+"""How long clients go on in a cluster that was damaged beyond the budget. It allows for a repair and two elections."""
 MOMENT_MS = 1_000
-"""For which clients go on in a healed cluster."""
+"""How long clients go on in a healed cluster."""
 
 
 @dataclass(slots=True)
 class Verdict:
-    """What one seed came to."""
+    """The result of one seed: its violations, its statistics and its trace hash."""
 
     seed: int
     problems: list[Problem] = field(default_factory=list)
     events: int = 0
-    """Without idle ones."""
+    """The number of events, without idle ticks and turns."""
     simulated_ms: int = 0
     acknowledged: int = 0
-    """Reads and writes."""
+    """The number of gets and puts that succeeded."""
     increments: int = 0
-    """Acknowledged ones, under sessions."""
+    """The number of increments that were acknowledged."""
     unknown: int = 0
     retries: int = 0
     live_ms: int = -1
     """How long the healed majority needed until all shards had committed."""
-    level_ms: int = -1
-    """How long it took until all was level again."""
+    converged_ms: int = -1
+    """How long all replicas took to become equal after everything had healed, or -1."""
     tally: dict[str, int] = field(default_factory=dict)
     """How often what happened: faults, elections, snapshots, checks."""
     trace_hash: str = ""
 
     @property
     def commands(self) -> int:
-        """Committed for clients."""
+        """The number of client operations that succeeded."""
         return self.acknowledged + self.increments
 
 
@@ -88,7 +89,7 @@ def _run(seed: int, plan: Plan | None, lanes: Timeline | None) -> Verdict:
     verdict.unknown = sum(event.status == "unknown" for event in actors.history.events)
     verdict.increments = sum(counter.acknowledged for counter in actors.counters)
     verdict.retries = sum(counter.retries for counter in actors.counters)
-    verdict.tally = dict(sorted(world.ghost.tally.items()))
+    verdict.tally = dict(sorted(world.checker.tally.items()))
     verdict.tally["membership changes"] = actors.operator.changes
     seen = repr((actors.history.events, [counter.values for counter in actors.counters]))
     verdict.trace_hash = hashlib.blake2b((world.trace_hash + seen).encode(), digest_size=8).hexdigest()
@@ -96,7 +97,7 @@ def _run(seed: int, plan: Plan | None, lanes: Timeline | None) -> Verdict:
 
 
 class _Actors:
-    """Everybody who wants something of the cluster."""
+    """All clients of a world, and its operator."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -118,11 +119,11 @@ class _Actors:
             client.stopped = True
 
     def unfinished(self) -> list[str]:
-        """What the cluster has still to do."""
+        """Returns what the cluster has still to do before it counts as converged."""
         return not_converged(self.world) or [each for feature in self.features for each in feature.unfinished()]
 
     def miscounted(self) -> list[str]:
-        """What the clients under sessions were answered, and what is there."""
+        """Returns the differences between what clients with sessions were told and what the cluster holds."""
         return miscounted(self.world, self.counters) + [each for pipe in self.pipelines for each in pipe.problems()]
 
 
@@ -153,8 +154,10 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     else:
         world.run_until(world.now_ns + MOMENT_MS * MS)
     actors.stop()
-    verdict.level_ms = run_until(world, lambda: not actors.unfinished() and not actors.miscounted(), bound_ms=HEAL_MS)
-    if verdict.level_ms < 0 and not world.problems:
+    verdict.converged_ms = run_until(
+        world, lambda: not actors.unfinished() and not actors.miscounted(), bound_ms=HEAL_MS
+    )
+    if verdict.converged_ms < 0 and not world.problems:
         left = actors.unfinished()
         if left:
             world.fail("convergence", "; ".join(left))
@@ -164,31 +167,31 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     ):
         if found:
             world.fail(kind, f"{found[0]} ({len(found)} in all)")
-    world.ghost.compare()
+    world.checker.compare()
 
 
 def _hope(world: World, actors: _Actors) -> None:
-    """Beyond the budget nothing has to heal, but whatever answers must be right."""
+    """Finishes a run whose damage exceeded the budget. Nothing has to heal, but every reply must be correct."""
     world.ends = True
     world.heal(frozenset(world.nodes))
     world.run_until(world.now_ns + HOPE_MS * MS)
     engines = [node.engine for node in world.nodes.values() if node.engine is not None]
     led = {replica.shard for engine in engines for replica in engine.replicas.values() if replica.is_leader}
     if len(led) <= world.plan.shards:
-        world.ghost.count("worlds with a stopped shard")
+        world.checker.count("worlds with a stopped shard")
     actors.stop()
     world.run_until(world.now_ns + world.plan.client_timeout_ms * MS)
     if not world.problems and (found := violations(actors.history)):
         world.fail("linearizability", f"{found[0]} ({len(found)} in all)")
-    world.ghost.compare()
+    world.checker.compare()
 
 
 def _catch_up(world: World) -> None:
-    """Beside clients that never pause, every replica comes to have what was committed when everything healed."""
+    """Checks that, while clients go on, every replica applies what was committed when the faults ended."""
     shards = {
         replica.shard for node in world.nodes.values() if node.engine for replica in node.engine.replicas.values()
     }
-    goals = {shard: world.ghost.log(shard).top for shard in shards}
+    goals = {shard: world.checker.log(shard).top for shard in shards}
 
     def behind() -> list[str]:
         return [

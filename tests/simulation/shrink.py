@@ -1,7 +1,7 @@
-"""The shortest script that still fails: delta debugging over a plan's faults, and what made the network bad taken away.
+"""Finds the smallest plan that still fails: delta debugging over its faults, and then a calmer network.
 
-Zeller's ddmin on the list of faults, with a budget of CPU time: it returns the best that was found when that is used up.
-*Still fails* means: with a violation of the same kind. Anything else is another bug, for another day.
+It runs Zeller's ddmin within a budget of CPU time, and returns the best plan found when that is used up. *Still fails*
+means with a violation of the same kind; any other is a different bug.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ BUDGET_S = 120.0
 
 
 def shrink(plan: Plan, problem: Problem, *, budget_s: float = BUDGET_S) -> tuple[Plan, list[int]]:
-    """A smaller plan that fails in the same way, and which of the original's faults it has left."""
+    """Returns a smaller plan that fails in the same way, and the positions of the original faults that it keeps."""
     until = time.process_time() + budget_s
 
     def fails(candidate: Plan) -> bool:

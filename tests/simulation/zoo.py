@@ -1,13 +1,14 @@
-"""The bug zoo: deliberately broken builds, each a named patch that is applied from outside. No broken branch ships.
+"""The bug zoo: deliberately broken builds, which the tests must catch. Each is a named patch that is applied from
+outside, so no broken code ships.
 
-    with broken("no_fsync"): ...        for a while, in this process (the simulator, tests)
+    with broken("no_fsync"): ...        inside the block, in this process (the simulator, tests)
     infect("no_fsync")                  for good, before the product starts (a launcher of real processes)
 
 Rules of this file:
-- a bug is one that somebody made, somewhere, in a Raft implementation or a database; `like` names where, or the rule broken;
-- a patch replaces as little as possible, and by name: one whose target is not there any more raises, and does not pass as
-  a bug that was not found;
-- it needs nothing but the product: whatever runs the product can keep it.
+- each bug was made somewhere, in a Raft implementation or a database. `like` names where, or the rule that it breaks;
+- a patch replaces as little as possible, and by name. If its target no longer exists it raises, and so does not pass
+  for a bug that was not found;
+- this module needs nothing but the product, so whatever runs the product can import it.
 """
 
 from __future__ import annotations
@@ -80,13 +81,15 @@ from tests.framework.fakes.disk import SimulatedFile
 
 
 class Patches:
-    """What was replaced, to put it back."""
+    """Replaces attributes of the product's modules and classes, and remembers the originals for `undo`."""
 
     def __init__(self) -> None:
         self._undo: list[tuple[Any, str, Any]] = []
 
     def set(self, owner: Any, name: str, value: Any) -> Any:
-        """Replaces the attribute, which must be there and be called alike; returns what it was."""
+        """Replaces an existing attribute, and returns its old value. A replacement for a function must take the same
+        parameters.
+        """
         old = getattr(owner, name)
         if inspect.isfunction(old):
             # A bug that cannot even be called is caught by anybody.
@@ -106,7 +109,7 @@ class Patches:
 
 @dataclass(frozen=True, slots=True)
 class Bug:
-    """One broken build."""
+    """One deliberate bug: what it breaks, its precedent, and the patch that builds it in."""
 
     name: str
     what: str
@@ -149,13 +152,13 @@ def infect(name: str) -> None:
 # --- Disks ----------------------------------------------------------------------------------------------------------
 
 
-@_bug("sleepers do not notice that pulses or their answers have ended", "TiKV #16429", "tests")
-def sleeps_through_silence(patches: Patches) -> None:
+@_bug("quiesced replicas ignore that heartbeats or their responses have ended", "TiKV #16429", "tests")
+def quiesced_through_silence(patches: Patches) -> None:
     patches.set(Quiescer, "_unquiesce_after_silence", lambda self: None)
 
 
-@_bug("pulses go on naming a leader that has woken or stopped", "a node that lives need not lead", "tests")
-def pulse_outlives_leader(patches: Patches) -> None:
+@_bug("coalesced heartbeats still name a leader that is active or stopped", "a node that lives need not lead", "tests")
+def heartbeat_outlives_leader(patches: Patches) -> None:
     patches.set(QuiescedLeaders, "remove", lambda self, follower: None)
 
 
@@ -164,8 +167,8 @@ def silence_forgotten(patches: Patches) -> None:
     heard = patches.set(Raft, "note_leader_contact", lambda self, at_ns, ticks_ago: heard(self, at_ns, ticks_ago=0))
 
 
-@_bug("sleepers do not notice a pause of their process", "the age of a stale read", "tests")
-def sleeps_through_pause(patches: Patches) -> None:
+@_bug("quiesced replicas do not notice a pause of their process", "the age of a stale read", "tests")
+def quiesced_through_pause(patches: Patches) -> None:
     patches.set(Quiescer, "_unquiesce_after_pause", lambda self, now_ns: setattr(self, "_running_ns", now_ns))
 
 
@@ -251,7 +254,7 @@ def last_batch_taken_for_torn(patch: Patches) -> None:
     patch.set(recovery, "is_damaged_batch", lambda content, offset: False)
 
 
-@_bug("a restart ends limbo", "a floor that lives in memory", "minority")
+@_bug("a restart drops the vote floor", "a floor that lives in memory", "minority")
 def floor_not_persisted(patch: Patches) -> None:
     original = hard_state._encode_summary
     patch.set(hard_state, "_encode_summary", lambda summary: original(replace(summary, floors={})))
@@ -275,13 +278,17 @@ def remnants_dropped(patch: Patches) -> None:
     patch.set(Wal, "remnants", lambda self, replica: [])
 
 
-@_bug("only a leader refills a damaged log", "limbo without protocol-aware recovery", "scattered")
-def no_mending(patch: Patches) -> None:
+@_bug("only a leader refills a damaged log", "an incomplete log without protocol-aware recovery", "scattered")
+def no_log_refill(patch: Patches) -> None:
     for module in (log_repair, log_refill):
         patch.set(module, "next_fetch", lambda committed, own, offers, floor: None)
 
 
-@_bug("a replica that lost the end of its log waits for a new term", "limbo for ever under a stable leader", "minority")
+@_bug(
+    "a replica that lost the end of its log waits for a new term",
+    "a log that stays incomplete under a stable leader",
+    "minority",
+)
 def open_floor_stays(patch: Patches) -> None:
     patch.set(Raft, "lower_vote_floor", lambda self, end: None)
 
@@ -304,23 +311,23 @@ def checksum_without_segment(patch: Patches) -> None:
     patch.set(format, "_SEED", struct.Struct("<Q?"))
 
 
-@_bug("damage below a checkpoint costs the entries after it", "limbo without need", "tests")
+@_bug("damage below a checkpoint costs the entries after it", "a vote floor without need", "tests")
 def checkpoint_bridges_no_gap(patch: Patches) -> None:
     patch.set(Wal, "reattach_remnants", lambda self, replica: None)
 
 
-@_bug("a replica in limbo votes by what is left of its log", "Alagappan et al., FAST 2018", "model")
-def limbo_votes_freely(patch: Patches) -> None:
+@_bug("a replica with an incomplete log votes by what is left of it", "Alagappan et al., FAST 2018", "model")
+def incomplete_log_votes_freely(patch: Patches) -> None:
     patch.set(Raft, "_on_request_vote", _with_floor(None, Raft._on_request_vote))
 
 
-@_bug("a replica in limbo campaigns", "its own vote is a vote, too", "model")
-def limbo_campaigns(patch: Patches) -> None:
+@_bug("a replica with an incomplete log campaigns", "its own vote is a vote, too", "model")
+def incomplete_log_campaigns(patch: Patches) -> None:
     patch.set(Raft, "promotable", _with_floor(None, Raft.promotable))
 
 
-@_bug("mending replaces entries of a sound log", "they may be acknowledged", "model")
-def sound_log_mended(patch: Patches) -> None:
+@_bug("a refill replaces entries of a sound log", "they may be acknowledged", "model")
+def sound_log_refilled(patch: Patches) -> None:
     patch.set(Raft, "repair_log", _with_floor((Term(log_repair.OPEN_END), log_repair.OPEN_END), Raft.repair_log))
 
 
@@ -353,7 +360,7 @@ def floor_lowered_by_anybody(patch: Patches) -> None:
 
 
 @_bug("a heartbeat commits a truncated entry that came back", "the leader's `match` outlives the damage", "model")
-def heartbeat_trusted_in_limbo(patch: Patches) -> None:
+def incomplete_log_trusts_heartbeat(patch: Patches) -> None:
     patch.set(Raft, "_may_commit_by_heartbeat", lambda self, commit: True)
 
 
@@ -607,7 +614,7 @@ def renewal_not_logged(patch: Patches) -> None:
 # --- Watch --------------------------------------------------------------------------------------------------------------
 
 
-@_bug("events for a watcher without room are dropped", "etcd #17529: a starved stream loses events")
+@_bug("events for a stalled watcher are dropped", "etcd #17529: a starved stream loses events")
 def slow_watcher_skipped(patch: Patches) -> None:
     def tell(self: ShardFeed, cursor: WatchCursor, events: WatchEvents, through: int) -> None:
         if cursor.watcher.sink.accepts_events():
@@ -758,8 +765,8 @@ def bad_disk_keeps_leading(patch: Patches) -> None:
     patch.set(LeaderTransfers, "_shed_leaderships", lambda self: None)
 
 
-@_bug("a leader takes deletes that its followers have no room for", "release 0.2.0", "tests")
-def last_room_spent_on_deletes(patch: Patches) -> None:
+@_bug("a leader takes deletes that its followers have no space for", "release 0.2.0", "tests")
+def reserve_spent_on_deletes(patch: Patches) -> None:
     patch.set(SpaceGuard, "delete_refusal", lambda self, replica: self.write_refusal if self.refuses_deletes else "")
 
 
@@ -842,7 +849,7 @@ def truncated_configuration_stays(patch: Patches) -> None:
     patch.set(Raft, "_skip_known_entries", drop_known)
 
 
-@_bug("a shard borrows room before its lender has given it up", "shares add up to the limit at most")
+@_bug("a shard borrows quota before its lender has given it up", "shares add up to the limit at most")
 def share_lent_twice(patch: Patches) -> None:
     patch.set(quota_allocator, "next_shares", quota_shares.ideal_shares)
 
@@ -891,7 +898,7 @@ def scrub_reads_the_cache(patch: Patches) -> None:
 # --- Identity ---------------------------------------------------------------------------------------------------------
 
 
-@_bug("a process on a copy of a node's directory is taken for the node", "etcd #13509")
+@_bug("a process on a copy of a node's data directory is taken for the node", "etcd #13509")
 def copy_let_in(patch: Patches) -> None:
     patch.set(BootHistory, "has_reached", lambda self, met: True)
 

@@ -21,12 +21,12 @@ from tests.simulation.zoo import BUGS, broken
 TRIALS = 5
 BUDGET_S = 60.0
 SEEDS_PER_TRIAL = 10_000
-"""Apart enough that no two trials share a seed."""
+"""The distance between the first seeds of two trials, so that they share none."""
 
 
 @dataclass(slots=True)
 class Catch:
-    """How the trials of one bug went."""
+    """The results of the trials for one bug of the zoo."""
 
     name: str
     by: Tally[str] = field(default_factory=Tally)
@@ -36,7 +36,7 @@ class Catch:
     missed: int = 0
 
     def row(self) -> str:
-        """As a line of a Markdown table."""
+        """Returns the results as a row of a Markdown table."""
         caught = len(self.seconds)
         by = ", ".join(f"{kind} {count}" if caught > 1 else kind for kind, count in self.by.most_common())
         seconds = f"{statistics.median(self.seconds):.1f}" if self.seconds else "-"

@@ -1,4 +1,4 @@
-"""Work beside the loop, without threads: done at once, in order."""
+"""Stand-ins for background threads that do the work at once, so that runs are deterministic."""
 
 from collections.abc import Callable
 
@@ -6,7 +6,7 @@ from raftcache.storage.fs.background import BackgroundTask, Post, TaskFunction
 
 
 class InlineBackground:
-    """Does the work at once; its continuation comes through `post`."""
+    """Runs each piece of background work at once, and delivers its continuation through `post`."""
 
     def __init__(self, post: Post) -> None:
         self._post = post
@@ -18,6 +18,6 @@ class InlineBackground:
 
 
 def run_inline(work: Callable[[], None], done: Callable[[], None]) -> None:
-    """Where the node runs blocking work in a thread."""
+    """Runs `work` and then `done` at once, where production would run `work` in a thread."""
     work()
     done()

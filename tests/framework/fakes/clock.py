@@ -1,10 +1,10 @@
-"""Time that passes when a test says so."""
+"""A clock for tests that moves only when it is told to."""
 
 from raftcache.clock import NS_PER_MS
 
 
 class ManualClock:
-    """A clock that moves only when told to; both of its hands can be moved together or apart."""
+    """A monotonic clock and a wall clock that a test advances by hand, together or separately."""
 
     __slots__ = ("_monotonic_ns", "_wall_ns")
 
@@ -21,15 +21,15 @@ class ManualClock:
         return self._wall_ns // NS_PER_MS
 
     def advance_ns(self, duration_ns: int) -> None:
-        """Time passes: both hands move."""
+        """Advances both the monotonic and the wall clock."""
         assert duration_ns >= 0, f"monotonic time does not go back: {duration_ns}"
         self._monotonic_ns += duration_ns
         self._wall_ns += duration_ns
 
     def advance_ms(self, duration_ms: int) -> None:
-        """Time passes: both hands move."""
+        """Advances both the monotonic and the wall clock."""
         self.advance_ns(duration_ms * NS_PER_MS)
 
     def jump_wall_ms(self, difference_ms: int) -> None:
-        """Somebody set the wall clock: it alone moves, forward or back."""
+        """Sets only the wall clock forward or back."""
         self._wall_ns += difference_ms * NS_PER_MS

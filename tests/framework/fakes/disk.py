@@ -1,17 +1,17 @@
-"""A disk in memory that forgets what was not synced: the simulator's, and the storage tests'.
+"""An in-memory disk that loses what was not synced, for the simulator and the storage tests.
 
-The model, and on purpose a hostile one (weaker than ext4 with its journal):
-- writes go to *dirty* pages of 4 KiB. A crash keeps any subset of them, each whole, not at all, or torn between
-  sectors of 512 bytes; `fdatasync` moves all of a file's dirty pages and its size to the platter;
-- names (create, rename, unlink, mkdir, rmdir) are pending operations until `fsync_directory`. A crash keeps any subset
-  in which an operation survives only together with the earlier pending ones on the same names;
-- a failed `fdatasync` (EIO) writes a random part, and marks the rest clean: reads go on showing it, later syncs
-  succeed, and it is gone after a crash or `drop_cache` (fsyncgate);
-- a sector is written whole or not at all, and rewriting a sector with the same leading bytes does not harm them.
+The model is hostile on purpose (weaker than ext4 with its journal). "The platter" is what survives a power cut.
+- Writes go to *dirty* pages of 4 KiB. A crash keeps any subset of them, each whole, not at all, or torn between sectors
+  of 512 bytes. `fdatasync` moves all of a file's dirty pages and its size to the platter.
+- Changes of names (create, rename, unlink, mkdir, rmdir) are pending until `fsync_directory`. A crash keeps any subset
+  in which a change survives only together with the earlier pending ones on the same names.
+- A failed `fdatasync` (EIO) writes a random part and marks the rest clean. Reads go on showing it and later syncs
+  succeed, but it is gone after a crash or `drop_cache` (fsyncgate).
+- A sector is written whole or not at all, and rewriting a sector with the same leading bytes does not harm them.
 
-Everything random comes from the `random.Random` that the caller passes, in a sorted order: same seed, same disk.
+All randomness comes from the caller's `random.Random`, in a sorted order, so the same seed gives the same disk.
 
-Caveats: files are never sparse in `capacity_bytes`; an unlinked file's space is free at once; no permissions.
+Caveats: files are never sparse in `capacity_bytes`; an unlinked file's space is free at once; there are no permissions.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class Written:
     before: bytes
     after: bytes
     syncs: int
-    """Of the file, before this write."""
+    """How often the file had been synced before this write."""
 
 
 class _Inode:
@@ -58,7 +58,7 @@ class _Inode:
         self.lost: dict[int, bytearray] = {}
         """Pages that a failed fdatasync marked clean: visible, and not on the platter."""
         self.size = 0
-        """As the processes see it."""
+        """The file's size as processes see it, which may not be durable."""
         self.locked_by: SimulatedFile | None = None
         self.journal: list[Written] = []
         self.syncs = 0
@@ -115,7 +115,9 @@ class _Inode:
         self.locked_by = None
 
     def survivor(self) -> _Inode:
-        """What is on the platter. Pages there are immutable, so nothing is copied but the table."""
+        """Returns a copy of the file with only what is on the platter. Those pages are immutable, so they are
+        shared.
+        """
         copy = _Inode(self.number)
         copy.durable = dict(self.durable)
         copy.size = copy.durable_size = self.durable_size
@@ -394,7 +396,7 @@ class SimulatedDisk:
         self._faults.clear()
 
     def survivor(self) -> SimulatedDisk:
-        """A disk of its own with what a power cut at this moment would leave; this one does not notice."""
+        """Returns a separate disk with what a power cut at this moment would leave. This disk is not changed."""
         copy = SimulatedDisk(self.random)
         copies = {id(inode): inode.survivor() for inode in self._durable.values() if inode is not None}
         for path, inode in self._durable.items():
@@ -408,7 +410,7 @@ class SimulatedDisk:
         self._faults.append(_Fault(operation, error, path_part, skip, times))
 
     def clear_faults(self) -> None:
-        """From here on nothing that was injected fails any more."""
+        """Cancels all errors that `inject` has scheduled."""
         self._faults.clear()
 
     def paths(self) -> list[str]:
@@ -439,11 +441,11 @@ class SimulatedDisk:
         return inode.read(inode.size, 0)
 
     def writes_to(self, path: str) -> list[Written]:
-        """Oldest first; see `journals`."""
+        """Returns the recorded writes to the file, oldest first. They are recorded only if `journals` is set."""
         return self._file(path).journal
 
     def damage(self, path: str, content: bytes | None) -> None:
-        """The file has this content from now on, on the platter and for readers. None: its name is gone."""
+        """Replaces the file's content, both on the platter and for readers. None deletes the file."""
         inode = self._file(path)
         self.damaged.add(path)
         if content is None:
@@ -497,7 +499,7 @@ class SimulatedDisk:
         return _pages(inode.size) * PAGE_BYTES + max(0, self.capacity_bytes - self.used_bytes())
 
     def used_bytes(self) -> int:
-        """What all files take, in whole pages."""
+        """Returns the space that all files take, in whole pages."""
         return sum(_pages(inode.size) for inode in self._files()) * PAGE_BYTES
 
     # --- Inside ---

@@ -1,8 +1,8 @@
-"""An observer for tests to build on."""
+"""An `Observer` that ignores everything, for tests to subclass."""
 
 
 class NoObserver:
-    """Tells nobody."""
+    """An `Observer` whose methods do nothing."""
 
     __slots__ = ()
 

@@ -369,7 +369,7 @@ def test_promises_held_back_by_a_full_log_are_bounded() -> None:
 
 
 @pytest.mark.interpreted
-def test_new_replica_waits_for_room() -> None:
+def test_new_replica_waits_for_space() -> None:
     """A directory that gives the node a replica while the log takes nothing: it is created when there is room."""
     from dataclasses import replace
 
@@ -465,7 +465,7 @@ def keys() -> Iterator[bytes]:
     return (b"k%d" % number for number in itertools.count())
 
 
-def test_disk_below_its_floor_lets_the_directory_through() -> None:
+def test_disk_below_its_floor_lets_the_metadata_through() -> None:
     """Writes of clients are refused; taking a replica away is a way out, and must pass."""
     nodes = InProcessCluster(1)
     node = nodes.lead()

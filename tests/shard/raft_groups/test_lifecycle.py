@@ -419,7 +419,7 @@ def leave(nodes: InProcessCluster, node: InProcessNode) -> None:
     nodes.run()
 
 
-def test_voter_is_not_destroyed_by_a_directory() -> None:
+def test_voter_is_not_destroyed_by_the_metadata() -> None:
     """Whatever it lists: the group still has the replica. It is destroyed as soon as the group has let it go."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
@@ -463,7 +463,7 @@ def test_next_replica_comes_when_the_one_before_is_gone() -> None:
     assert [replica_id] == [replica.replica_id for replica in node.engine.replicas.values() if replica.shard == SHARD]
 
 
-def test_replica_that_the_directory_no_longer_lists_is_destroyed_for_good() -> None:
+def test_replica_that_the_metadata_no_longer_lists_is_destroyed_for_good() -> None:
     """It leaves a tombstone: not even a directory that lists it again brings it back."""
     nodes = InProcessCluster(3)
     nodes.lead()
@@ -480,7 +480,7 @@ def test_replica_that_the_directory_no_longer_lists_is_destroyed_for_good() -> N
     assert node.engine.local(SHARD) is None
 
 
-def test_directory_that_is_older_than_a_replica_does_not_destroy_it() -> None:
+def test_metadata_that_is_older_than_a_replica_does_not_destroy_it() -> None:
     """An operator puts an old copy of the directory back: a voter that it does not know is not thrown away."""
     nodes = InProcessCluster(3)
     nodes.lead()
@@ -497,7 +497,7 @@ def test_directory_that_is_older_than_a_replica_does_not_destroy_it() -> None:
     assert set() == node.engine.wal.removed()
 
 
-def test_directory_that_is_older_than_a_newcomer_does_not_destroy_it() -> None:
+def test_metadata_that_is_older_than_a_newcomer_does_not_destroy_it() -> None:
     """No group has it as a member yet, and a tombstone would keep it out for ever."""
     nodes = InProcessCluster(4)
     nodes.lead()
@@ -569,7 +569,7 @@ def test_files_of_a_removed_replica_that_a_crash_left_are_deleted_at_the_start()
     assert not [path for path in node.disk._visible if path.startswith(f"data/replicas/{replica_id}/")]
 
 
-def test_lost_or_damaged_directory_file_is_replaced_by_the_others() -> None:
+def test_lost_or_damaged_metadata_file_is_replaced_by_the_others() -> None:
     """The log says which replicas are here; the directory comes from a catalog replica, or from another node."""
     nodes = InProcessCluster(4)
     nodes.lead()
@@ -591,7 +591,7 @@ def test_lost_or_damaged_directory_file_is_replaced_by_the_others() -> None:
         assert expected == node.engine.metadata
 
 
-def test_every_single_flipped_bit_of_the_directory_file_is_noticed() -> None:
+def test_every_single_flipped_bit_of_the_metadata_file_is_noticed() -> None:
     """One wrong digit would have a node look for replicas that are not its own, or throw its own away."""
     nodes = InProcessCluster(1)
     node = nodes.lead()

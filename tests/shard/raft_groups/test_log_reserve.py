@@ -46,7 +46,7 @@ def test_node_with_a_full_disk_makes_a_leader_and_lets_it_answer() -> None:
 
 
 @pytest.mark.slow
-def test_votes_need_no_room_at_all() -> None:
+def test_votes_need_no_space_at_all() -> None:
     """Where even the last of it is too little, there is a leader all the same; it answers when there is room again."""
     nodes, leader, other, full = cluster()
     for number in range(60):
@@ -58,7 +58,7 @@ def test_votes_need_no_room_at_all() -> None:
 
 
 @pytest.mark.slow
-def test_what_waits_for_room_does_not_grow() -> None:
+def test_what_waits_for_space_does_not_grow() -> None:
     """It is looked through in each turn. And when there is room, the leader hears at once what it waited for."""
     nodes, leader, other, full = cluster()
     nodes.put(leader, b"k", b"v")
@@ -140,7 +140,7 @@ def test_leader_that_comes_back_does_not_refuse_for_what_was_once() -> None:
 
 
 @pytest.mark.slow
-def test_deletes_go_on_until_the_last_room_is_for_leaders() -> None:
+def test_deletes_go_on_until_the_reserve_is_for_leaders() -> None:
     """With every disk full: puts are refused, deletes are not, and in the end they are refused too, and not left to wait."""
     nodes = InProcessCluster(3, segment_bytes=64 << 10)
     leader = nodes.lead()
@@ -195,7 +195,7 @@ def test_what_adds_to_the_state_is_told_by_its_first_command() -> None:
     assert not adds_data(batch(OpenSession()))
 
 
-def test_last_room_goes_to_what_has_no_data_of_clients() -> None:
+def test_reserve_goes_to_what_has_no_data_of_clients() -> None:
     """... and to what was held back before it, if it fits."""
     replica = InProcessCluster(1)[1].replica()
     key = replica.replica_id

@@ -1,4 +1,4 @@
-"""Idle groups sleep, and keep every promise of groups that are awake."""
+"""Idle groups quiesce, and keep every guarantee of active groups."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -19,26 +19,26 @@ TIMEOUT_TICKS = SETTINGS.election_timeout_ticks
 Fault = Callable[[InProcessCluster, InProcessNode], None]
 
 
-def all_sleep(nodes: InProcessCluster) -> bool:
+def all_quiesced(nodes: InProcessCluster) -> bool:
     return all(node.replica().is_quiesced for node in nodes if node.host is not None)
 
 
-def fall_asleep(nodes: InProcessCluster) -> None:
-    nodes.until(lambda: all_sleep(nodes), "the group to sleep")
+def quiesce(nodes: InProcessCluster) -> None:
+    nodes.until(lambda: all_quiesced(nodes), "the group to quiesce")
 
 
-def stay_asleep(nodes: InProcessCluster, ticks: int) -> None:
+def stay_quiesced(nodes: InProcessCluster, ticks: int) -> None:
     for _ in range(ticks):
         nodes.tick()
-        assert all_sleep(nodes)
+        assert all_quiesced(nodes)
 
 
-def sleeping(ttl_ms: int = 0) -> tuple[InProcessCluster, InProcessNode, list[InProcessNode]]:
+def quiesced_group(ttl_ms: int = 0) -> tuple[InProcessCluster, InProcessNode, list[InProcessNode]]:
     """A group that holds the key `k`, its preferred leader, and the followers."""
     nodes = InProcessCluster(3, quiesce_after_ticks=3)
     leader = nodes.make_leader(nodes[nodes[1].engine.metadata.shards[SHARD].replicas[0].node])
     nodes.ask(leader, Put(b"k", b"v", ttl_ms=ttl_ms))
-    fall_asleep(nodes)
+    quiesce(nodes)
     return nodes, leader, [node for node in nodes if node is not leader]
 
 
@@ -46,11 +46,11 @@ def age_ms(nodes: InProcessCluster, node: InProcessNode) -> int:
     return nodes.get(node, b"k", consistency=Consistency.STALE).reply.age_ms
 
 
-def test_no_timer_wakes_a_group() -> None:
-    """Not the comparison, which still happens, and not a key with a TTL. Pulses are digests only."""
-    nodes, leader, _ = sleeping(ttl_ms=3_600_000)
+def test_no_timer_unquiesces_a_group() -> None:
+    """Neither a consistency check nor a key with a TTL unquiesces it, and its heartbeats are digests only."""
+    nodes, leader, _ = quiesced_group(ttl_ms=3_600_000)
     leader.network.sent.clear()
-    stay_asleep(nodes, 150)
+    stay_quiesced(nodes, 150)
     assert SHARD not in {shard for _, shard, _ in leader.network.sent}
     assert {"shard": SHARD, "index": leader.replica().raft.last_index} in leader.observer.of("replicas_agree")
     nodes.hold_calls = lambda call: call.kind == COALESCED_HEARTBEAT.number
@@ -59,12 +59,12 @@ def test_no_timer_wakes_a_group() -> None:
 
 
 def test_a_request_needs_no_tick_and_no_election() -> None:
-    """Writes and reads are answered at once, in the old term; pulses have given no lease."""
-    nodes, leader, followers = sleeping()
+    """Writes and reads are served at once, in the old term; coalesced heartbeats have given no lease."""
+    nodes, leader, followers = quiesced_group()
     term = leader.replica().raft.term
     assert isinstance(nodes.put(followers[0], b"k").result, WriteResult)
     nodes.tick(3 * TIMEOUT_TICKS)
-    assert all_sleep(nodes)
+    assert all_quiesced(nodes)
     assert leader.replica().raft.lease_ends_ns() < leader.clock.monotonic_ns()
     assert isinstance(nodes.get(followers[0], b"k").result, GetResult)
     assert {term} == {node.replica().raft.term for node in nodes}
@@ -90,7 +90,7 @@ def mute(nodes: InProcessCluster, leader: InProcessNode) -> None:
 @pytest.mark.parametrize("fault", [crashed, restarted, stopped, mute])
 def test_failover_takes_no_longer(fault: Fault) -> None:
     """Without any request, the first follower is elected when its timeout has passed since the fault."""
-    nodes, leader, (first, second) = sleeping()
+    nodes, leader, (first, second) = quiesced_group()
     first.replica().raft.randomized_timeout_ticks = TIMEOUT_TICKS
     second.replica().raft.randomized_timeout_ticks = 2 * TIMEOUT_TICKS - 1
     fault(nodes, leader)
@@ -101,7 +101,7 @@ def test_failover_takes_no_longer(fault: Fault) -> None:
 @pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("bug", "fault"),
-    [("sleeps_through_silence", mute), ("silence_forgotten", crashed), ("pulse_outlives_leader", stopped)],
+    [("quiesced_through_silence", mute), ("silence_forgotten", crashed), ("heartbeat_outlives_leader", stopped)],
 )
 def test_slow_failover_is_caught(bug: str, fault: Fault) -> None:
     """By the test above."""
@@ -110,8 +110,8 @@ def test_slow_failover_is_caught(bug: str, fault: Fault) -> None:
 
 
 def test_a_deaf_leader_steps_down() -> None:
-    """Its pulses arrive and their answers do not: two election timeouts at most, as without sleep."""
-    nodes, leader, _ = sleeping()
+    """If its heartbeats get no responses, that takes two election timeouts at most, as without quiescing."""
+    nodes, leader, _ = quiesced_group()
     nodes.cuts |= {(node.node, leader.node) for node in nodes}
     nodes.tick(2 * TIMEOUT_TICKS)
     assert not leader.leads()
@@ -119,8 +119,8 @@ def test_a_deaf_leader_steps_down() -> None:
 
 
 def test_a_leader_without_running_followers_steps_down() -> None:
-    """Their nodes answer the pulses, and refuse them for this group."""
-    nodes, leader, followers = sleeping()
+    """Their nodes respond to the heartbeats, and refuse them for this group."""
+    nodes, leader, followers = quiesced_group()
     for follower in followers:
         stopped(nodes, follower)
     nodes.tick(2 * TIMEOUT_TICKS)
@@ -128,34 +128,34 @@ def test_a_leader_without_running_followers_steps_down() -> None:
 
 
 def test_a_follower_that_hears_nothing_deposes_nobody() -> None:
-    """The other one has heard pulses, and refuses its vote."""
-    nodes, leader, (deaf, _) = sleeping()
+    """The other one has heard coalesced heartbeats, and refuses its vote."""
+    nodes, leader, (deaf, _) = quiesced_group()
     term = leader.replica().raft.term
     nodes.cuts.add((leader.node, deaf.node))
     nodes.tick(8 * TIMEOUT_TICKS)
     assert (True, term) == (leader.leads(), leader.replica().raft.term)
 
 
-def test_a_group_sleeps_beside_a_dead_node_and_refills_it() -> None:
-    """Its return wakes the leader, which tells it the time as well."""
-    nodes, leader, (away, _) = sleeping(ttl_ms=3_600_000)
+def test_a_group_quiesces_beside_a_dead_node_and_refills_it() -> None:
+    """Its return unquiesces the leader, which tells it the time as well."""
+    nodes, leader, (away, _) = quiesced_group(ttl_ms=3_600_000)
     peer = away.replica().replica_id
     nodes.away(away)
     assert not leader.replica().raft.is_transfer_candidate(peer)
     nodes.put(leader, b"missed")
-    fall_asleep(nodes)
-    stay_asleep(nodes, 3 * TIMEOUT_TICKS)
+    quiesce(nodes)
+    stay_quiesced(nodes, 3 * TIMEOUT_TICKS)
     away.start()
     nodes.until(nodes.level, "the node to catch up", TIMEOUT_TICKS)
     restarted(nodes, away)
-    fall_asleep(nodes)
+    quiesce(nodes)
     assert away.replica().clock.has_leader_time
 
 
-def test_the_age_of_a_sleeper_is_that_of_the_last_pulse() -> None:
-    """Watches ask for it without waking anybody, and a stale read wakes only its follower."""
-    nodes, leader, (reader, cut_off) = sleeping()
-    stay_asleep(nodes, 2 * TIMEOUT_TICKS)
+def test_the_age_of_a_quiesced_replica_is_that_of_the_last_heartbeat() -> None:
+    """Watches ask for it without unquiescing anybody, and a stale read unquiesces only its follower."""
+    nodes, leader, (reader, cut_off) = quiesced_group()
+    stay_quiesced(nodes, 2 * TIMEOUT_TICKS)
     assert all(node.engine.watches.histories.age_ns(SHARD) <= 200 * MS for node in nodes)
     for _ in range(3 * TIMEOUT_TICKS):
         assert age_ms(nodes, reader) <= 200
@@ -167,7 +167,7 @@ def test_the_age_of_a_sleeper_is_that_of_the_last_pulse() -> None:
 
 
 def age_after_a_pause_ms() -> int:
-    nodes, leader, _ = sleeping()
+    nodes, leader, _ = quiesced_group()
     nodes.isolate(leader)
     leader.clock.advance_ns(60_000 * MS)
     nodes.tick()
@@ -176,27 +176,27 @@ def age_after_a_pause_ms() -> int:
 
 @pytest.mark.interpreted
 def test_a_pause_counts_as_age() -> None:
-    """The sleeping leader may have been replaced meanwhile."""
+    """The quiesced leader may have been replaced meanwhile."""
     assert 60_000 <= age_after_a_pause_ms()
-    with broken("sleeps_through_pause"):
+    with broken("quiesced_through_pause"):
         assert age_after_a_pause_ms() < 60_000
 
 
 def test_a_key_is_removed_in_the_tick_in_which_it_is_due() -> None:
-    """The group sleeps until then."""
-    nodes, leader, _ = sleeping()
+    """The group stays quiesced until then."""
+    nodes, leader, _ = quiesced_group()
     nodes.ask(leader, Put(b"k", b"v", ttl_ms=8_000))
     machine = leader.replica().machine
     assert machine is not None
     nodes.tick(79)
-    assert (True, 1) == (all_sleep(nodes), machine.expiring)
+    assert (True, 1) == (all_quiesced(nodes), machine.expiring)
     nodes.tick()
     assert 0 == machine.expiring
 
 
-def test_the_log_of_a_sleeper_learns_of_clocks_that_were_set() -> None:
+def test_the_log_of_a_quiesced_replica_learns_of_clocks_that_were_set() -> None:
     """Else the next outage would seem an hour longer, and expire the key."""
-    nodes, leader, _ = sleeping(ttl_ms=600_000)
+    nodes, leader, _ = quiesced_group(ttl_ms=600_000)
     machine = leader.replica().machine
     assert machine is not None
     for node in nodes:
@@ -208,7 +208,7 @@ def test_the_log_of_a_sleeper_learns_of_clocks_that_were_set() -> None:
 @pytest.mark.parametrize("strayed_ms", [500, -500])
 def test_a_followers_time_does_not_stay_wrong(strayed_ms: int) -> None:
     """Its clock drifts, or it got the last entry late. Should it lead, keys would expire that much early or late."""
-    nodes, leader, (_, follower) = sleeping(ttl_ms=3_600_000)
+    nodes, leader, (_, follower) = quiesced_group(ttl_ms=3_600_000)
 
     def time_ms(node: InProcessNode) -> int:
         return node.replica().clock.now_ms(node.clock.monotonic_ns())
@@ -217,9 +217,9 @@ def test_a_followers_time_does_not_stay_wrong(strayed_ms: int) -> None:
     nodes.until(lambda: time_ms(leader) == time_ms(follower), "an entry with the time")
 
 
-def test_a_sleeper_whose_disk_hangs_takes_no_leadership(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_quiesced_replica_whose_disk_hangs_takes_no_leadership(monkeypatch: pytest.MonkeyPatch) -> None:
     """It could not store its vote (TiKV #16368)."""
-    nodes, leader, (hung, _) = sleeping()
+    nodes, leader, (hung, _) = quiesced_group()
     term = leader.replica().raft.term
     monkeypatch.setattr(hung.engine.log.latency, "_hang_ns", 0)
     nodes.tick()
@@ -228,30 +228,30 @@ def test_a_sleeper_whose_disk_hangs_takes_no_leadership(monkeypatch: pytest.Monk
     assert term == hung.replica().raft.term
 
 
-def test_nobody_sleeps_where_it_is_not_allowed() -> None:
-    """The setting turns sleep off."""
+def test_nobody_quiesces_where_it_is_not_allowed() -> None:
+    """The setting turns quiescing off."""
     nodes = InProcessCluster(3, quiesce_after_ticks=0)
     nodes.lead()
     nodes.tick(2 * TIMEOUT_TICKS)
     assert not any(node.replica().is_quiesced for node in nodes)
 
 
-def test_pulses_for_other_groups_do_not_vouch_for_one_that_woke(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_heartbeats_for_other_groups_do_not_vouch_for_one_that_unquiesced(monkeypatch: pytest.MonkeyPatch) -> None:
     """The follower misses the Raft messages of a write, and its age says so."""
     nodes = InProcessCluster(3, shards=2, quiesce_after_ticks=3)
     leader, deaf = nodes[1], nodes[2]
     for shard in (SHARD, ShardId(2)):
         nodes.make_leader(leader, shard)
-    nodes.until(lambda: all_sleep(nodes) and deaf.replica(ShardId(2)).is_quiesced, "both groups to sleep")
+    nodes.until(lambda: all_quiesced(nodes) and deaf.replica(ShardId(2)).is_quiesced, "both groups to quiesce")
     monkeypatch.setattr(deaf, "take", lambda *_: None)
     nodes.put(leader, b"k")
     nodes.tick(7)
     assert 700 <= age_ms(nodes, deaf)
 
 
-def test_a_pulse_that_waited_through_a_pause_vouches_for_nothing() -> None:
+def test_a_heartbeat_that_waited_through_a_pause_vouches_for_nothing() -> None:
     """It is read before the first tick."""
-    nodes, _, (paused, _) = sleeping()
+    nodes, _, (paused, _) = quiesced_group()
     nodes.hold_calls = lambda call: call.kind == COALESCED_HEARTBEAT.number and call.target == paused.node
     nodes.tick(SETTINGS.heartbeat_ticks)
     paused.clock.advance_ms(60_000)
@@ -260,9 +260,9 @@ def test_a_pulse_that_waited_through_a_pause_vouches_for_nothing() -> None:
     assert 60_000 <= age_ms(nodes, paused)
 
 
-def test_a_follower_that_missed_the_commit_refuses_the_pulse() -> None:
+def test_a_follower_that_missed_the_commit_refuses_the_heartbeat() -> None:
     """Only a heartbeat would tell it (TiKV #18233)."""
-    nodes, leader, (follower, _) = sleeping()
+    nodes, leader, (follower, _) = quiesced_group()
     nodes.put(leader, b"k")
     raft = follower.replica().raft
     assert raft.commit < raft.last_index
@@ -271,14 +271,14 @@ def test_a_follower_that_missed_the_commit_refuses_the_pulse() -> None:
 
 def test_a_broken_connection_leaves_no_follower_probed() -> None:
     """CockroachDB #103828."""
-    nodes, leader, (follower, _) = sleeping()
+    nodes, leader, (follower, _) = quiesced_group()
     leader.engine.on_disconnected(follower.node)
-    fall_asleep(nodes)
+    quiesce(nodes)
     assert ProgressState.REPLICATE is leader.replica().raft.progress[follower.replica().replica_id].state
 
 
-def refuses_pulse(follower: InProcessNode, leader: InProcessNode, *, sender: InProcessNode) -> bool:
-    """The pulse names the group as its leader has it now."""
+def refuses_heartbeat(follower: InProcessNode, leader: InProcessNode, *, sender: InProcessNode) -> bool:
+    """The heartbeat names the group as its leader has it now."""
     roll, answers = QuiescedLeaders(), []
     roll.add(follower.replica().replica_id, leader.replica())
     follower.engine.quiescer.on_heartbeat(sender.node, roll.encode_heartbeat(), answers.append)
@@ -287,23 +287,23 @@ def refuses_pulse(follower: InProcessNode, leader: InProcessNode, *, sender: InP
 
 def test_only_the_leaders_node_vouches_for_a_group() -> None:
     """The right term and index are not enough."""
-    _, leader, (follower, other) = sleeping()
-    assert not refuses_pulse(follower, leader, sender=leader)
-    assert refuses_pulse(follower, leader, sender=other)
+    _, leader, (follower, other) = quiesced_group()
+    assert not refuses_heartbeat(follower, leader, sender=leader)
+    assert refuses_heartbeat(follower, leader, sender=other)
 
 
-def test_a_sleeper_refuses_a_pulse_that_names_a_newer_index(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_quiesced_replica_refuses_a_heartbeat_that_names_a_newer_index(monkeypatch: pytest.MonkeyPatch) -> None:
     """It has missed a write, and would pass its state off as fresh."""
-    nodes, leader, (deaf, _) = sleeping()
+    nodes, leader, (deaf, _) = quiesced_group()
     monkeypatch.setattr(deaf, "take", lambda *_: None)
     nodes.put(leader, b"k")
     assert deaf.replica().is_quiesced
-    assert refuses_pulse(deaf, leader, sender=leader)
+    assert refuses_heartbeat(deaf, leader, sender=leader)
 
 
 def test_a_node_that_has_forgotten_the_roll_gets_it_again() -> None:
     """It has restarted, and cannot read a digest alone."""
-    _, leader, (follower, _) = sleeping()
+    _, leader, (follower, _) = quiesced_group()
     roll = QuiescedLeaders()
     roll.add(follower.replica().replica_id, leader.replica())
     whole = roll.encode_heartbeat()
@@ -313,9 +313,9 @@ def test_a_node_that_has_forgotten_the_roll_gets_it_again() -> None:
     assert whole == roll.encode_heartbeat()
 
 
-def test_a_leader_stays_awake_for_a_silent_replica_on_a_live_node() -> None:
+def test_a_leader_stays_active_for_a_silent_replica_on_a_live_node() -> None:
     """Only heartbeats notice its return."""
-    nodes, leader, (follower, _) = sleeping()
+    nodes, leader, (follower, _) = quiesced_group()
     stopped(nodes, follower)
     nodes.tick(3 * TIMEOUT_TICKS)
     nodes.hold_calls = lambda call: call.kind == COALESCED_HEARTBEAT.number
@@ -323,9 +323,9 @@ def test_a_leader_stays_awake_for_a_silent_replica_on_a_live_node() -> None:
     assert (False, []) == (leader.replica().is_quiesced, nodes.held)
 
 
-def test_a_leader_wakes_when_the_directory_changes_its_shard() -> None:
+def test_a_leader_unquiesces_when_the_metadata_changes_its_shard() -> None:
     """In the next tick, here for another preferred leader."""
-    nodes, leader, _ = sleeping()
+    nodes, leader, _ = quiesced_group()
     shard = leader.engine.metadata.shards[SHARD]
     changed = replace(shard, replicas=shard.replicas[::-1])
     leader.engine.replicated_metadata.update(lambda directory: directory.with_shard(changed), lambda _: None)

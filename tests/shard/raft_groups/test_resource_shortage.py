@@ -68,7 +68,7 @@ def test_two_of_three_disks_are_full_in_turn() -> None:
 
 
 @pytest.mark.slow
-def test_leader_with_room_spares_the_last_room_of_its_followers() -> None:
+def test_leader_with_space_spares_the_reserve_of_its_followers() -> None:
     """Deletes are refused before they have used it up, so the next leader can still answer."""
     nodes, leader, first, second = three(segment_bytes=256 << 10)
     fill(first)
@@ -97,7 +97,7 @@ def test_deletes_are_refused_where_the_full_replica_is_too_far_behind() -> None:
     assert ALL == served(nodes)
 
 
-def test_deletes_do_not_wait_behind_a_put_that_found_no_room() -> None:
+def test_deletes_do_not_wait_behind_a_put_that_found_no_space() -> None:
     """The disk of a single node fills after the put was accepted."""
     nodes = InProcessCluster(1, sync_inline_below_ns=-1)
     node = nodes.lead()
@@ -206,7 +206,7 @@ def test_entries_that_wait_for_a_stuck_disk_are_bounded() -> None:
 
 
 @pytest.mark.slow
-def test_full_memory_refuses_puts_until_there_is_room() -> None:
+def test_full_memory_refuses_puts_until_there_is_space() -> None:
     """One node hands over; with all of them full, the error says what to do. A little room is not enough."""
     nodes, leader, *_ = three()
     leader.memory_free = RESERVE - 1
@@ -261,10 +261,10 @@ def test_starved_follower_reaches_the_deletes_behind_puts(case: str) -> None:
 
 CAUGHT_BY = {
     "bad_disk_keeps_leading": test_two_of_three_disks_are_full_in_turn,
-    "last_room_spent_on_deletes": test_leader_with_room_spares_the_last_room_of_its_followers,
+    "reserve_spent_on_deletes": test_leader_with_space_spares_the_reserve_of_its_followers,
     "outpaced_disk_unnoticed": test_leader_leaves_a_disk_that_is_slow_but_answers_within_a_tick,
     "backlog_unbounded": test_entries_that_wait_for_a_stuck_disk_are_bounded,
-    "memory_unwatched": test_full_memory_refuses_puts_until_there_is_room,
+    "memory_unwatched": test_full_memory_refuses_puts_until_there_is_space,
 }
 
 

@@ -47,7 +47,7 @@ def test_leader_whose_disk_hangs_gives_way_within_an_election_timeout() -> None:
     assert isinstance(nodes.put(hung, b"k").result, WriteResult), "its gateway goes on"
 
 
-def test_leaders_go_home_when_the_disk_has_been_sound_for_a_while() -> None:
+def test_leaders_return_to_the_preferred_node_when_the_disk_has_been_sound_for_a_while() -> None:
     """Not at once: a disk that hung once hangs again. An idle node, too, finds out that its disk is fast again."""
     nodes, home = cluster()
     home.scheduler.hold = True
@@ -79,7 +79,7 @@ def test_leaderships_do_not_circle_where_all_disks_are_slow() -> None:
     assert (True, term) == (leader.leads(), leader.replica().raft.term)
 
 
-def test_hand_over_that_failed_goes_to_another_voter_next() -> None:
+def test_leader_transfer_that_failed_goes_to_another_voter_next() -> None:
     """The only active voter has a disk that hangs. Each attempt on it holds the writes for an election timeout."""
     nodes, leader = cluster()
     hung, drained = (node for node in nodes if node is not leader)

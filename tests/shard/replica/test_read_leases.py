@@ -88,7 +88,7 @@ def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: InProcessC
 # --- The setting --------------------------------------------------------------------------------------------------------
 
 
-def test_setting_survives_the_directory_s_encoding(nodes: InProcessCluster) -> None:
+def test_setting_survives_the_metadata_encoding(nodes: InProcessCluster) -> None:
     """Setting it a second time changes nothing."""
     changed = with_setting(nodes[1].engine.metadata, "read-leases", "on")
     assert ClusterSettings(read_leases=True) == ClusterMetadata.decode(changed.encode(), 2).settings

@@ -79,7 +79,7 @@ def test_a_proposal_ends_with_its_term() -> None:
         assert before == epoch_of(leader)
 
 
-def test_a_proposal_does_not_follow_a_leadership_that_is_handed_over() -> None:
+def test_a_proposal_does_not_follow_a_leadership_that_is_transferred() -> None:
     """It is the old leader's, and the new one may see things otherwise."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):

@@ -97,7 +97,7 @@ def test_expired_leases_are_removed_before_expired_keys(nodes: InProcessCluster)
 
 
 @pytest.mark.parametrize("full", ["disk", "shard"])
-def test_locks_are_renewed_and_pass_on_without_room(
+def test_locks_are_renewed_and_pass_on_without_space(
     nodes: InProcessCluster, full: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """By release and by expiry. Only new claims are refused."""
@@ -122,7 +122,7 @@ def test_a_wait_ends_before_its_deadline(nodes: InProcessCluster) -> None:
     assert 0 == waiting.result.holder
 
 
-def test_keep_alives_take_no_room_in_the_history(nodes: InProcessCluster) -> None:
+def test_keep_alives_take_no_space_in_the_history(nodes: InProcessCluster) -> None:
     """They would push out what watchers resume from, and all lie in one page."""
     lease = answer(nodes, nodes[1], Lock(b"l", HOUR_MS)).claim
     histories = nodes[1].engine.watches.histories

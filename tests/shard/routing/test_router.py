@@ -340,7 +340,7 @@ def test_superseded_leader_answers_no_linearizable_read() -> None:
 # --- Stale reads --------------------------------------------------------------------------------------------------
 
 
-def test_stale_read_of_a_level_follower_is_young_in_an_idle_cluster() -> None:
+def test_stale_read_of_a_caught_up_follower_is_young_in_an_idle_cluster() -> None:
     """Heartbeats of a leader whose log it has completely are enough to know oneself level."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
@@ -352,7 +352,7 @@ def test_stale_read_of_a_level_follower_is_young_in_an_idle_cluster() -> None:
     assert asked.reply.age_ms <= 200, asked.reply
 
 
-def test_follower_that_is_behind_does_not_take_itself_for_level() -> None:
+def test_follower_that_is_behind_does_not_take_itself_for_caught_up() -> None:
     """Heartbeats reach it but nothing else does: its stale reads grow old, although the heartbeats' commit is its own."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
@@ -373,7 +373,7 @@ def test_follower_that_is_behind_does_not_take_itself_for_level() -> None:
     assert asked.reply.age_ms >= 2_900, asked.reply
 
 
-def test_leader_that_has_not_committed_in_its_term_makes_nobody_level() -> None:
+def test_leader_that_has_not_committed_in_its_term_makes_nobody_caught_up() -> None:
     """Raft §5.4.2: its commit index may lack what its predecessor acknowledged, and so do those who have applied that far."""
     nodes = InProcessCluster(3, sync_inline_below_ns=-1)
     n1, n2, n3 = nodes
@@ -990,7 +990,7 @@ def test_writes_that_may_return_large_values_share_entries_and_payloads_within_l
         assert (1, before + 1) == (len(payloads), leader.replica().log.last_index())
 
 
-def test_reads_without_any_room_are_asked_for_with_each_tick(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_without_any_response_budget_are_asked_for_with_each_tick(monkeypatch: pytest.MonkeyPatch) -> None:
     """All of them in one payload, and none after its deadline; at once they would go to and fro for ever."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
@@ -1120,7 +1120,7 @@ def test_unreadable_answer_to_a_forwarded_write_is_an_unknown_outcome(payload: b
 # --- Slots and shards ---------------------------------------------------------------------------------------------
 
 
-def test_request_for_a_slot_that_nobody_owns_finds_its_shard_when_the_directory_comes() -> None:
+def test_request_for_a_slot_that_nobody_owns_finds_its_shard_when_the_metadata_comes() -> None:
     """It waits for a directory that names an owner, and then goes there."""
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
@@ -1136,7 +1136,7 @@ def test_request_for_a_slot_that_nobody_owns_finds_its_shard_when_the_directory_
         assert isinstance(asked.result, WriteResult)
 
 
-def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_directory() -> None:
+def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_metadata() -> None:
     """A slot that has moved: the request is sent again by the slot, not to the shard that refused it."""
     nodes = InProcessCluster(1, shards=2)
     with at_end_nothing_in_flight(nodes):

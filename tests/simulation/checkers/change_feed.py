@@ -1,5 +1,5 @@
-"""A picture of each replica's keys, made of changes alone. Held against the records, it finds a path that writes without
-saying so, and one that says so wrongly: whatever follows a shard's state by its changes would be wrong with it.
+"""Mirrors each replica's keys from its change notifications alone. Comparing the mirror with the records finds code
+that writes without notifying, or that notifies wrongly.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from raftcache.statemachine.tables.changes import ChangeList
 
 
 class ChangeFeedCopy:
-    """The keys of one machine: as they were when it was first seen, and changed since by what it tells."""
+    """The keys of one state machine, as they were when it was first seen, updated only by its change notifications."""
 
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
@@ -38,7 +38,7 @@ class ChangeFeedCopy:
                 self._keys[key] = after.mod_revision, after.value
 
     def problem(self) -> str:
-        """How it differs from the records; empty if it does not."""
+        """Returns how the mirror differs from the records, or "" if it does not."""
         stored = _stored(self.machine)
         if not self._problem and stored != self._keys:
             wrong = sorted(dict(stored.items() ^ self._keys.items()))

@@ -1,6 +1,7 @@
-"""What must have become of a cluster once everything healed: all level, all where the directory says, nothing lost.
+"""Checks the state that a cluster must reach after all faults have ended: replicas are equal, they are where the
+cluster metadata lists them, and no write is lost.
 
-Caveat: a node that refuses to start, because bits flipped in its log, is left out; its replicas are not waited for.
+Caveat: a node that refuses to start because its log is damaged is left out, and its replicas are not waited for.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ if TYPE_CHECKING:
 
 
 def not_converged(world: World) -> list[str]:
-    """What is not level or not in its place yet."""
+    """Returns a message for each replica, shard or node that has not reached its final state yet."""
     problems = [f"a copy of node {each.node} still runs" for each in world.impostors if not each.condemned]
     problems += world.budget.unrepaired()
     states: dict[ShardId, set[tuple[int, int]]] = {}
-    directories: dict[int, ClusterMetadata] = {}
+    by_epoch: dict[int, ClusterMetadata] = {}
     for node in world.nodes.values():
         engine = node.engine
         if node.condemned:
@@ -32,7 +33,7 @@ def not_converged(world: World) -> list[str]:
             problems.append(f"node {node.node} is not up at the end")
         if engine is None:
             continue  # not taken in yet
-        directories[engine.metadata.epoch] = engine.metadata
+        by_epoch[engine.metadata.epoch] = engine.metadata
         for replica_id, absent in engine.lifecycle.absent.items():
             problems.append(f"replica {replica_id} is absent at the end: {absent.reason}")
         for replica in engine.replicas.values():
@@ -45,17 +46,19 @@ def not_converged(world: World) -> list[str]:
             else:
                 states.setdefault(replica.shard, set()).add((replica.machine.applied_index, replica.machine.state_hash))
     problems += [f"shard {shard} is not level at the end: {found}" for shard, found in states.items() if len(found) > 1]
-    if len(directories) > 1:
-        problems.append(f"the nodes know different epochs at the end: {sorted(directories)}")
-    if not directories:
+    if len(by_epoch) > 1:
+        problems.append(f"the nodes know different epochs at the end: {sorted(by_epoch)}")
+    if not by_epoch:
         return [*problems, "no node belongs to the cluster at the end"]
-    return problems + _misplaced(world, directories[max(directories)])
+    return problems + _misplaced(world, by_epoch[max(by_epoch)])
 
 
-def _misplaced(world: World, directory: ClusterMetadata) -> list[str]:
-    """The newest directory, the groups' own logs and what is on the nodes must be one and the same in the end."""
+def _misplaced(world: World, metadata: ClusterMetadata) -> list[str]:
+    """Returns a message for each difference between the cluster metadata, the groups' own configurations and the
+    replicas on the nodes.
+    """
     problems = []
-    for shard in directory.shards.values():
+    for shard in metadata.shards.values():
         if shard.change is not None:
             problems.append(f"shard {shard.shard}: {shard.change.describe()} has not come to its end")
         listed = {placed.replica: placed.node for placed in shard.replicas}
@@ -83,7 +86,7 @@ def _misplaced(world: World, directory: ClusterMetadata) -> list[str]:
 
 
 def miscounted(world: World, counters: list[Counter]) -> list[str]:
-    """Pitfall 31: each counter is what was acknowledged, no more and no less."""
+    """Returns a message for each counter whose value differs from the number of its acknowledged increments."""
     problems = []
     for counter in counters:
         for node in world.nodes.values():
@@ -98,7 +101,9 @@ def miscounted(world: World, counters: list[Counter]) -> list[str]:
 
 
 def run_until(world: World, done: Callable[[], bool], *, bound_ms: int, step_ms: int = 50) -> int:
-    """Simulated milliseconds until `done`, or -1 where it is not within the bound (or something broke meanwhile)."""
+    """Runs the world until `done()` is true, and returns the simulated milliseconds that took. Returns -1 after
+    `bound_ms` or a violation.
+    """
     started_ns = world.now_ns
     while not world.problems:
         if done():

@@ -1,4 +1,6 @@
-"""What a power cut at this moment would leave, asked of the production code's own recovery on a copy of the platter."""
+"""Finds out what a power cut at this moment would leave, by running the production recovery code on a copy of the
+disk.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +20,15 @@ if TYPE_CHECKING:
 
 LOG = f"{DATA}/log"
 HEAD_BYTES = 16
-"""Before an entry's data: enough of its record to tell an entry without data from what was there before."""
+"""How many bytes before an entry's data are compared too, so that an entry without data can be told from what was there
+before.
+"""
 
 
 def entry_survives(disk: SimulatedDisk, wal: Wal, replica: ReplicaId, index: Index) -> bool:
-    """Whether this entry is on the platter, as the log has it. (Those before it were written before it.)"""
+    """Returns whether the log's entry at `index` would survive a power cut. The entries before it were written
+    earlier.
+    """
     if replica not in wal.replicas():
         return False
     log = wal.log(replica)
@@ -48,13 +54,19 @@ def entry_survives(disk: SimulatedDisk, wal: Wal, replica: ReplicaId, index: Ind
 
 
 def hard_state_left(node: SimulatedNode, cluster: ClusterId) -> dict[ReplicaId, HardState]:
-    """Terms and votes on the platter. Raises: `Corruption`, where both copies are damaged."""
+    """Returns the terms and votes that would survive a power cut.
+
+    Raises: `Corruption` if both copies are damaged.
+    """
     files = HardStateFiles.open(node.disk.survivor(), LOG, cluster=cluster, node=node.node, incarnation=0, fatal=_fatal)
     return {replica: files.get(replica) for replica in files.replicas()}
 
 
 def log_left(node: SimulatedNode, cluster: ClusterId) -> Wal:
-    """The whole log as its next process would recover it. Raises: `Corruption`, `UnsupportedVersion`."""
+    """Returns the log as the node's next process would recover it after a power cut.
+
+    Raises: `Corruption`, `UnsupportedVersion`.
+    """
     return Wal.open(node.disk.survivor(), LOG, WAL, (cluster, node.node), create=False, fatal=_fatal)
 
 

@@ -1,11 +1,11 @@
-"""What clients saw, and whether one order of all writes explains it: the witness check.
+"""Records what clients saw, and checks that it is linearizable.
 
-Every answer carries its shard's revision, and each mutating command has one of its own. So the order of the writes is
-*claimed* by the answers themselves, and the history is linearizable if that order (1) agrees with real time and (2) makes
-every read return what was last written. Passing proves it; failing is a bug even where another order would do.
+Every reply carries its shard's revision, and each write has a revision of its own. So the replies themselves *claim* an
+order of the writes. The history is linearizable if that order agrees with real time and makes every read return what
+was last written. Passing proves linearizability; failing is a bug even if another order would fit.
 
-A write whose outcome is unknown may stand anywhere after its start, or nowhere: it counts where somebody read its value.
-Values are unique, so a value names its write.
+A write with an unknown outcome may take effect at any time after its start, or never. It counts if somebody read its
+value. Values are unique, so a value identifies its write.
 """
 
 from bisect import bisect_right
@@ -29,7 +29,7 @@ class Event:
     shard: int = -1
     revision: int = 0
     mod_revision: int = 0
-    """Of a read that found something: the revision of the write it saw."""
+    """For a read that found a value, the revision of the write that it saw."""
 
 
 @dataclass(slots=True)
@@ -43,7 +43,7 @@ class History:
 
 
 def violations(history: History) -> list[str]:
-    """Every way in which the claimed order fails; empty for a linearizable history."""
+    """Returns a message for each way in which the history is not linearizable in the order of its revisions."""
     found: list[str] = []
     ok = history.acknowledged()
     for shard in sorted({event.shard for event in ok}):

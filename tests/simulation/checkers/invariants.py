@@ -1,15 +1,16 @@
-"""What must hold, looked at after every event: by a ghost that sees all nodes at once, their memories and their platters.
+"""Checks Raft's safety after every event, with a view of all nodes at once: their memory and their disks.
 
-    look        after each event, at the node that it concerned, and there only at replicas that changed
-    promised    at each vote, request for votes and acknowledgement, before it leaves
-    after_end   what the platter holds of everything that was promised; all logs compared with each other
-    compare     every `COMPARE_EVENTS` events: all logs, entry by entry, and all limits; and one node's platter in turn
+    look        after each event, at the replicas that it changed
+    promised    at each vote, request for votes and acknowledgement, before it is sent
+    after_end   after a crash: is everything that was promised on the disk? Do all logs match?
+    compare     every `COMPARE_EVENTS` events: all logs entry by entry, all memory limits, and one node's disk in rotation
 
-The **ghost log** is what has been committed, by anybody, ever: per shard and index the entry's term, and the term of
-the leader that committed it. The **ghost disk** is what a power cut at this moment would leave (`SimulatedDisk.survivor`).
+A *promise* is a vote or an acknowledgement. The checker keeps its own record of everything that was ever committed: per
+shard and index, the entry's term and the term of the leader that committed it. A node's *platter* is what a power cut
+at this moment would leave of its disk (`SimulatedDisk.survivor`).
 
-Caveat: what is compared between logs is the term and checksum of entries; equal terms with different bytes would be seen by
-`compare` and by the hashes of states, not by `look`.
+Caveat: `look` compares only the terms of entries. Equal terms with different bytes are found by `compare` and by the
+state hashes.
 """
 
 from __future__ import annotations
@@ -70,53 +71,57 @@ class _Seen:
 
 @dataclass(slots=True)
 class _Promises:
-    """What a replica has told others, and may therefore never forget."""
+    """The votes and acknowledgements that a replica has sent, and so must never forget."""
 
     term: int = 0
     vote: int = 0
-    """In `term`."""
+    """The candidate that the replica voted for in `term`."""
     acknowledged: dict[int, int] = field(default_factory=dict)
     """Term of the acknowledgement -> index: it holds what the leader of that term had up to there."""
 
 
 @dataclass(slots=True)
-class _GhostLog:
-    """What is committed in one shard."""
+class _CommittedLog:
+    """The checker's record of everything that was ever committed in one shard."""
 
     terms: dict[int, tuple[int, int]] = field(default_factory=dict)
     """Index -> term of the entry, term in which it was committed."""
     top: int = 0
     acknowledged: int = 0
-    """The newest index of which a client knows."""
+    """The highest index that was acknowledged to a client."""
     acknowledgements: list[tuple[int, int]] = field(default_factory=list)
-    """When each of them came, in simulated nanoseconds, and the index: both ascend."""
+    """The simulated time and the index of each acknowledgement that raised `acknowledged`, in ascending order."""
     leaders: dict[int, int] = field(default_factory=dict)
     states: dict[int, tuple[int, ...]] = field(default_factory=dict)
     """Applied index -> what identifies the state there."""
 
 
 class InvariantChecker:
-    """See the module. The world's; calls `world.fail`."""
+    """Watches all nodes of a world, and calls `World.fail` when a safety property of Raft or of the storage is
+    violated.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._logs: dict[ShardId, _GhostLog] = {}
+        self._logs: dict[ShardId, _CommittedLog] = {}
         self._seen: dict[ReplicaId, _Seen] = {}
         self._keys: dict[ReplicaId, tuple[object, ...]] = {}
-        """The same, to be compared at once: it is done after every event."""
+        """A tuple of each replica's observed fields, so that one comparison after every event shows whether it
+        changed.
+        """
         self._promises: dict[ReplicaId, _Promises] = {}
         self._votes: dict[tuple[ReplicaId, int], int] = {}
         """Every vote that ever left: (voter, term) -> candidate."""
         self._wals: dict[int, Wal] = {}
         """The log of each node's present or last process."""
         self._left: dict[int, Wal] = {}
-        """What is on the platters of nodes that are down."""
+        """The logs of the nodes that are down, as recovered from their disks."""
         self.changes: dict[tuple[ShardId, int], list[Change]] = {}
         """What each revision of each shard changed in the default namespace."""
         self._pictures: dict[ReplicaId, ChangeFeedCopy] = {}
         self._looks = 0
         self._turn = 0
-        """The node whose platter is read next, while it runs."""
+        """The node whose disk the next `compare` recovers while the node runs."""
         self.clocks_ms: dict[ShardId, int] = {}
         """The latest shard time that any replica has applied."""
         self.on_applied: list[Callable[[StateMachine], None]] = []
@@ -124,23 +129,25 @@ class InvariantChecker:
         self.on_configured: list[Callable[[SimulatedNode, Replica], None]] = []
         """Called after each event in which a leader has appended a configuration."""
         self.tally: dict[str, int] = {}
-        """How often what happened: events of engines, faults, checks."""
+        """How often each engine event, fault and check has occurred."""
 
-    def log(self, shard: ShardId) -> _GhostLog:
-        return self._logs.setdefault(shard, _GhostLog())
+    def log(self, shard: ShardId) -> _CommittedLog:
+        return self._logs.setdefault(shard, _CommittedLog())
 
     def wal_of(self, node: SimulatedNode) -> Wal | None:
-        """The node's log: as it runs, or as it is on the platter."""
+        """Returns the node's log: the open one if the node runs, and otherwise the one on its disk."""
         engine = node.engine
         return engine.wal if engine is not None else self._left.get(node.node)
 
     def configurations(self, replica: ReplicaId) -> list[Configuration]:
-        """Those that the replica knew when it last ran."""
+        """Returns the configurations that the replica knew when it last ran."""
         seen = self._seen.get(replica)
         return [each for _, each in seen.raft._configurations] if seen is not None else []
 
     def standing(self, shard: ShardId) -> dict[ReplicaId, tuple[tuple[int, int], Configuration]]:
-        """Of each replica of the shard, when it last ran: term and index of its last entry, and its configuration."""
+        """Returns, for each replica of the shard, the term and index of its last entry and its configuration, as of
+        when it last ran.
+        """
         return {
             replica: ((seen.last_term, seen.last_index), seen.raft.configuration)
             for replica, seen in self._seen.items()
@@ -150,33 +157,36 @@ class InvariantChecker:
     # --- What clients see ---------------------------------------------------------------------------------------------
 
     def written(self, node: SimulatedNode, shard: ShardId, index: Index) -> None:
-        """A write was acknowledged: its entry is committed, and `_on_commit` found it on a quorum's platters."""
-        ghost = self.log(shard)
-        if index > ghost.top:
+        """Records that a write at `index` was acknowledged to a client, and checks that it is committed."""
+        committed = self.log(shard)
+        if index > committed.top:
             # Perhaps it was committed by this node, and in this very event.
             self.look(node)
-        if index > ghost.top:
+        if index > committed.top:
             self._world.fail(
-                "acknowledged too early", f"shard {shard}: {index} is acknowledged, committed is {ghost.top}"
+                "acknowledged too early", f"shard {shard}: {index} is acknowledged, committed is {committed.top}"
             )
-        if index > ghost.acknowledged:
-            ghost.acknowledged = index
-            ghost.acknowledgements.append((self._world.now_ns, index))
+        if index > committed.acknowledged:
+            committed.acknowledged = index
+            committed.acknowledgements.append((self._world.now_ns, index))
 
     def newest(self, shard: ShardId) -> int:
-        """What a linearizable read that begins now must see."""
+        """Returns the lowest index that a linearizable read must see if it begins now."""
         return self.log(shard).acknowledged
 
     def read(self, shard: ShardId, index: Index, newest: int) -> None:
-        """A read was answered at a read index; `newest` is what had been acknowledged when it began."""
+        """Checks that a read served at `index` has seen `newest`, the last index that was acknowledged before it
+        began.
+        """
         if index < newest:
             self._world.fail("stale read", f"shard {shard}: read at {index}, {newest} had been acknowledged before")
 
     def read_stale(self, shard: ShardId, index: Index, as_of_ns: int) -> None:
-        """A stale read was answered at an applied index, with an age that says: this is how it was at `as_of_ns`, or later.
+        """Checks that a stale read served at `index` has seen all writes acknowledged before `as_of_ns`, as its age
+        claims.
 
-        Give or take what the age does not cover (`staleness.py`): the way of the leader's message, and as long as a leader that
-        was replaced may take to notice.
+        It allows for what the age does not cover (see `staleness`): the delay of the leader's message, and the time
+        that a replaced leader may take to notice.
         """
         plan = self._world.plan
         slow_ms = max((fault.number for fault in plan.faults if fault.kind == "slow link"), default=0)
@@ -196,7 +206,7 @@ class InvariantChecker:
     # --- After every event --------------------------------------------------------------------------------------------
 
     def look(self, node: SimulatedNode) -> None:
-        """At the replicas of the node that changed."""
+        """Checks those replicas of the node that have changed since the last call."""
         host = node.host
         if host is None or host.engine is None or node.impostor:
             return
@@ -213,7 +223,7 @@ class InvariantChecker:
             self.compare()
 
     def _changed(self, node: SimulatedNode, replica: Replica, seen: _Seen | None) -> None:
-        raft, log, ghost = replica.raft, replica.raft.log, self.log(replica.shard)
+        raft, log, committed = replica.raft, replica.raft.log, self.log(replica.shard)
         if replica.stopped and not replica.rebuilding:
             self._fail("assertion", replica, f"stopped: {replica.stopped}")
             return
@@ -230,17 +240,17 @@ class InvariantChecker:
         if raft.term < seen.term or log.commit < seen.commit:
             self._fail("going back", replica, f"term {seen.term} -> {raft.term}, commit {seen.commit} -> {log.commit}")
         if raft.role is not seen.role or raft.term != seen.term:
-            self._on_role(replica, ghost)
+            self._on_role(replica, committed)
         elif raft.role is Role.LEADER and log.last_index < seen.last_index:
             # Raft §5.3, Leader Append-Only.
             self._fail("leader append-only", replica, f"the log shrinks from {seen.last_index} to {log.last_index}")
         if log.last_index != seen.last_index or log.last_term != seen.last_term:
-            self._on_log(replica, ghost, seen)
+            self._on_log(replica, committed, seen)
             if raft.role is Role.LEADER and raft.configuration_index > seen.last_index:
                 for check in self.on_configured:
                     check(node, replica)
         if log.commit > seen.commit:
-            self._on_commit(replica, ghost, seen.commit)
+            self._on_commit(replica, committed, seen.commit)
         machine = replica.machine
         between_entries = machine is not None and not machine.mid_entry and machine.applied_index == log.applied
         if machine is not None and between_entries and log.applied != seen.applied:
@@ -249,9 +259,11 @@ class InvariantChecker:
             for check in self.on_applied:
                 check(machine)
             state = (machine.state_hash, machine.revision, machine.clock_ms, machine.session_count)
-            if ghost.states.setdefault(log.applied, state) != state:
+            if committed.states.setdefault(log.applied, state) != state:
                 self._fail(
-                    "state hashes", replica, f"at index {log.applied}: {state}, elsewhere {ghost.states[log.applied]}"
+                    "state hashes",
+                    replica,
+                    f"at index {log.applied}: {state}, elsewhere {committed.states[log.applied]}",
                 )
         seen.term, seen.role, seen.commit = raft.term, raft.role, log.commit
         seen.last_index, seen.last_term, seen.applied = log.last_index, log.last_term, log.applied
@@ -263,18 +275,18 @@ class InvariantChecker:
                 found.setdefault((shard, change.revision), []).append(change)
         self.changes |= found
 
-    def _on_role(self, replica: Replica, ghost: _GhostLog) -> None:
+    def _on_role(self, replica: Replica, committed: _CommittedLog) -> None:
         raft = replica.raft
         if raft.role is not Role.LEADER:
             return
         self.count("elections won")
         # Raft §5.2, Election Safety: at most one leader per term.
-        first = ghost.leaders.setdefault(raft.term, replica.replica_id)
+        first = committed.leaders.setdefault(raft.term, replica.replica_id)
         if first != replica.replica_id:
             self._fail("election safety", replica, f"leads term {raft.term}, as {first} did")
         # Raft §5.4, Leader Completeness: what was committed in an earlier term is in its log.
-        for index in range(ghost.top, max(0, ghost.top - 100), -1):
-            term, committed_in = ghost.terms.get(index, (0, raft.term))
+        for index in range(committed.top, max(0, committed.top - 100), -1):
+            term, committed_in = committed.terms.get(index, (0, raft.term))
             mine = raft.log.term(Index(index))
             if committed_in < raft.term and mine != term and (mine is not None or index > raft.last_index):
                 self._fail(
@@ -285,18 +297,18 @@ class InvariantChecker:
                 )
                 return
 
-    def _on_log(self, replica: Replica, ghost: _GhostLog, seen: _Seen) -> None:
+    def _on_log(self, replica: Replica, committed: _CommittedLog, seen: _Seen) -> None:
         raft = replica.raft
         if raft.last_index < seen.last_index or raft.log.term(Index(seen.last_index)) not in (seen.last_term, None):
             self.count("truncations")
-            floor = self._floor(replica.replica_id, ghost)
-            kept, committed = raft.log.term(Index(floor)), ghost.terms.get(floor, (None, 0))[0]
-            lacks = raft.last_index < floor or (kept is not None and committed is not None and kept != committed)
-            if lacks and not _covers(raft.vote_floor, ghost, floor):
+            floor = self._floor(replica.replica_id, committed)
+            kept, wanted = raft.log.term(Index(floor)), committed.terms.get(floor, (None, 0))[0]
+            lacks = raft.last_index < floor or (kept is not None and wanted is not None and kept != wanted)
+            if lacks and not _covers(raft.vote_floor, committed, floor):
                 self._fail(
                     "acknowledged entries",
                     replica,
-                    f"{floor} of term {committed} was acknowledged; there is {kept} now, and the log ends at {raft.last_index}",
+                    f"{floor} of term {wanted} was acknowledged; there is {kept} now, and the log ends at {raft.last_index}",
                 )
             self._configurations_in_log(replica)
         # Thesis §4.1: a change of more than one voter at a time needs a joint configuration.
@@ -319,22 +331,22 @@ class InvariantChecker:
             ):
                 self._fail("configurations", replica, f"{configuration} of index {index} is not in the log any more")
 
-    def _on_commit(self, replica: Replica, ghost: _GhostLog, before: int) -> None:
+    def _on_commit(self, replica: Replica, committed: _CommittedLog, before: int) -> None:
         raft, commit, news = replica.raft, replica.raft.commit, False
         for index in range(max(before, raft.log.first_index() - 1) + 1, commit + 1):
             term = raft.log.term(Index(index))
             if term is None:
                 continue
-            known = ghost.terms.setdefault(index, (term, raft.term))
+            known = committed.terms.setdefault(index, (term, raft.term))
             if known[0] != term:
                 self._fail(
                     "committed entries", replica, f"entry {index} of term {term} is committed, as one of {known[0]} was"
                 )
                 return
-            news = news or index > ghost.top
+            news = news or index > committed.top
         if not news:
             return
-        ghost.top = commit
+        committed.top = commit
         if raft.role is not Role.LEADER:
             return
         # Raft §5.4.2: only entries of the own term are committed by counting.
@@ -356,7 +368,7 @@ class InvariantChecker:
     # --- Promises -----------------------------------------------------------------------------------------------------
 
     def promised(self, node: SimulatedNode, message: Message) -> None:
-        """A message leaves that says: this is on my disk."""
+        """Records a vote or acknowledgement that is about to be sent, and checks that it is durable."""
         if node.impostor:
             return  # It says so on another's behalf, and nobody hears it.
         if isinstance(message, AppendEntriesReply):
@@ -402,13 +414,13 @@ class InvariantChecker:
                 "promise before fsync", f"{voter} votes for {candidate} in term {term}; on its platter is {kept}"
             )
 
-    def _floor(self, replica: ReplicaId, ghost: _GhostLog) -> int:
-        """The last committed entry that the replica must have, because it acknowledged it."""
+    def _floor(self, replica: ReplicaId, committed: _CommittedLog) -> int:
+        """Returns the last committed index that the replica must have, because it acknowledged it."""
         floor = 0
         for term, acknowledged in self._promises.get(replica, _Promises()).acknowledged.items():
-            index = min(acknowledged, ghost.top)
+            index = min(acknowledged, committed.top)
             # What was committed in a later term need not be what this replica had when it acknowledged.
-            while index > floor and ghost.terms.get(index, (0, 0))[1] > term:
+            while index > floor and committed.terms.get(index, (0, 0))[1] > term:
                 index -= 1
             floor = max(floor, index)
         return floor
@@ -431,7 +443,7 @@ class InvariantChecker:
     # --- Ends and starts ----------------------------------------------------------------------------------------------
 
     def after_end(self, node: SimulatedNode) -> None:
-        """What the platter holds now of everything that was promised."""
+        """Checks that the disk of a node that has just crashed holds everything that the node promised."""
         self.count("ends")
         self._left.pop(node.node, None)
         if node.node not in self._wals:
@@ -447,7 +459,7 @@ class InvariantChecker:
         self.compare()
 
     def after_start(self, node: SimulatedNode) -> None:
-        """What the new process knows of everything that was promised."""
+        """Checks that a node that has just started remembers everything that it promised before."""
         self._left.pop(node.node, None)
         if node.engine is not None and node.node in self._wals:
             if node.flipped_segment in node.engine.wal._tail.segments and not node.engine.wal.evacuating:
@@ -486,7 +498,9 @@ class InvariantChecker:
     # --- Now and then -------------------------------------------------------------------------------------------------
 
     def compare(self) -> None:
-        """All logs with each other, those of nodes that are down included, and everything that has a limit."""
+        """Checks that all logs match, including those of nodes that are down, and that no node exceeds a memory
+        limit.
+        """
         self.count("log comparisons")
         self._turn = self._turn % len(self._world.nodes) + 1
         shards: dict[ShardId, list[ReplicaLog]] = {}
@@ -521,7 +535,9 @@ class InvariantChecker:
                 self._fail("changes", replica, problem)
 
     def _platter(self, node: SimulatedNode) -> list[Wal]:
-        """What a power cut now would leave of the node's log, if anything can be read: it must hold what was promised."""
+        """Recovers the log that a power cut would leave on the node now, and checks that it holds what was promised.
+        Returns it in a list, which is empty if it is unreadable.
+        """
         try:
             left = log_left(node, self._world.cluster)
         except (Corruption, UnsupportedVersion) as damage:
@@ -535,9 +551,9 @@ class InvariantChecker:
         self._world.fail(kind, f"shard {replica.shard}, replica {replica.replica_id}: {text}")
 
 
-def _covers(vote_floor: tuple[Term, Index] | None, ghost: _GhostLog, index: int) -> bool:
+def _covers(vote_floor: tuple[Term, Index] | None, committed: _CommittedLog, index: int) -> bool:
     """Whether a replica with this floor votes only for logs that have the committed entry."""
-    return vote_floor is not None and vote_floor >= (ghost.terms.get(index, (0, 0))[0], index)
+    return vote_floor is not None and vote_floor >= (committed.terms.get(index, (0, 0))[0], index)
 
 
 def _match(one: ReplicaLog, other: ReplicaLog) -> bool:

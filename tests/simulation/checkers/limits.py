@@ -1,4 +1,4 @@
-"""Promise 6, bounded: what a running node holds, against the limits that it was given."""
+"""Checks that a running node's queues, caches and log stay within their configured limits."""
 
 from __future__ import annotations
 
@@ -8,14 +8,16 @@ from raftcache.shard.raft_groups.log_writer import READIES_HELD_MAX
 from tests.simulation.world.constants import WAL
 
 SLACK_BYTES = 64 << 10
-"""More than the largest entry of these simulations: a limit is checked before the last one is let in."""
+"""By how much a byte limit may be exceeded, because it is checked before the last entry is added. It is more than the
+largest entry here.
+"""
 SEGMENTS_SPARE = 256
 """Segments that a log may have beside what its shards hold: it is tidied up once a second, and in some seconds clients
 write no more than this. A log that is never collected exceeds it in a few more."""
 
 
 def over_limits(engine: Engine) -> list[str]:
-    """Everything that is more than it may be."""
+    """Returns a message for each queue, cache or log of the engine that exceeds its limit."""
     settings, found = engine.settings, []
 
     def hold(what: str, value: int, limit: int) -> None:

@@ -1,9 +1,10 @@
-"""The liveness phase: a majority heals, the rest stays down or cut off, and every shard must commit again within a bound.
+"""The liveness phase: a majority heals, the rest stays down or cut off, and every shard must commit again within a
+bound.
 
-The bound. After the last fault a follower waits at most two election timeouts (thesis §9.3), a split vote costs another
-round, a replica may have to be rebuilt and a log to be repaired one rejected AppendEntries at a time; requests wait for a leader as
-long as the node's patience, and a client asks again after its own timeout. Twelve simulated seconds are an order of
-magnitude above an election timeout; what seeds need in fact is reported.
+After the last fault a follower waits at most two election timeouts (Thesis §9.3), and a split vote costs another round.
+A replica may have to be rebuilt, and a log repaired one rejected `Append` at a time. Requests wait for a leader until
+the node's timeout, and a client retries after its own. The bound of twelve simulated seconds is ten times an election
+timeout; the time that seeds really need is reported.
 """
 
 from __future__ import annotations
@@ -29,12 +30,16 @@ if TYPE_CHECKING:
 
 BOUND_MS = 12_000
 TIMEOUT_NS = 500 * MS
-"""Of a probe's first attempts. In a slow world a write waits for longer than that behind those of the clients."""
+"""The timeout of a probe's first attempts. It grows, because in a slow world a write waits longer behind those of the
+clients.
+"""
 TIMEOUT_NS_MAX = 2_000 * MS
 
 
 def heal_a_majority(world: World) -> int:
-    """Heals a core and waits until all its shards have committed; the milliseconds that it took, or -1."""
+    """Heals a majority of the nodes, and runs until every shard has committed a write. Returns the milliseconds that
+    took, or -1.
+    """
     core = choose_core(world)
     for node in world.nodes.values():
         if node.node not in core and world.plan.left_out == "down":
@@ -55,8 +60,9 @@ def heal_a_majority(world: World) -> int:
 
 
 def choose_core(world: World) -> frozenset[NodeId]:
-    """All nodes but a minority, such that every configuration that any replica knows of keeps its majorities, and that in each
-    group somebody can be elected."""
+    """Returns the nodes to heal: all but a minority, such that every known configuration keeps its majorities and each
+    group can elect a leader.
+    """
     draw = random.Random(f"core {world.seed}")
     able = [node.node for node in world.nodes.values() if not node.condemned]
     if world.plan.left_out == "none" or len(able) < len(world.nodes):
@@ -82,7 +88,7 @@ def _halves(world: World) -> set[tuple[int, ...]]:
         each
         for node in world.nodes.values()
         for replica in world.replicas_of(node)
-        for each in world.ghost.configurations(replica)
+        for each in world.checker.configurations(replica)
     ]
     return {half for each in configurations for half in (each.voters, each.voters_outgoing) if half}
 
@@ -99,7 +105,7 @@ def _somebody_can_win(shard: ShardId, core: frozenset[NodeId], world: World) -> 
     which it denies them, and it does not know itself that it is one. Only who is left out can help.
     """
     inside = {replica for node in core for replica in world.replicas_of(world.nodes[node])}
-    known = {replica: found for replica, found in world.ghost.standing(shard).items() if replica in inside}
+    known = {replica: found for replica, found in world.checker.standing(shard).items() if replica in inside}
     for candidate, (end, configuration) in known.items():
         halves = [half for half in (configuration.voters, configuration.voters_outgoing) if half]
         votes = [sum(voter in known and known[voter][0] <= end for voter in half) for half in halves]
@@ -111,7 +117,9 @@ def _somebody_can_win(shard: ShardId, core: frozenset[NodeId], world: World) -> 
 
 
 def _catalog_committed(world: World) -> bool:
-    """Its clients are the nodes themselves; that a leader has committed in its own term must do."""
+    """Returns whether a healed node leads the catalog and has committed an entry in its own term. No probe writes to
+    the catalog.
+    """
     for node in world.healed:
         engine = world.nodes[node].engine
         replica = engine.local(CATALOG_SHARD) if engine is not None else None
@@ -173,4 +181,4 @@ class Probe:
             elif not isinstance(reply.result, RaftCacheError):
                 self.answered = True
                 assert self._node is not None, "an answer to nobody's question"
-                self.world.ghost.written(self._node, ShardId(self.shard), reply.index)
+                self.world.checker.written(self._node, ShardId(self.shard), reply.index)

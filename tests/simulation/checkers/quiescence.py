@@ -1,6 +1,7 @@
-"""The invariant of sleep, by what the world knows. Clients seldom notice a violation: their requests wake the sleeper.
+"""Checks that no replica stays quiesced when it should not. Clients seldom notice that, because their requests
+unquiesce it.
 
-overslept    a follower sleeps on although no leader of its term reaches it, or a leader although no majority does
+A follower must unquiesce when no leader of its term reaches it, and a leader when no majority does.
 """
 
 from __future__ import annotations
@@ -16,20 +17,24 @@ if TYPE_CHECKING:
 
 
 class QuiescenceChecker:
-    """Of one node."""
+    """Checks that the quiesced replicas of one node become active in time after they lose their leader or their
+    majority.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._forsaken_ticks: dict[Replica, int] = {}
 
     def check(self, engine: Engine) -> None:
-        """Before each tick."""
+        """Counts how long each quiesced replica has been cut off, and fails the run if that is too long. Call it before
+        each tick.
+        """
         world, settings = self._world, engine.settings
         before, self._forsaken_ticks = self._forsaken_ticks, {}
         for replica in engine.replicas.values():
             if not replica.is_quiesced:
                 continue
-            world.ghost.count("ticks slept by leaders" if replica.is_leader else "ticks slept by followers")
+            world.checker.count("ticks slept by leaders" if replica.is_leader else "ticks slept by followers")
             if self._is_forsaken(engine, replica):
                 ticks = self._forsaken_ticks[replica] = before.get(replica, 0) + 1
                 slow_ms = max((fault.number for fault in world.plan.faults if fault.kind == "slow link"), default=0)

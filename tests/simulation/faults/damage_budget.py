@@ -37,19 +37,19 @@ from raftcache.storage.wal.hard_state import _load, hard_state_paths
 from raftcache.storage.wal.segment import segment_numbers, segment_path
 from tests.framework.fakes.disk import SECTOR_BYTES, SimulatedDisk
 from tests.simulation.checkers.durability import LOG, entry_survives
-from tests.simulation.faults.damage import DAMAGE, Files, Scene
+from tests.simulation.faults.damage import DAMAGE, DamageSite, Files
 
 if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
     from tests.simulation.world.world import World
 
 TARGETS = {"log": ".wal", "hard state": "/hard_state.", "checkpoint": "/checkpoints/"}
-"""What the paths of each kind of file contain."""
+"""The kinds of files that may be damaged, each with a substring of their paths."""
 DRAWS_MAX = 8
-"""Of one fault, until the budget allows one."""
+"""How often the damage of one fault is drawn again until the budget allows it."""
 
 _EntryId = tuple[ShardId, Index, int]
-"""Shard, index, term."""
+"""Identifies a log entry by shard, index and term."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,34 +60,40 @@ class _Batch:
 
 
 class DamageBudget:
-    """See the module. One per world."""
+    """Decides whether drawn disk damage stays within what the cluster promises to survive, and does it if so. There is
+    one per world.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._name = world.plan.budget
         self._wounds: dict[NodeId, set[str]] = {}
-        """Segments that have lost a batch, and damaged files of checkpoints."""
+        """For each node, the log segments that have lost a batch and the checkpoint files that were damaged."""
         self._hit: set[tuple[NodeId, _EntryId]] = set()
-        """Copies that never count as sound again."""
+        """The copies of entries that were damaged. They never count as intact again."""
 
     def damage(self, node: SimulatedNode, *, target: str, kind: str, draw: Random) -> None:
-        """Does one of `DAMAGE` to one of `TARGETS`, or nothing."""
+        """Does the damage `kind` (a key of `DAMAGE`) to a file of `target` (a key of `TARGETS`), if the budget allows
+        it.
+        """
         disk = node.disk
         paths = [path for path in disk.paths() if TARGETS[target] in path and disk.size_of(path)]
-        if not paths or self._world.ghost.wal_of(node) is None or not self._may_suffer(node, target):
+        if not paths or self._world.checker.wal_of(node) is None or not self._may_suffer(node, target):
             return
         batches = _batches(disk, node.node)
         for _ in range(DRAWS_MAX):
-            files = DAMAGE[kind](Scene(disk, draw.choice(paths), draw.choice(paths), draw))
+            files = DAMAGE[kind](DamageSite(disk, draw.choice(paths), draw.choice(paths), draw))
             files = {path: content for path, content in files.items() if content != disk.content(path)}
             lost = _lost(disk, batches, files)
             if (lost if target == "log" else files) and self._allows(node, files, batches, lost):
-                self._world.ghost.count(f"damage: {kind}")
+                self._world.checker.count(f"damage: {kind}")
                 self._do(node, files, lost)
                 return
 
     def unrepaired(self) -> list[str]:
-        """Damaged segments that are still there. (A checkpoint that nobody needs may stay damaged.)"""
+        """Returns a message for each damaged log segment that still exists. A checkpoint that nobody needs may stay
+        damaged.
+        """
         return [
             f"node {node.node} still has the damaged {path}"
             for node in self._world.nodes.values()
@@ -103,7 +109,7 @@ class DamageBudget:
             node.disk.damage(path, content)
             offsets = [batch.header.offset for batch in lost if batch.path == path]
             self._world.note(node.node, f"damaged {path} {offsets[:1]}..{offsets[-1:]}")
-        self._world.ghost.count("damage while it runs" if node.host is not None else "damage while it is down")
+        self._world.checker.count("damage while it runs" if node.host is not None else "damage while it is down")
         current = node.engine.wal._tail.current if node.engine is not None else None
         if current is not None and not node.disk.exists(current.path):
             # Else all that it writes from now on would be lost as well, which no budget has allowed.
@@ -160,7 +166,7 @@ class DamageBudget:
         )
 
     def _hard_states(self, node: SimulatedNode, platter: SimulatedDisk) -> list[tuple[int, int]]:
-        """Sequence number and watermark of each copy that can be read."""
+        """Returns the sequence number and watermark of each readable copy of the node's hard state."""
         found: list[tuple[int, int]] = []
         for copy, path in enumerate(hard_state_paths(LOG)):
             try:
@@ -172,7 +178,7 @@ class DamageBudget:
         return found
 
     def _entries(self, node: SimulatedNode, batches: list[_Batch]) -> list[_EntryId]:
-        wal = self._world.ghost.wal_of(node)
+        wal = self._world.checker.wal_of(node)
         assert wal is not None, "only nodes with a log are damaged"
         return [
             (wal.shard(record.replica), Index(index), term)
@@ -183,9 +189,9 @@ class DamageBudget:
         ]
 
     def _holds(self, node: SimulatedNode, entry: _EntryId) -> bool:
-        """Whether the node has a sound copy, or a checkpoint in its place."""
+        """Returns whether the node has an intact copy of the entry, or a checkpoint that covers it."""
         shard, index, term = entry
-        wal = self._world.ghost.wal_of(node)
+        wal = self._world.checker.wal_of(node)
         if wal is None or (node.node, entry) in self._hit:
             return False
         return any(
@@ -197,7 +203,7 @@ class DamageBudget:
 
 
 def _batches(disk: SimulatedDisk, node: NodeId) -> list[_Batch]:
-    """All with a right checksum, in the order of the log."""
+    """Returns all batches in the node's log whose checksum is right, in log order."""
     found = []
     for number in segment_numbers(disk, LOG):
         path, seed = segment_path(LOG, number), segment_seed(node, number)

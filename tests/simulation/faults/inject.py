@@ -1,12 +1,13 @@
-"""How each fault of a plan is done to the world.
+"""Carries out the faults of a plan.
 
 Rules of this file:
-- a fault that finds nothing to act on (the node is down, nobody leads) does nothing: any part of a script can be run;
+- a fault that finds nothing to act on (the node is down, nobody leads) does nothing, so any part of a script can be
+  run;
 - nothing is done to nodes that have been healed;
-- **bits flip** where the design says what must happen. In a checkpoint: it is not used, an older one is, or the leader sends
-  its own. In one copy of the hard state: the other is used. In the log before its watermark: it is repaired.
-  No wrong value is served, and only the one node is concerned;
-- all other **damage** is done within the plan's budget (`damage_budget.py`).
+- **bits flip** only where the design says what must follow. A damaged checkpoint is not used: an older one is, or the
+  leader sends its own. With one damaged copy of the hard state, the other is used. The log before its watermark is
+  repaired. No wrong value is served, and only that one node is affected;
+- all other **damage** stays within the plan's budget (`damage_budget`).
 """
 
 from __future__ import annotations
@@ -36,19 +37,19 @@ if TYPE_CHECKING:
 
 
 RECOVERY_MS = 1_000
-"""After an outage, before the next one, where they come one at a time."""
+"""The pause between two outages, in plans where they come one at a time."""
 DEGRADED_AFTER_MS = 1_000
-"""Until then a disk that will be full for good has room: a cluster must come to be first."""
+"""When a disk that the plan makes permanently full fills up. Until then the cluster can form."""
 FRESH_BYTES = 600
-"""A batch or two."""
+"""The size of the log's tail that counts as just written: a batch or two."""
 VISIT_MS = 200
-"""How often somebody reads at a leader to which something happened."""
+"""How often a client visits a leader that a fault has hit."""
 HEIR_MS = 20
-"""After a leader was cut off, before another node campaigns."""
+"""How soon another node campaigns after a leader was cut off."""
 
 
 def inject(world: World) -> None:
-    """Puts the whole script on the heap."""
+    """Schedules all faults of the world's plan."""
     for node in world.nodes.values():
         world.after(DEGRADED_AFTER_MS * MS, node.free_disk, kind=EventKind.FAULT)
     for fault in world.plan.faults:
@@ -83,7 +84,7 @@ def _do(world: World, fault: Fault) -> None:
             world.after(HEIR_MS * MS, partial(_campaign, heir), kind=EventKind.FAULT, node=heir)
     node = world.nodes.get(NodeId(fault.node))
     world.note(fault.node, f"* {fault.kind}{f' n{fault.to}' if fault.to else ''} {fault.how}".rstrip())
-    world.ghost.tally[f"fault: {fault.kind}"] = world.ghost.tally.get(f"fault: {fault.kind}", 0) + 1
+    world.checker.tally[f"fault: {fault.kind}"] = world.checker.tally.get(f"fault: {fault.kind}", 0) + 1
     match fault.kind:
         case "cut":
             world.cut([_link(fault), _link(fault)[::-1]], fault.for_ms)
@@ -124,11 +125,13 @@ def _do(world: World, fault: Fault) -> None:
 
 
 def _clone(node: SimulatedNode, fault: Fault) -> None:
-    """Starts a process on the node's copied directory; with `for_ms` it has the node's place for so long."""
+    """Starts an impostor on the copy of the node's data directory. If the fault has `for_ms`, the real node is down for
+    that long.
+    """
     world = node.world
     if node.copy is None or not all_know_better(node.copy, node):
         return  # Who knows no better may take it for the node: docs/operating/data-directories.md.
-    world.ghost.count("copies started")
+    world.checker.count("copies started")
     impostor = SimulatedNode(world, node.node)
     impostor.impostor, impostor.disk = True, node.copy.survivor()
     impostor.disk.crash_error = Crashed
@@ -144,7 +147,7 @@ def _visit(world: World, node: NodeId) -> None:
 
 
 def _campaign(node: SimulatedNode) -> None:
-    """With all its replicas."""
+    """Makes all running replicas of the node start an election."""
     if node.engine is not None:
         for replica in node.engine.replicas.values():
             if not replica.stopped:
@@ -153,7 +156,9 @@ def _campaign(node: SimulatedNode) -> None:
 
 
 def _leader(world: World, number: int) -> NodeId | None:
-    """The node of the newest leader of some shard; seldom of the catalog, where no client reads."""
+    """Returns the node of the newest leader of the shard that `number` selects. That is seldom the catalog, which no
+    client reads.
+    """
     shard = 1 + number % world.plan.shards if number % 8 else 0
     leading = [
         (replica.raft.term, node.node)
@@ -168,7 +173,7 @@ def _link(fault: Fault) -> tuple[NodeId, NodeId]:
 
 
 def _do_to(node: SimulatedNode, fault: Fault) -> None:
-    """A fault of a node that runs."""
+    """Does a fault to a node whose process is running."""
     world, engine = node.world, node.engine
     match fault.kind:
         case "crash":
@@ -207,7 +212,7 @@ def _do_to(node: SimulatedNode, fault: Fault) -> None:
 
 
 def _do_legal(node: SimulatedNode, engine: Engine, fault: Fault) -> None:
-    """What may happen at any moment, but seldom does."""
+    """Makes a call that is legal at any moment but rare in production, such as a campaign or a checkpoint."""
     if fault.kind == "disconnect":
         others = [other for other in node.world.nodes if other != node.node]
         engine.on_disconnected(others[fault.number % len(others)])
@@ -240,7 +245,7 @@ def _replica(engine: Engine, number: int) -> Replica | None:
 
 
 def _flip(node: SimulatedNode, fault: Fault) -> None:
-    """One bit, anywhere in what `how` names."""
+    """Flips one random bit in the kind of file that `fault.how` names."""
     disk = node.disk
     if fault.how == "log":
         _flip_in_log(node, fault.number)

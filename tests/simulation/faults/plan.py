@@ -1,15 +1,14 @@
-"""What one seed will do: rates, settings and the script of its faults, all drawn before anything runs.
+"""What one seed will do: its rates, its settings and the script of its faults, all drawn before anything runs.
 
 Rules of this file:
-- a plan is data. The same seed draws the same plan, and a plan can be run in part: that is what shrinks a failure;
-- *swarm*: each kind of fault and each unusual setting is on in some seeds and off in others, and its rate is the seed's.
-  Faults that are all on at once hide each other's bugs;
-- *legal but rare* choices ("buggify") need no hook in the product: its settings go down to one command per entry and one
-  message in flight, its random numbers are injected (`Extremes` draws their ends), its ticks come when the world says so,
-  and some faults here are calls that are legal at any moment (a campaign, a checkpoint, a state that is given up).
+- a plan is data. The same seed draws the same plan, and a part of a plan can be run, which is how a failure is shrunk;
+- *swarm testing*: each kind of fault and each unusual setting is on in some seeds and off in others, at a rate that the
+  seed draws. Faults that are all on at once hide each other's bugs;
+- *legal but rare* behaviour ("buggify") needs no hook in the product. Settings go down to one command per entry and one
+  message in flight, `Extremes` prefers the ends of ranges, the world decides when ticks come, and some faults are calls
+  that are legal at any moment (a campaign, a checkpoint, a rebuild).
 
-Faults that nobody promises to survive are kept within their budget: see `damage_budget.py`. In worlds without one, bits flip on
-one node at most (`inject.py`).
+Disk damage stays within a budget; see `damage_budget`. In worlds without one, bits flip on at most one node (`inject`).
 """
 
 from __future__ import annotations
@@ -58,7 +57,9 @@ class Fault:
     for_ms: int = 0
     how: str = ""
     number: int = 0
-    """What `kind` makes of it: a random number to choose by, operations to wait, milliseconds to jump."""
+    """A parameter whose meaning depends on `kind`: a random number to choose by, disk operations to wait, or
+    milliseconds to jump.
+    """
 
     def __str__(self) -> str:
         who = f" n{self.node}" if self.node else ""
@@ -73,13 +74,17 @@ class Fault:
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """See the module."""
+    """Everything that a seed determines: the cluster's size and settings, the workload, the network's behaviour, and
+    the script of faults.
+    """
 
     seed: int
     nodes: int
-    """First members. Each shard has three voters; with more nodes than that, shards lie apart from the catalog."""
+    """The number of founding nodes. Each shard has three voters, so with more nodes some shards lie apart from the
+    catalog.
+    """
     spares: int
-    """Nodes that wait to be taken in."""
+    """The number of further nodes that wait to be joined."""
     shards: int
     loss: float
     duplicate: float
@@ -95,15 +100,15 @@ class Plan:
     operate_every_ms: int
     """How often the operator does something; 0: there is none."""
     cancels: float
-    """Share of the membership changes in progress that he gives up when he comes by."""
+    """The share of the changes in progress that the operator cancels when it meets them."""
     degraded: str
     """What is wrong with the first node for good, while others fail and while they heal: "slow disk", "full disk", "hanging disk"
     (it does not answer once the others have healed) or ""."""
     restless: bool
-    """Clients do not stop when everything has healed: who is behind must catch up beside them."""
+    """Whether clients go on after everything has healed, so that lagging replicas must catch up under load."""
     clients: int
     client_timeout_ms: int
-    """After which a client leaves an operation without an answer, and goes on through another node."""
+    """How long a client waits for a reply before it goes on through another node."""
     faithful: bool
     """Clients stay with a node as long as it answers, deposed or not; else each operation goes through any."""
     counters: int
@@ -111,7 +116,7 @@ class Plan:
     """Clients with several commands in flight under a session."""
     pipeline_window: int
     pause_ms_max: int
-    """Between two operations of a client."""
+    """The longest pause between two operations of a client."""
     reads: float
     """Share of reads among what the clients do."""
     value_bytes_max: int
@@ -120,8 +125,9 @@ class Plan:
     left_out: str
     """What becomes of the minority that is not healed in the liveness phase: it stays "down", "cut" off, or is "none"."""
     one_at_a_time: bool
-    """What takes a node away for a while does not happen while another is away: a majority goes on, and the one that comes
-    back has missed something."""
+    """Whether at most one node is out at a time, so that a majority goes on and the returning node has missed
+    something.
+    """
     flips_node: int
     """The node whose files bits flip in; 0: none. At most one, so that the others hold what it loses."""
     settings: EngineSettings
@@ -138,21 +144,21 @@ class Plan:
     budget: str = ""
     """How much damage disks may do: see `damage_budget.py`."""
     planner: bool = False
-    """The planner runs, and an operator submits jobs: see `jobs.py`."""
+    """Whether the balancer runs, and an operator submits jobs; see `workloads.jobs`."""
     zones: int = 1
     moves_max: int = 8
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
 
     def cluster_settings(self) -> ClusterSettings:
-        """The planner is either impatient or off."""
+        """Returns the cluster's settings, in which the balancer either reacts within a second or is off."""
         settings = ClusterSettings(read_leases=self.read_leases, jobs_moves_max=self.moves_max)
         if self.planner:
             return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0)
         return replace(settings, heal=False, balance=False, balance_leaders=False)
 
     def site_of(self, node: int) -> Locality:
-        """With the planner, the last spare shares the host of the first node."""
+        """Returns the node's zone and host. In plans with the balancer, the last spare shares the first node's host."""
         host = 1 if node == self.nodes + self.spares else node
         return Locality(zone="abc"[host % self.zones], host=f"h{host}") if self.planner else Locality()
 
@@ -161,13 +167,13 @@ class Plan:
         return self.budget == "beyond"
 
     def only(self, chosen: list[int]) -> Plan:
-        """The same plan with these of its faults."""
+        """Returns this plan with only the faults at the `chosen` positions."""
         return replace(self, faults=tuple(self.faults[place] for place in sorted(set(chosen))))
 
 
 @dataclass(slots=True)
 class _Script:
-    """Draws the moments of one kind of fault after the other."""
+    """Collects a plan's faults, drawing the times for one kind after the other."""
 
     draw: random.Random
     safety_ms: int
@@ -191,11 +197,15 @@ def draw_plan(seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = Non
         planner = not budget and random.Random(f"planner {seed}").random() < 0.3
     plan = _with_planner(_draw_plan(seed, 2 * safety_ms)) if planner else _draw_plan(seed, safety_ms)
     plan = _with_damage(plan, budget) if budget else plan
-    return sleepy(plan) if seed >= FIRST_DAMAGED_SEED and random.Random(f"sleep {seed}").random() < 0.3 else plan
+    return (
+        with_quiescing(plan) if seed >= FIRST_DAMAGED_SEED and random.Random(f"sleep {seed}").random() < 0.3 else plan
+    )
 
 
 def leased(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
-    """Reads by lease on a quick network, where leaders are replaced behind their backs and little else happens."""
+    """Returns a plan for lease reads: a fast network, leaders that are replaced without noticing, and few other
+    faults.
+    """
     draw, plan = random.Random(f"leased {seed}"), _draw_plan(seed, safety_ms)
     script = _Script(draw, safety_ms)
     script.every(1_500, lambda t: Fault(t, "isolate leader", for_ms=1_500, number=draw.getrandbits(8)))
@@ -219,8 +229,10 @@ def leased(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
     )
 
 
-def sleepy(plan: Plan) -> Plan:
-    """Groups fall asleep at once, and clients pause for long enough that faults meet them asleep."""
+def with_quiescing(plan: Plan) -> Plan:
+    """Returns the plan changed so that groups quiesce at once, and clients pause long enough for faults to hit quiesced
+    groups.
+    """
     draw = random.Random(f"sleepy {plan.seed}")
     # Between dense faults nobody falls asleep. Damage and copies keep theirs, which depend on each other.
     faults = [
@@ -247,7 +259,9 @@ def sleepy(plan: Plan) -> Plan:
 
 
 def _with_planner(plan: Plan) -> Plan:
-    """Few clients, two spares, and mostly a node that is lost. Faults also hit the spares, and aim at the catalog's leader."""
+    """Returns the plan with the balancer on, few clients, two spares, and usually a lost node. Faults also hit the
+    spares and the catalog's leader.
+    """
     draw = random.Random(f"steered {plan.seed}")
     plan = replace(plan, nodes=draw.choice([3, 3, 4, 5]), spares=2, flips_node=0, operate_every_ms=1)
     share = draw.choice([0.2, 0.5, 1])
@@ -280,7 +294,9 @@ def _with_planner(plan: Plan) -> Plan:
 
 
 def _with_damage(plan: Plan, budget: str) -> Plan:
-    """Rounds of damage beside the plan's other faults. Its victims are down meanwhile, or end soon after, or run on."""
+    """Returns the plan with rounds of disk damage added. The damaged nodes are down meanwhile, crash soon after, or run
+    on.
+    """
     draw = random.Random(f"damage {plan.seed}")
     faults = [fault for fault in plan.faults if fault.kind not in ("flip", "copy", "clone")]
     if draw.random() < 0.7:

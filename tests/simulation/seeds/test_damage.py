@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from tests.framework.fakes.disk import SimulatedDisk
-from tests.simulation.faults.damage import DAMAGE, Scene
+from tests.simulation.faults.damage import DAMAGE, DamageSite
 from tests.simulation.faults.plan import BUDGETS, Fault, draw_plan
 from tests.simulation.run import Verdict, run
 from tests.simulation.zoo import BUGS, broken
@@ -69,7 +69,7 @@ def test_damage_without_a_witness_is_not_survived() -> None:
         ("checksum_without_segment", "forgotten", 72),
         ("open_floor_stays", "convergence", 33),
         ("segment_not_vacated", "convergence", 27),
-        ("no_mending", "liveness", 64),
+        ("no_log_refill", "liveness", 64),
         ("remnants_dropped", "liveness", 64),
     ],
 )
@@ -116,7 +116,7 @@ def test_damage_reaches_the_platter(kind: str) -> None:
             file.fdatasync()
     disk.fsync_directory("/")
     sound = disk.content("/a")
-    content = DAMAGE[kind](Scene(disk, "/a", "/b", draw))["/a"]
+    content = DAMAGE[kind](DamageSite(disk, "/a", "/b", draw))["/a"]
     disk.damage("/a", content)
     disk.crash(draw, power_cut=True)
     assert sound != content

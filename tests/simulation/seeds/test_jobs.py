@@ -42,7 +42,7 @@ def test_each_invariant_catches_a_broken_build(name: str, invariant: str) -> Non
 
 
 @pytest.mark.long
-def test_a_read_error_in_the_log_is_a_reason_for_limbo() -> None:
+def test_a_read_error_in_the_log_is_a_reason_for_a_vote_floor() -> None:
     """The checker once took it for limbo without damage."""
     verdict = steered(1798206247)
     assert [] == verdict.problems

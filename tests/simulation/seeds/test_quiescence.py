@@ -2,16 +2,16 @@
 
 import pytest
 
-from tests.simulation.faults.plan import sleepy
+from tests.simulation.faults.plan import with_quiescing
 from tests.simulation.run import run
 from tests.simulation.workloads.features import plan_with
 from tests.simulation.zoo import broken
 
 
 @pytest.mark.slow
-def test_sleep_breaks_no_promise() -> None:
+def test_quiescing_breaks_no_promise() -> None:
     """Leaders and followers do sleep in these worlds."""
-    verdicts = [run(seed, sleepy(plan_with(seed))) for seed in (1, 3)]
+    verdicts = [run(seed, with_quiescing(plan_with(seed))) for seed in (1, 3)]
     assert [] == [problem for verdict in verdicts for problem in verdict.problems]
     for role in ("leaders", "followers"):
         assert 50 < sum(verdict.tally.get(f"ticks slept by {role}", 0) for verdict in verdicts)
@@ -20,8 +20,8 @@ def test_sleep_breaks_no_promise() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.long
-def test_sleeping_through_a_partition_is_caught() -> None:
+def test_staying_quiesced_through_a_partition_is_caught() -> None:
     """A leader that is cut off takes itself for level for ever, and nobody replaces it."""
-    with broken("sleeps_through_silence"):
-        problems = (each for seed in range(1, 40) for each in run(seed, sleepy(plan_with(seed))).problems)
+    with broken("quiesced_through_silence"):
+        problems = (each for seed in range(1, 40) for each in run(seed, with_quiescing(plan_with(seed))).problems)
         assert "overslept" == next(problems).kind

@@ -17,7 +17,7 @@ def test_quotas_hold_and_dropped_namespaces_stay_dropped() -> None:
 
 @pytest.mark.slow
 @pytest.mark.interpreted
-def test_room_that_is_lent_twice_is_caught() -> None:
+def test_quota_that_is_lent_twice_is_caught() -> None:
     """Within a few seeds."""
     with broken("share_lent_twice"):
         found = next((each for seed in range(2, 30) for each in run(seed, plan_with(seed, "quota")).problems), None)

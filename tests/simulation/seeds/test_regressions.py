@@ -71,11 +71,11 @@ def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
     assert victim.engine is not None
     raft = next(replica.raft for replica in victim.engine.replicas.values() if replica.raft.commit > 10)
     victim.end("a power cut", "cut", 60_000)
-    world.ghost._left.pop(victim.node)
-    assert not world.ghost._survives(raft.id, raft.commit, raft.term), "nobody damaged anything: it is lost"
+    world.checker._left.pop(victim.node)
+    assert not world.checker._survives(raft.id, raft.commit, raft.term), "nobody damaged anything: it is lost"
     victim.disk.damaged.add("a segment")
-    assert world.ghost._survives(raft.id, raft.commit, raft.term)
-    assert not world.ghost._survives(raft.id, Index(raft.last_index + 1), raft.term)
+    assert world.checker._survives(raft.id, raft.commit, raft.term)
+    assert not world.checker._survives(raft.id, Index(raft.last_index + 1), raft.term)
 
 
 @pytest.mark.slow

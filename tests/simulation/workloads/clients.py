@@ -1,4 +1,4 @@
-"""Clients of the simulated cluster: each does one thing at a time, through any node, and writes down what it saw."""
+"""Clients that get and put keys in the simulated cluster, one operation at a time, and record what they saw."""
 
 from __future__ import annotations
 
@@ -20,24 +20,26 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 GRACE_NS = 500 * MS
-"""How long after its deadline an answer may still come."""
+"""How long after its deadline a client still waits for a reply."""
 VISITOR = -1
-"""The number of those who come by once."""
+"""The client number under which `visit` records its operations."""
 KEYS = [b"k%d" % number for number in range(6)]
 
 
 @dataclass(slots=True)
 class Client:
-    """Runs until `stop`; an operation without an answer in time is left as unknown, and its number retired."""
+    """Gets and puts random keys until it is stopped. An operation that gets no reply in time is recorded with an
+    unknown outcome.
+    """
 
     world: World
     number: int
     stopped: bool = False
     written: int = 0
     node: SimulatedNode | None = None
-    """The one that it is faithful to."""
+    """The node that the client stays with, if the plan's clients are `faithful`."""
     random: random.Random = field(init=False)
-    """Its own, so that what it asks for does not depend on what fails."""
+    """The client's own random source, so that its operations do not depend on the faults."""
 
     def __post_init__(self) -> None:
         self.random = random.Random(f"client {self.world.seed} {self.number}")
@@ -77,9 +79,8 @@ class Client:
 
 
 def visit(world: World, node: SimulatedNode) -> None:
-    """Somebody reads every key through this very node: one that was a leader a moment ago, and may not know better.
-
-    And writes one, which is never committed if it knows no better: the next leader replaces it.
+    """Reads every key and writes one through `node`, which was a leader a moment ago and may not know that it was
+    replaced.
     """
     if node.host is not None:
         for key in KEYS:
@@ -98,19 +99,19 @@ def _ask(world: World, event: Event, operation: Put | Get, node: SimulatedNode, 
 
 
 class _Sink:
-    """Takes the one reply; a node that died meanwhile never sends it."""
+    """Records the reply to one client operation in the history. A reply from a process that has ended is ignored."""
 
     def __init__(self, world: World, event: Event, node: SimulatedNode, done: Callable[[bool], None]) -> None:
         self._world = world
         self._event = event
         self._node = node
-        self._life = node.life
+        self._life = node.generation
         self._done = done
         self._over = False
-        self._newest = world.ghost.newest(world.shard_of(event.key))
+        self._newest = world.checker.newest(world.shard_of(event.key))
 
     def deliver(self, replies: list[Reply]) -> None:
-        if self._over or self._node.life != self._life:
+        if self._over or self._node.generation != self._life:
             return
         self._over = True
         [reply] = replies
@@ -120,13 +121,13 @@ class _Sink:
             event.status = "fail" if result.definite else "unknown"
         elif isinstance(result, GetResult):
             event.end_ns, event.status, event.revision = self._world.now_ns, "ok", result.revision
-            self._world.ghost.read(reply.shard, reply.index, self._newest)
+            self._world.checker.read(reply.shard, reply.index, self._newest)
             if result.entry is not None:
                 event.value, event.mod_revision = result.entry.value, result.entry.mod_revision
         else:
             assert isinstance(result, WriteResult), result
             event.end_ns, event.status, event.revision = self._world.now_ns, "ok", result.revision
-            self._world.ghost.written(self._node, reply.shard, reply.index)
+            self._world.checker.written(self._node, reply.shard, reply.index)
         self._done(event.status == "ok")
 
     def give_up(self) -> None:
@@ -140,7 +141,7 @@ STALE_EVERY_MS = 60
 
 @dataclass(slots=True)
 class StaleReader:
-    """Asks any node for what it has, and holds it to the age that it tells."""
+    """Does stale reads on random nodes, and checks that the age in each reply is true."""
 
     world: World
     stopped: bool = False
@@ -163,27 +164,27 @@ class StaleReader:
 
             def told(reply: Reply) -> None:
                 if isinstance(reply.result, GetResult):
-                    world.ghost.count("stale reads")
+                    world.checker.count("stale reads")
                     # The age is that of the moment when it was read; from elsewhere, or out of a pause, the answer comes later.
                     # It is told by the node's clock, which may be slow.
                     age_ms = reply.age_ms * 100 // node.clock.speed_percent + 2
-                    world.ghost.read_stale(reply.shard, reply.index, asked_ns - age_ms * MS)
+                    world.checker.read_stale(reply.shard, reply.index, asked_ns - age_ms * MS)
 
             deadline_ns = node.clock.monotonic_ns() + world.plan.client_timeout_ms * MS
             request = Request(None, Get(key), slot_of(key), deadline_ns, consistency=Consistency.STALE)
-            world.submit(node, request, _Told(node, node.life, told))
+            world.submit(node, request, _CallbackSink(node, node.generation, told))
         self.start()
 
 
 @dataclass(slots=True, eq=False)
-class _Told:
-    """Takes the replies of one life of a node."""
+class _CallbackSink:
+    """A `ReplySink` that passes replies to a callback, as long as the node's process has not ended."""
 
     node: SimulatedNode
     life: int
     told: Callable[[Reply], None]
 
     def deliver(self, replies: list[Reply]) -> None:
-        if self.node.life == self.life:
+        if self.node.generation == self.generation:
             for reply in replies:
                 self.told(reply)

@@ -1,7 +1,8 @@
-"""Clients that count, exactly once: every increment goes out under a session until it is answered, through whichever node.
+"""Clients that check exactly-once writes. Each increment is retried under its session, through any node, until it gets
+a reply.
 
-At the end the number in the cluster must be the number of increments that were answered. Retries of what was carried out
-already, and copies that come late, must not count twice; what was answered must not be lost.
+At the end the counter in the cluster must equal the number of acknowledged increments. Retries and late duplicates must
+not count twice, and nothing acknowledged may be lost.
 """
 
 from __future__ import annotations
@@ -33,19 +34,19 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 TIMEOUT_NS = 700 * MS
-"""Shorter than an outage, so that there are retries."""
+"""The timeout of one attempt. It is shorter than an outage, so that there are retries."""
 
 
 @dataclass(slots=True)
 class Counter:
-    """One client, one key, one session at a time."""
+    """A client that increments one key under a session, and counts the acknowledgements."""
 
     world: World
     number: int
     stopped: bool = False
     acknowledged: int = 0
     unknown: int = 0
-    """Increments that were given up with their session: each may have counted or not."""
+    """The number of increments that were abandoned when their session expired. Each may or may not have counted."""
     retries: int = 0
     session: int = 0
     sequence: int = 0
@@ -132,12 +133,12 @@ class Counter:
         deadline_ns = node.clock.monotonic_ns() + TIMEOUT_NS
         shard = self.shard if slot < 0 else None
         request = Request(None, operation, slot, deadline_ns, shard=shard, stamp=stamp)
-        sink = Once(node, node.life, done)
+        sink = SingleReplySink(node, node.generation, done)
         self.world.submit(node, request, sink)
         self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=EventKind.CLIENT)
 
     def problems(self, value: int) -> list[str]:
-        """What is wrong if the cluster says `value`."""
+        """Returns what is wrong, given that the cluster has `value` for this counter."""
         if self.problem:
             return [self.problem]
         if not self.acknowledged <= value <= self.acknowledged + self.unknown:
@@ -148,8 +149,10 @@ class Counter:
         return []
 
 
-class Once:
-    """Takes the one reply, or gives up; a node that died never answers."""
+class SingleReplySink:
+    """Passes one request's result to a callback, or None if `give_up` comes first. A reply from a process that has
+    ended is ignored.
+    """
 
     def __init__(self, node: SimulatedNode, life: int, done: Callable[[Result | RaftCacheError | None], None]) -> None:
         self._node = node
@@ -158,11 +161,11 @@ class Once:
         self._over = False
 
     def deliver(self, replies: list[Reply]) -> None:
-        if not self._over and self._node.life == self._life:
+        if not self._over and self._node.generation == self._life:
             self._over = True
             [reply] = replies
             if reply.index and not isinstance(reply.result, RaftCacheError):
-                self._node.world.ghost.written(self._node, reply.shard, reply.index)
+                self._node.world.checker.written(self._node, reply.shard, reply.index)
             self._done(reply.result)
 
     def give_up(self) -> None:

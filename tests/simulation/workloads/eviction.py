@@ -1,4 +1,4 @@
-"""A small namespace that evicts, while its policy and its limit change. The ghost sees to it that replicas agree.
+"""A small namespace that evicts, while its policy and its limit change. `invariants` checks that replicas agree.
 
 evicted value came back    a read found a value after one at a lower revision had missed it, or had found a newer one
 rewritten victim           a key was evicted though it was written after the leader chose it
@@ -30,7 +30,7 @@ TTL_MS = 1 << 36
 
 
 class EvictionWorkload(Feature):
-    """Overfills a small namespace that evicts, while its policy and its quota change."""
+    """Fills a small evicting namespace while its policy and limit change, and checks which keys are evicted."""
 
     random_stream = "Evicting"
 
@@ -38,7 +38,9 @@ class EvictionWorkload(Feature):
         self._number = 0
         self._followed: set[StateMachine] = set()
         self._reads: dict[bytes, set[tuple[int, int]]] = {}
-        """Of each key: the revisions of its reads, each with that of the write that it found, or 0."""
+        """For each key, the revisions at which it was read, each with the revision of the write that was found, or
+        0.
+        """
         self.later(100, self._configure)
         for _ in range(CLIENTS):
             self.later(500, self._use)
@@ -66,10 +68,10 @@ class EvictionWorkload(Feature):
         policy = self.random.choice([Eviction.LRU, Eviction.LFU, Eviction.TTL])
         change = NamespaceChange(keys_max=self.random.randint(4, 16), eviction=policy, default_ttl_ms=TTL_MS)
 
-        def changed(directory: ClusterMetadata) -> ClusterMetadata:
-            old = directory.namespaces
+        def changed(metadata: ClusterMetadata) -> ClusterMetadata:
+            old = metadata.namespaces
             new = old.with_changed(NAME, change) if NAME in old.by_name else old.with_new(NAME, change)
-            return replace(directory, namespaces=new)
+            return replace(metadata, namespaces=new)
 
         def done(outcome: object) -> None:
             if isinstance(outcome, ClusterMetadata) and NAME in outcome.namespaces.by_name:
@@ -107,7 +109,7 @@ class EvictionWorkload(Feature):
         ]
         if not evicted:
             return
-        self.world.ghost.count("evictions applied")
+        self.world.checker.count("evictions applied")
         (entry,) = replica.raft.log.entries(index, Index(index + 1), 0)
         operations = [command.operation for command in commands_in(entry.data)]
         chosen_at = max(each.chosen_at for each in operations if isinstance(each, Evict))

@@ -15,23 +15,23 @@ from tests.simulation.workloads.feature import Feature, Outcome
 
 KEYS_AT_ONCE = 3
 MISSES = 3
-"""After so many a key is left alone."""
+"""After this many reads have found a key expired, its client moves on to a new key."""
 
 
 @dataclass(slots=True)
 class KeyHistory:
-    """Of one key."""
+    """What a client knows about one key with a TTL."""
 
     put: Put
     promises: list[tuple[int, int]]
-    """It lives from each time (ns) for so long (ms)."""
+    """Pairs of a time (ns) and a duration (ms): from that time the key must live at least that long."""
     misses: int = 0
     expiry_ms: int = 0
-    """As a read has told it."""
+    """The shard time at which the key expires, as the last read reported it."""
 
 
 class ExpiryWorkload(Feature):
-    """Writes keys with a TTL once, and reads each until well after it has expired."""
+    """Writes keys with a TTL while wall clocks jump, and checks that none expires early or comes back."""
 
     random_stream = "Expiring"
 
@@ -67,8 +67,10 @@ class ExpiryWorkload(Feature):
         self.later(100, partial(self._read, story) if isinstance(outcome, WriteResult) else self._write)
 
     def _check_log(self, story: KeyHistory) -> None:
-        """After the event that brought the answer: only then has the ghost seen what it applied."""
-        if self.world.ghost.clocks_ms[self.world.shard_of(story.put.key)] < story.expiry_ms:
+        """Checks that the log has reached the key's expiry time. It runs after the event that brought the reply, when
+        the invariant checker has seen what was applied.
+        """
+        if self.world.checker.clocks_ms[self.world.shard_of(story.put.key)] < story.expiry_ms:
             self.world.fail("expired by the log", f"{story.put.key!r} is missed, and the next leader may bring it back")
 
     def _read(self, story: KeyHistory) -> None:
@@ -84,7 +86,7 @@ class ExpiryWorkload(Feature):
                 story.promises.append((sent_ns, put.ttl_ms * 9 // 10))
         elif isinstance(outcome, GetResult):
             story.misses += 1
-            self.world.ghost.count("expired keys missed")
+            self.world.checker.count("expired keys missed")
             self.world.after(0, partial(self._check_log, story))
             for since_ns, life_ms in story.promises:
                 if (passed_ms := self.shard_time_passed_ms(put.key, since_ns)) < life_ms:

@@ -1,4 +1,4 @@
-"""What the clients of the cache's features have in common. `features.py` lists them."""
+"""The base class of the workloads that exercise one feature of the cache. `features` lists them."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from raftcache.shard.request import Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.operations import Operation, Result
-from tests.simulation.workloads.counters import TIMEOUT_NS, Once
+from tests.simulation.workloads.counters import TIMEOUT_NS, SingleReplySink
 from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 Outcome = Result | RaftCacheError | None
-"""None: no answer came."""
+"""The result of one attempt, or None if no reply came."""
 
 
 class Feature:
-    """Clients of one feature, with its invariants. They report a violation by `World.fail`."""
+    """The clients of one feature, together with its invariants. They report a violation by `World.fail`."""
 
     random_stream: str
     """Seeds this workload's random numbers, together with the world's seed. Changing it changes what every seed does."""
@@ -33,32 +33,36 @@ class Feature:
         self.stopped = False
 
     def start(self) -> None:
-        """The cluster exists."""
+        """Starts the feature's clients. The cluster exists by then."""
         raise NotImplementedError
 
     def unfinished(self) -> list[str]:
-        """What must still happen after the clients have stopped and everything has healed. Asked until it is nothing."""
+        """Returns what must still happen after the clients have stopped and all faults have ended. It is polled until
+        it is empty.
+        """
         return []
 
     def later(self, most_ms: int, function: Callable[[], None]) -> None:
-        """After a random pause, unless the clients have stopped by then."""
+        """Calls `function` after a random pause of up to `most_ms`, unless the clients have stopped by then."""
         pause_ns = self.random.randint(1, most_ms) * MS
         self.world.after(pause_ns, lambda: None if self.stopped else function(), kind=EventKind.CLIENT)
 
     def ask(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
-        """One attempt, through any node."""
+        """Sends `operation` once, through a random node, and calls `done` with the outcome."""
         nodes = [node for node in self.world.reachable() if node.engine is not None]
         if not nodes:
             self.world.after(100 * MS, lambda: done(None), kind=EventKind.CLIENT)
             return
         node = self.random.choice(nodes)
         request = Request(None, operation, operation.check(CEILINGS), node.clock.monotonic_ns() + TIMEOUT_NS)
-        sink = Once(node, node.life, done)
+        sink = SingleReplySink(node, node.generation, done)
         self.world.submit(node, request, sink)
         self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=EventKind.CLIENT)
 
     def shard_time_passed_ms(self, key: bytes, since_ns: int) -> int:
-        """The most that the time of the key's shard may have advanced: by the fastest clock, and by the wall clocks after outages."""
+        """Returns an upper bound on how far the time of the key's shard has advanced since `since_ns`, allowing for
+        clock drift and for jumps after outages.
+        """
         world, shard = self.world, self.world.shard_of(key)
         outages_ms = sum(passed_ms for at_ns, of, passed_ms in world.outages if of == shard and at_ns >= since_ns)
         return (world.now_ns - since_ns) * (100 + world.plan.clock_drift_percent) // 100 // MS + outages_ms + 2

@@ -21,12 +21,14 @@ FEATURES: dict[str, type[Feature]] = {
     "lock": LockWorkload,
 }
 FIRST_SEED = 1040
-"""Lower seeds have none, so that the tests which name them stay short."""
+"""The lowest seed that runs feature workloads. Tests name lower seeds, and those stay short."""
 SHARE = 0.4
 
 
 def features_of(plan: Plan) -> list[type[Feature]]:
-    """Each is drawn by itself: a new one leaves the others as they were."""
+    """Returns the feature workloads of a plan. Each is drawn independently, so adding one does not change the
+    others.
+    """
     if plan.planner:
         return [JobWorkload, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:

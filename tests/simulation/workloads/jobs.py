@@ -1,10 +1,10 @@
-"""Worlds in which the planner runs, an operator submits and cancels jobs of every kind, and a node is lost.
+"""Worlds in which the balancer runs, an operator submits and cancels jobs of every kind, and a node is lost.
 
     at each change of voters    no fewer live voters than before; at least three voters; no two on one host
-    while the node is lost      every shard that has a host to go to gets rid of it
-    in the end                  no job is open, and no single move would spread or level the replicas better
+    while the node is lost      every shard that has another host to go to drops its voter there
+    in the end                  no job is open, and no single move would spread or balance the replicas better
 
-The lost node returns after that, with its old replicas and its old directory.
+After that the lost node returns, with its old replicas and its old cluster metadata.
 """
 
 from __future__ import annotations
@@ -39,13 +39,15 @@ if TYPE_CHECKING:
 
 CHORES_MS = 400
 STILL_MS = 1_500
-"""For so long the directory must not change in the end: several rounds of the planner."""
+"""How long the cluster metadata must stay unchanged at the end. It is several rounds of the balancer."""
 NOTICED_MS = 5_000
 """After this, a running leader knows that a node is lost: the slowest link, and two election timeouts."""
 
 
 class JobWorkload(Feature):
-    """An operator who submits and cancels jobs of every kind while the balancer runs and a node is lost."""
+    """Submits and cancels random jobs while the balancer runs, and checks that no change reduces a shard's fault
+    tolerance.
+    """
 
     random_stream = "Steering"
 
@@ -54,7 +56,7 @@ class JobWorkload(Feature):
         self._joiner = Operator(self.world)
         self._counted: set[int] = set()
         self._epoch = self._epoch_since_ns = 0
-        self.world.ghost.on_configured.append(self._check_voters)
+        self.world.checker.on_configured.append(self._check_voters)
         self._chores()
         self.later(self._pause_ms, self._operate)
 
@@ -66,19 +68,19 @@ class JobWorkload(Feature):
         self.later(self._pause_ms, self._operate)
         if (through := self._member()) is None:
             return
-        directory, now_ms = through.engine.metadata, through.clock.wall_ms()
-        if directory.open_jobs() and self.random.random() < self.world.plan.cancels:
+        metadata, now_ms = through.engine.metadata, through.clock.wall_ms()
+        if metadata.open_jobs() and self.random.random() < self.world.plan.cancels:
             self._update(
-                through, partial(cancel_job, job_id=self.random.choice(directory.open_jobs()).id, now_ms=now_ms)
+                through, partial(cancel_job, job_id=self.random.choice(metadata.open_jobs()).id, now_ms=now_ms)
             )
         else:
-            self._file(through, self._spec(directory))
+            self._file(through, self._spec(metadata))
 
-    def _spec(self, directory: ClusterMetadata) -> JobSpec:
+    def _spec(self, metadata: ClusterMetadata) -> JobSpec:
         """Sensible or not: refusing is the cluster's job."""
         draw = self.random
-        node, other = draw.sample(sorted(directory.nodes), 2)
-        shard = directory.shards[draw.choice(sorted(directory.shards))]
+        node, other = draw.sample(sorted(metadata.nodes), 2)
+        shard = metadata.shards[draw.choice(sorted(metadata.shards))]
         move = ReplicaChangeSpec(shard.shard, "move", draw.choice(shard.replicas).node, node)
         specs = [
             move,
@@ -88,7 +90,7 @@ class JobWorkload(Feature):
             LabelSpec((node,), {"zone": draw.choice("abc")}),
         ]
         specs += [DrainSpec((node,)), UndrainSpec((node,)), DecommissionSpec((node,))]
-        return draw.choice(specs if directory.shards_on((other,)) else [*specs, ReplaceSpec(node, other)])
+        return draw.choice(specs if metadata.shards_on((other,)) else [*specs, ReplaceSpec(node, other)])
 
     def _chores(self) -> None:
         """Takes new nodes in and stops removed ones. After the faults, ends drains and cancels what has no host to go to."""
@@ -96,9 +98,9 @@ class JobWorkload(Feature):
         world.after(CHORES_MS * MS, self._chores)
         if (through := self._member()) is None:
             return
-        directory = newest_directory(world)
+        metadata = newest_metadata(world)
         for node in world.nodes.values():
-            listed = directory.nodes.get(node.node)
+            listed = metadata.nodes.get(node.node)
             if node.host is not None and node.host.cluster is None:
                 self._joiner.take_in(through, node)
             elif world.ends and listed is None and node.engine is not None and node is not through:
@@ -106,14 +108,14 @@ class JobWorkload(Feature):
                 node.end(node.condemned, "kill", 1)
             elif world.healed and listed is not None and listed.state is NodeState.DRAINED:
                 self._file(through, UndrainSpec((node.node,)))
-        for job in directory.jobs.values():
+        for job in metadata.jobs.values():
             if not job.is_open and job.id not in self._counted:
                 self._counted.add(job.id)
                 what = "heal" if job.origin.reason.endswith("dead") else "balance"
-                world.ghost.count(f"job: {what if job.origin.by == BY_PLANNER else job.kind} {job.state}")
+                world.checker.count(f"job: {what if job.origin.by == BY_PLANNER else job.kind} {job.state}")
             elif world.ends and job.is_open and isinstance(job.spec, DecommissionSpec | ReplaceSpec):
                 [node] = job.spec.nodes
-                if not all(_free_nodes(directory, shard, node) for shard in directory.shards_on((node,))):
+                if not all(_free_nodes(metadata, shard, node) for shard in metadata.shards_on((node,))):
                     self._update(through, partial(cancel_job, job_id=job.id, now_ms=through.clock.wall_ms()))
 
     def _member(self) -> SimulatedNode | None:
@@ -126,7 +128,7 @@ class JobWorkload(Feature):
     def _update(self, through: SimulatedNode, transform: Transform) -> None:
         def done(outcome: ClusterMetadata | RaftCacheError) -> None:
             if isinstance(outcome, RaftCacheError):
-                self.world.ghost.count("job: refused")
+                self.world.checker.count("job: refused")
 
         self.world.after(0, partial(through.engine.replicated_metadata.update, transform, done), node=through)
 
@@ -140,7 +142,7 @@ class JobWorkload(Feature):
         def live(voter: ReplicaId) -> bool:
             """It has data. A node that will restart counts: no leader can foresee a crash."""
             node = nodes.get(voter)
-            if node is None or not world.ghost.wal_of(node).log(voter).last_index():
+            if node is None or not world.checker.wal_of(node).log(voter).last_index():
                 return False
             return not node.lost_ns or world.now_ns < max(node.lost_ns, leader.paused_until) + NOTICED_MS * MS
 
@@ -151,44 +153,44 @@ class JobWorkload(Feature):
             world.fail("hosts", f"shard {replica.shard} has its voters {after} on {hosts}")
 
     def unfinished(self) -> list[str]:
-        directory = newest_directory(self.world)
-        left = [f"job {job.id} ({job.what}) waits for {job.note}" for job in directory.open_jobs()]
-        if directory.epoch != self._epoch:
-            self._epoch, self._epoch_since_ns = directory.epoch, self.world.now_ns
+        metadata = newest_metadata(self.world)
+        left = [f"job {job.id} ({job.what}) waits for {job.note}" for job in metadata.open_jobs()]
+        if metadata.epoch != self._epoch:
+            self._epoch, self._epoch_since_ns = metadata.epoch, self.world.now_ns
         if self.world.now_ns < self._epoch_since_ns + STILL_MS * MS:
-            left.append("the directory still changes")
-        held = Counter(placed.node for shard in directory.shards.values() for placed in shard.replicas)
-        for shard in directory.shards.values():
+            left.append("the metadata still changes")
+        held = Counter(placed.node for shard in metadata.shards.values() for placed in shard.replicas)
+        for shard in metadata.shards.values():
             for source in [placed.node for placed in shard.replicas]:
-                zones = Counter(directory.nodes[placed.node].zone for placed in shard.replicas if placed.node != source)
-                for target in _free_nodes(directory, shard, source):
-                    gain = zones[directory.nodes[source].zone] - zones[directory.nodes[target].zone]
+                zones = Counter(metadata.nodes[placed.node].zone for placed in shard.replicas if placed.node != source)
+                for target in _free_nodes(metadata, shard, source):
+                    gain = zones[metadata.nodes[source].zone] - zones[metadata.nodes[target].zone]
                     if gain > 0 or (gain == 0 and held[source] > held[target] + 1 and shard.shard != CATALOG_SHARD):
                         left.append(f"shard {shard.shard} should move from node {source} to {target}")
         return left
 
 
 def unhealed(world: World) -> list[str]:
-    """The shards that could do without their lost voter, and still have it."""
-    directory = newest_directory(world)
+    """Returns a message for each shard that could replace its voter on the lost node and has not yet."""
+    metadata = newest_metadata(world)
     return [
         f"shard {shard.shard} still has a voter on the lost node {placed.node}"
-        for shard in directory.shards.values()
+        for shard in metadata.shards.values()
         for placed in shard.voters()
-        if world.nodes[placed.node].lost_ns and (shard.change or _free_nodes(directory, shard, placed.node))
+        if world.nodes[placed.node].lost_ns and (shard.change or _free_nodes(metadata, shard, placed.node))
     ]
 
 
-def newest_directory(world: World) -> ClusterMetadata:
+def newest_metadata(world: World) -> ClusterMetadata:
     """Of the nodes that run."""
     return max((node.engine.metadata for node in world.nodes.values() if node.engine), key=lambda each: each.epoch)
 
 
-def _free_nodes(directory: ClusterMetadata, shard: ShardMetadata, source: NodeId) -> list[NodeId]:
-    """Where the shard's voter on `source` could go."""
-    taken = {directory.nodes[placed.node].host for placed in shard.voters() if placed.node != source}
+def _free_nodes(metadata: ClusterMetadata, shard: ShardMetadata, source: NodeId) -> list[NodeId]:
+    """Returns the nodes that the shard's voter on `source` could move to."""
+    taken = {metadata.nodes[placed.node].host for placed in shard.voters() if placed.node != source}
     return [
         node
-        for node, listed in directory.nodes.items()
+        for node, listed in metadata.nodes.items()
         if node != source and listed.host not in taken and listed.state is not NodeState.LEAVING
     ]

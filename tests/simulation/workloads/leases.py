@@ -34,7 +34,7 @@ NAME, GUARDED = b"the lock", b"guarded by the lock"
 
 @dataclass(slots=True)
 class LeaseHistory:
-    """Of one lease."""
+    """What a client knows about one of its leases."""
 
     ttl_ms: int
     renewed_ns: int
@@ -45,7 +45,9 @@ class LeaseHistory:
 
 
 class WithLeases(Feature):
-    """What both have in common."""
+    """The base of the lease and lock workloads. It makes wall clocks jump, and checks that no lease is left at the
+    end.
+    """
 
     def unfinished(self) -> list[str]:
         return [
@@ -62,7 +64,9 @@ class WithLeases(Feature):
 
 
 class LeaseWorkload(WithLeases):
-    """Clients that attach keys to leases, renew them, and sometimes fall silent for longer than the TTL."""
+    """Grants leases with two keys each, and checks that a lease ends neither early nor in part, and never comes
+    back.
+    """
 
     random_stream = "Leasing"
 
@@ -101,7 +105,7 @@ class LeaseWorkload(WithLeases):
             self.world.fail("lease came back", f"{tenure}: {outcome}")
         elif False in there or isinstance(outcome, LeaseExpired):
             tenure.misses += 1
-            self.world.ghost.count("expired leases missed")
+            self.world.checker.count("expired leases missed")
             if (passed_ms := self.shard_time_passed_ms(tenure.keys[0], tenure.renewed_ns)) < tenure.ttl_ms:
                 self.world.fail("lease ended early", f"{tenure} is gone after {passed_ms} ms")
         self.later(
@@ -111,13 +115,15 @@ class LeaseWorkload(WithLeases):
 
 
 class LockWorkload(WithLeases):
-    """Clients that take turns with a lock, and sometimes fall silent while they hold it."""
+    """Runs three clients that compete for one lock, and checks that it has one holder and that fencing tokens stop late
+    writes.
+    """
 
     random_stream = "Locking"
 
     def start(self) -> None:
         self._claims: dict[int, LeaseHistory] = {}
-        """Those that were acknowledged, and not given up."""
+        """The claims to the lock that were acknowledged and not yet released, by lease."""
         for begin in (self.set_clocks, self._claim, self._claim, self._claim):
             self.later(500, begin)
 
@@ -137,7 +143,7 @@ class LockWorkload(WithLeases):
             return
         self._claims[tenure.lease] = tenure
         if isinstance(outcome, LockResult) and outcome.holder == tenure.lease:
-            self.world.ghost.count("locks held")
+            self.world.checker.count("locks held")
             self.later(self.random.choice([20, 20, 3 * tenure.ttl_ms]), partial(self._write, tenure))
         else:
             self.later(20, partial(self.ask, KeepAlive(tenure.lease), partial(self._wait, tenure, self.world.now_ns)))
@@ -155,7 +161,7 @@ class LockWorkload(WithLeases):
 
     def _on_written(self, tenure: LeaseHistory, outcome: Outcome) -> None:
         if isinstance(outcome, Fenced):
-            self.world.ghost.count("late writes fenced")
+            self.world.checker.count("late writes fenced")
         elif (
             isinstance(outcome, WriteResult)
             and outcome.previous

@@ -1,7 +1,8 @@
-"""An operator of the simulated cluster: takes nodes in, moves replicas and leaderships about, changes his mind; all through
-the nodes' shared directory, and whatever else fails at the same time.
+"""A simulated operator who joins nodes, moves replicas, transfers leaderships and cancels changes while faults go on.
+Changes are written directly to the cluster metadata.
 
-He breaks no rule that the administration would hold him to: groups keep three voters, and no node gets two of one.
+The operator keeps the rules that the admin API enforces: a group keeps three voters, and no node gets two replicas of
+one shard.
 """
 
 from __future__ import annotations
@@ -26,19 +27,21 @@ if TYPE_CHECKING:
 
 VOTERS_MIN = 3
 PAUSE_MS = 300
-"""Before something is asked for again."""
+"""The pause before a failed change is retried."""
 
 Transform = Callable[[ClusterMetadata], ClusterMetadata]
 
 
 class Operator:
-    """Does something every now and then; once the world heals he only finishes what he began."""
+    """Makes a random change to the cluster now and then. Once the world heals, it only finishes the joins that it
+    began.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._random = random.Random(f"operator {world.seed}")
         self.changes = 0
-        """Membership changes that were written down."""
+        """The number of membership changes that were written to the cluster metadata."""
         self.transfers = 0
 
     def start(self) -> None:
@@ -89,14 +92,14 @@ class Operator:
             return
 
     def take_in(self, through: SimulatedNode, stranger: SimulatedNode) -> None:
-        """`raftcache node join`."""
+        """Joins `stranger` to the cluster through the member `through`, as `raftcache node join` does."""
         assert stranger.host is not None
         entry = stranger.host.entry
         engine = through.engine
         assert engine is not None
 
-        def joined(directory: ClusterMetadata) -> ClusterMetadata:
-            return with_node(directory, entry)
+        def joined(metadata: ClusterMetadata) -> ClusterMetadata:
+            return with_node(metadata, entry)
 
         def tell(outcome: ClusterMetadata | RaftCacheError) -> None:
             if isinstance(outcome, ClusterMetadata) and through.network is not None:
@@ -107,7 +110,7 @@ class Operator:
         engine.replicated_metadata.update(joined, tell)
 
     def _insist(self, what: str, wanted: Callable[[ClusterMetadata, random.Random], Transform]) -> None:
-        """Changes the directory through some node; again and again, until it is done or the cluster heals."""
+        """Changes the cluster metadata through a random node, and retries until that succeeds or the world heals."""
         world = self._world
         draw = random.Random(f"{what} {world.seed} {world.now_ns}")
         engines = [node.engine for node in world.nodes.values() if node.engine is not None]
@@ -117,7 +120,7 @@ class Operator:
 
         def done(outcome: ClusterMetadata | RaftCacheError) -> None:
             if isinstance(outcome, ClusterMetadata):
-                world.ghost.count(what)
+                world.checker.count(what)
             else:
                 again()
 
@@ -130,7 +133,7 @@ class Operator:
             again()
 
     def _transfer(self, node: SimulatedNode) -> None:
-        """`raftcache shard transfer`."""
+        """Transfers a random leadership away from the node."""
         engine = node.engine
         assert engine is not None
         led = [replica for replica in engine.replicas.values() if replica.is_leader]
@@ -140,15 +143,15 @@ class Operator:
                 self.transfers += 1
 
     def _change(self, through: SimulatedNode) -> None:
-        """`raftcache shard replicas add | remove | move`."""
+        """Begins to add, remove or move a replica of a random shard."""
         draw = self._random
         engine = through.engine
         assert engine is not None
         shard_id = draw.choice(sorted(engine.metadata.shards))
         action, seed = draw.choice(["add", "move", "move", "remove"]), draw.random()
 
-        def transform(directory: ClusterMetadata) -> ClusterMetadata:
-            return self._changed(directory, shard_id, action, seed)
+        def transform(metadata: ClusterMetadata) -> ClusterMetadata:
+            return self._changed(metadata, shard_id, action, seed)
 
         def done(outcome: ClusterMetadata | RaftCacheError) -> None:
             if isinstance(outcome, ClusterMetadata):
@@ -156,33 +159,35 @@ class Operator:
 
         engine.replicated_metadata.update(transform, done)
 
-    def _changed(self, directory: ClusterMetadata, shard_id: ShardId, action: str, seed: float) -> ClusterMetadata:
-        """A pure function, as a transform must be: the dice were thrown before."""
-        shard = directory.shards[shard_id]
+    def _changed(self, metadata: ClusterMetadata, shard_id: ShardId, action: str, seed: float) -> ClusterMetadata:
+        """Returns the metadata with the change begun. It must be pure, so all random choices come from `seed`."""
+        shard = metadata.shards[shard_id]
         here = [placed.node for placed in shard.replicas]
-        free = [node for node in sorted(directory.nodes) if node not in here]
+        free = [node for node in sorted(metadata.nodes) if node not in here]
         if shard.change is not None:
-            return self._cancelled(directory, shard, seed)
+            return self._cancelled(metadata, shard, seed)
         node = here[int(seed * len(here))]
         if action == "remove":
             if len(shard.voters()) <= VOTERS_MIN:
                 raise PreconditionFailed("too few would be left")
-            return with_replica_change(directory, shard_id, action="remove", node=node)
+            return with_replica_change(metadata, shard_id, action="remove", node=node)
         if not free:
             raise PreconditionFailed("every node has a replica")
         target = free[int(seed * len(free))]
         if action == "add":
-            return with_replica_change(directory, shard_id, action="add", node=target)
-        return with_replica_change(directory, shard_id, action="move", node=node, target=target)
+            return with_replica_change(metadata, shard_id, action="add", node=target)
+        return with_replica_change(metadata, shard_id, action="move", node=node, target=target)
 
-    def _cancelled(self, directory: ClusterMetadata, shard: ShardMetadata, seed: float) -> ClusterMetadata:
-        """Some changes are cancelled on their way."""
+    def _cancelled(self, metadata: ClusterMetadata, shard: ShardMetadata, seed: float) -> ClusterMetadata:
+        """Returns the metadata with the shard's change cancelled, for the plan's share of calls. The others raise
+        `PreconditionFailed`.
+        """
         coming = shard.replica(shard.change.incoming) if isinstance(shard.change, ReplicaChange) else None
         if coming is None or seed > self._world.plan.cancels:
             raise PreconditionFailed("there is a change in progress")
-        return with_replica_change(directory, shard.shard, action="remove", node=NodeId(coming.node))
+        return with_replica_change(metadata, shard.shard, action="remove", node=NodeId(coming.node))
 
 
-def _new_shard(directory: ClusterMetadata, draw: random.Random) -> Transform:
-    shard, nodes = ShardId(max(directory.shards) + 1), draw.sample(sorted(directory.nodes), VOTERS_MIN)
-    return lambda directory: with_new_shard(directory, shard, nodes)
+def _new_shard(metadata: ClusterMetadata, draw: random.Random) -> Transform:
+    shard, nodes = ShardId(max(metadata.shards) + 1), draw.sample(sorted(metadata.nodes), VOTERS_MIN)
+    return lambda metadata: with_new_shard(metadata, shard, nodes)

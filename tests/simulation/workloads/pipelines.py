@@ -1,12 +1,11 @@
-"""Clients with several commands in flight under one session: puts, deletes, compare-and-swap and transactions, on keys that
-nobody else writes.
+"""Clients with several commands in flight under one session: puts, deletes, compare-and-swaps and transactions, on keys
+that nobody else writes.
 
-Every answer carries its shard's revision, so the answers claim one order of all commands. Replayed in that order on a dict,
-each must have been answered as it was, and the keys must be in the end what the dict says. A command that was applied twice
-or not at all changes what a later one finds.
+Every reply carries its shard's revision, so the replies claim one order of all commands. Replayed on a dict in that
+order, each command must give the reply that it got, and the keys must end as the dict has them. A command that was
+applied twice, or not at all, changes what a later one finds.
 
-To tempt the session table, copies of commands arrive long after their answers were acknowledged, as from a network that held
-them back.
+To test deduplication, duplicates of commands arrive long after their replies were acknowledged.
 """
 
 from __future__ import annotations
@@ -37,7 +36,7 @@ from raftcache.statemachine.operations import (
     TransactionResult,
     WriteResult,
 )
-from tests.simulation.workloads.counters import TIMEOUT_NS, Once
+from tests.simulation.workloads.counters import TIMEOUT_NS, SingleReplySink
 from tests.simulation.world.event_kinds import EventKind
 
 if TYPE_CHECKING:
@@ -45,7 +44,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 LATE_COPIES = 0.2
-"""Share of the commands that arrive once more when nobody waits for them."""
+"""The share of commands that are sent once more, long after their reply."""
 
 
 @dataclass(slots=True, eq=False)
@@ -61,7 +60,9 @@ class _Sent:
 
 @dataclass(slots=True)
 class Pipeline:
-    """One client. A session that expires takes its keys with it: what was under way then may have happened or not."""
+    """A client that keeps several commands in flight under one session. If the session expires, it moves to new keys,
+    because the outcome of its open commands is unknown.
+    """
 
     world: World
     number: int
@@ -113,7 +114,7 @@ class Pipeline:
         self._submit(node, request, opened)
 
     def _go_on(self) -> None:
-        """Another command, if the window has room, and after a while the next."""
+        """Sends another command if the window allows it, and schedules the next call."""
         if self.stopped or not self.session:
             return
         if len(self._open_commands) < self.world.plan.pipeline_window:
@@ -164,7 +165,7 @@ class Pipeline:
         self._submit(node, self._request(node, command, stamp), answered)
 
     def _copy(self, command: _Sent, stamp: SessionStamp) -> None:
-        """What the network held back arrives after all."""
+        """Sends a late duplicate of a command that has had its reply."""
         node = self._node()
         if node is not None and not self.stopped:
             self._submit(node, self._request(node, command, stamp), lambda result: None)
@@ -176,7 +177,7 @@ class Pipeline:
     def _submit(
         self, node: SimulatedNode, request: Request, done: Callable[[Result | RaftCacheError | None], None]
     ) -> None:
-        sink = Once(node, node.life, done)
+        sink = SingleReplySink(node, node.generation, done)
         self.world.submit(node, request, sink)
         self.world.after(TIMEOUT_NS + 100 * MS, sink.give_up, kind=EventKind.CLIENT)
 
@@ -187,7 +188,9 @@ class Pipeline:
     # --- The check ----------------------------------------------------------------------------------------------------
 
     def problems(self) -> list[str]:
-        """What is wrong, once the client is stopped and the cluster has healed; also that it still waits for answers."""
+        """Returns what is wrong with the replies and the final values, or that replies are missing. Call it after the
+        client has stopped and the cluster has healed.
+        """
         if self._open_commands:
             return [f"pipeline {self.number} still waits for {len(self._open_commands)} answers"]
         if not self.sent:
@@ -206,7 +209,9 @@ class Pipeline:
 
 
 def replay(sent: list[_Sent]) -> tuple[list[str], dict[bytes, bytes]]:
-    """What contradicts the claimed order, and what the keys are after it."""
+    """Replays the commands in the order of their revisions. Returns the contradictions found, and the final keys and
+    values.
+    """
     state: dict[bytes, bytes] = {}
     found: list[str] = []
     latest_start = 0
@@ -234,7 +239,7 @@ def _changed(command: _Sent) -> bool:
 
 
 def _said(command: _Sent) -> bool:
-    """The one fact that each kind of answer tells."""
+    """Returns the yes-or-no outcome in a command's reply: whether it deleted, or whether it succeeded."""
     result = command.result
     assert result is not None
     return (

@@ -3,7 +3,7 @@
 quota exceeded      more keys were acknowledged than the limit allows; nobody deletes any
 lent twice          the newest shares of the shards add up to more than the limit
 write after drop    a put succeeded in a shard that had called the namespace dropped before the put was sent
-in the end          every shard has the directory's namespaces, and no record of a dropped one
+in the end          every shard has the metadata's namespaces, and no record of a dropped one
 """
 
 from dataclasses import dataclass, field, replace
@@ -24,14 +24,16 @@ KEYS_MAX = 24
 
 @dataclass(slots=True)
 class NamespaceHistory:
-    """Of one namespace."""
+    """What the clients know about one namespace: its acknowledged puts, and the shards that have reported it
+    dropped.
+    """
 
     acknowledged: int = 0
     dropped_in: set[ShardId] = field(default_factory=set)
 
 
 class QuotaWorkload(Feature):
-    """Creates namespaces that do not evict, fills them past their quotas, and drops them."""
+    """Creates, fills and drops namespaces with a limit on keys, and checks that the limit holds across shards."""
 
     random_stream = "Quotas"
 
@@ -39,7 +41,7 @@ class QuotaWorkload(Feature):
         self._stories: dict[int, NamespaceHistory] = {}
         self._written = 0
         self._allotments: dict[ShardId, QuotaAllocation] = {}
-        self.world.ghost.on_applied.append(self._check_shares)
+        self.world.checker.on_applied.append(self._check_shares)
         self.later(100, self._replace)
         self.later(100, self._burst)
 
@@ -65,11 +67,11 @@ class QuotaWorkload(Feature):
                 self.world.fail("lent twice", f"the shares of {KEYS_MAX} keys are {parts}")
 
     def _replace(self) -> None:
-        def changed(directory: ClusterMetadata) -> ClusterMetadata:
-            old = directory.namespaces
+        def changed(metadata: ClusterMetadata) -> ClusterMetadata:
+            old = metadata.namespaces
             others = old.without(old.named(NAME)) if NAME in old.by_name else old
             new = others.with_new(NAME, NamespaceChange(keys_max=KEYS_MAX))
-            return replace(directory, namespaces=new)
+            return replace(metadata, namespaces=new)
 
         def done(outcome: object) -> None:
             if isinstance(outcome, ClusterMetadata) and NAME in outcome.namespaces.by_name:
@@ -93,9 +95,9 @@ class QuotaWorkload(Feature):
     def _on_put(self, story: NamespaceHistory, shard: ShardId, late: bool, outcome: Outcome) -> None:
         if isinstance(outcome, NamespaceNotFound):
             story.dropped_in.add(shard)
-            self.world.ghost.count("puts to dropped namespaces")
+            self.world.checker.count("puts to dropped namespaces")
         elif isinstance(outcome, QuotaExceeded):
-            self.world.ghost.count("puts beyond a quota")
+            self.world.checker.count("puts beyond a quota")
         elif isinstance(outcome, WriteResult):
             story.acknowledged += 1
             if late:

@@ -27,7 +27,9 @@ SELECTIONS = (
 
 
 class WatchWorkload(Feature):
-    """Watchers that stall, lose their node and resume elsewhere. Their events must match the applied changes."""
+    """Writes keys while watchers stall and move between nodes, and checks that each gets exactly the changes that it
+    selected.
+    """
 
     random_stream = "Watching"
 
@@ -59,13 +61,13 @@ class WatchWorkload(Feature):
 
 
 class WatchClient:
-    """One client, which keeps its position from node to node."""
+    """A client that watches keys, and resumes from its last position on another node when it loses its own."""
 
     def __init__(self, feature: WatchWorkload, selection: WatchFilter) -> None:
         self.feature, self.world, self.selection = feature, feature.world, selection
         self.position = ""
         self.reached: dict[ShardId, int] = {}
-        self.connection: Connection | None = None
+        self.connection: WatchAttempt | None = None
 
     def act(self) -> None:
         """Connects, stalls, goes on, or hangs up."""
@@ -73,17 +75,19 @@ class WatchClient:
         self.world.after(random.randint(1, 400) * MS, self.act, kind=EventKind.CLIENT)
         if connection is not None:
             connection.room = calm or random.random() < 0.7
-            if connection.life != connection.node.life or (not calm and random.random() < 0.1):
+            if connection.generation != connection.node.generation or (not calm and random.random() < 0.1):
                 self.connection = None
         elif nodes := [node for node in self.world.reachable() if node.engine is not None]:
             if not calm and random.random() < 0.2:
                 self.position, self.reached = "", {}
-            connection = self.connection = Connection(self, random.choice(nodes))
+            connection = self.connection = WatchAttempt(self, random.choice(nodes))
         if connection is not None:
             self.world.after(0, connection.tell_node, kind=EventKind.CLIENT, node=connection.node)
 
     def move(self, position: str, told: list[Change] | None) -> None:
-        """`told` is what came since the last position; None: the watcher begins anew."""
+        """Advances to `position`, and checks that `told` is exactly what changed since the last one. None means that
+        the watch starts anew.
+        """
         reached = {self.world._slot_table[lo]: revision for lo, _, revision in WatchPosition.decode(position).spans}
         if told is not None:
             lo, hi = self.selection.lo, self.selection.hi or b"\xff"
@@ -91,7 +95,7 @@ class WatchClient:
                 change
                 for shard, revision in reached.items()
                 for passed in range(self.reached[shard] + 1, revision + 1)
-                for change in self.world.ghost.changes.get((shard, passed), [])
+                for change in self.world.checker.changes.get((shard, passed), [])
                 if lo <= change.key < hi
             ]
             if due != told or any(revision < self.reached[shard] for shard, revision in reached.items()):
@@ -99,11 +103,11 @@ class WatchClient:
         self.position, self.reached = position, reached
 
 
-class Connection:
+class WatchAttempt:
     """The `WatchSink` of one attempt. What comes after the client has hung up is lost."""
 
     def __init__(self, follower: WatchClient, node: SimulatedNode) -> None:
-        self.node, self.life, self.room = node, node.life, True
+        self.node, self.generation, self.room = node, node.generation, True
         self._follower = follower
         self._acknowledged = dict(follower.feature.acknowledged)
         self._watcher: Watcher | None = None
@@ -113,9 +117,9 @@ class Connection:
         return self._follower.connection is self
 
     def tell_node(self) -> None:
-        """What the client did reaches the node."""
+        """Passes the client's latest action to the node: it opens, resumes or ends the watch."""
         follower, engine = self._follower, self.node.engine
-        if engine is None or self.life != self.node.life:
+        if engine is None or self.generation != self.node.generation:
             return
         if self._watcher is not None:
             (engine.watches.resume if self._is_open else engine.watches.end)(self._watcher)
@@ -141,7 +145,7 @@ class Connection:
 
     def changed(self, events: WatchEvents, position: str) -> None:
         if self._is_open:
-            self._follower.world.ghost.count("watch responses")
+            self._follower.world.checker.count("watch responses")
             self._follower.move(position, events.changes)
 
     def progressed(self, position: str) -> None:
@@ -150,7 +154,7 @@ class Connection:
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
         if self._is_open:
-            self._follower.world.ghost.count(f"watchers ended as {type(error).__name__}")
+            self._follower.world.checker.count(f"watchers ended as {type(error).__name__}")
             if isinstance(error, InvalidRequest):
                 self._follower.world.fail("a watcher missed nothing", f"it cannot resume: {error}")
             if position:

@@ -1,10 +1,12 @@
-"""What an event of the simulated world is."""
+"""The kinds of events in the simulated world."""
 
 from enum import IntEnum
 
 
 class EventKind(IntEnum):
-    """Ticks and turns come first: they may be idle, and idle ones are not counted."""
+    """What a simulated event is. Ticks and turns of the engine come first, because they may be idle and are then not
+    counted.
+    """
 
     TICK = 0
     TURN = 1

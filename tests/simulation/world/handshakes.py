@@ -1,9 +1,10 @@
-"""Who lets whom in: production's own decisions of the handshake, taken when a process is first heard by another.
+"""Runs the production handshake's decisions when one simulated process first hears from another.
 
-An **impostor** is a process on a copy of a node's directory. It speaks in the node's name, nobody speaks to it, and the ghost does
-not look at it: all that it could do it does by messages, and none may be let in.
+An **impostor** is a process that runs on a copy of a node's data directory. It sends in that node's name, nothing is
+sent to it, and the invariant checker ignores it. It could do harm only by its messages, so no node may admit it.
 
-Caveat: the exchange takes no time here, and a peer learns how far a disk is when a message arrives, not as of when it left.
+Caveat: the handshake takes no time here, and a peer learns a sender's durable position when a message arrives, not as
+of when it was sent.
 """
 
 from __future__ import annotations
@@ -29,21 +30,21 @@ if TYPE_CHECKING:
 
 
 class _Heard:
-    """A process that was let in; its connection ends with it."""
+    """Stands for the inbound connection of an admitted process. It falls silent when that process ends."""
 
     received_bytes_at_conflict = -1
 
     def __init__(self, speaker: SimulatedNode, life: int) -> None:
         self.boot_id = life
-        self._speaker, self._process = speaker, speaker.life
+        self._speaker, self._process = speaker, speaker.generation
 
     @property
     def silent_ms(self) -> int:
-        return 0 if self._speaker.life == self._process else 1 << 30
+        return 0 if self._speaker.generation == self._process else 1 << 30
 
 
 class Handshakes:
-    """One process, as others know it, and whom it has let in."""
+    """The handshake state of one simulated process: its identity, and the peer processes that it has admitted."""
 
     def __init__(self, owner: SimulatedNode, data: DataDirectory) -> None:
         self._owner = owner
@@ -70,8 +71,10 @@ class Handshakes:
         self.local.set_cluster(cluster)
 
     def admits(self, speaker: SimulatedNode, process: int) -> bool:
-        """Whether what this process of the speaker said is heard here."""
-        theirs = speaker.acquaintance if speaker.life == process else None
+        """Returns whether this process accepts messages from the process of `speaker` with the generation `process`. At
+        the first contact it runs the handshake.
+        """
+        theirs = speaker.handshakes if speaker.generation == process else None
         admitted = (speaker, process) in self._admitted
         if theirs is None:
             return admitted
@@ -101,16 +104,20 @@ class Handshakes:
         return True
 
     def end_as_copy(self, by: NodeId, life: int) -> None:
-        """What the handshake makes of a process that was met where its directory has not been."""
+        """Ends this process, because the node `by` has found its data directory to be a stale copy. Unless it is an
+        impostor, that is a violation.
+        """
         owner = self._owner
-        owner.world.ghost.count("copies found out")
+        owner.world.checker.count("copies found out")
         if not owner.impostor:
             owner.world.fail("taken for a copy", f"node {owner.node} is not known to others any more")
         self._handler.on_stale_copy("a copy", by, life)
 
 
 def all_know_better(copy: SimulatedDisk, node: SimulatedNode) -> bool:
-    """Whether every other node has durably met the node where a process on this copy has not been: then each must refuse it."""
+    """Returns whether every other node has durably seen `node` further on than this copy of its disk. Each of them must
+    then refuse a process on the copy.
+    """
     try:
         data = _opened(copy, node.node)
         data.open_log(WAL, fatal=node.fatal)

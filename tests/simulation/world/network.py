@@ -1,4 +1,4 @@
-"""The simulated network: messages of real bytes that are late, lost, doubled or cut off, by the world's dice."""
+"""The simulated network. Messages are encoded to real bytes, and are delayed, lost, duplicated or cut off at random."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 STALL_NS = 3_000 * MS
-"""After which a snapshot's sender gives it up."""
+"""After this long, the sender of a snapshot gives up."""
 
 
 def _arrive(speaker: SimulatedNode, process: int, data: bytes, peer: SimulatedNode) -> None:
@@ -44,7 +44,7 @@ def _changes_membership(message: Message) -> bool:
 
 
 class SimulatedNetwork:
-    """One node's end of it; implements the host's network."""
+    """One process's end of the simulated network. It implements `Network`."""
 
     def __init__(self, world: World, owner: SimulatedNode) -> None:
         self._world = world
@@ -54,7 +54,7 @@ class SimulatedNetwork:
     def send(self, node: NodeId, shard: ShardId, message: Message) -> None:
         kind = type(message)
         if kind is AppendEntriesReply or kind is VoteReply or kind is RequestVote:
-            self._world.ghost.promised(self._owner, message)
+            self._world.checker.promised(self._owner, message)
         elif kind is AppendEntries and self._world.isolates_on_change_ms and _changes_membership(message):
             self._world.change_left(self._owner.node)
         elif kind is Heartbeat and self._world.alone_with_learner_ms and self._is_learner(shard, message):
@@ -73,7 +73,7 @@ class SimulatedNetwork:
             # Each in a frame of its own, so that each has a fate of its own.
             data = section((shard, message))
             for _ in range(world.copies(owner.node, node)):
-                world.deliver(owner.node, node, data, partial(_arrive, owner, owner.life, data))
+                world.deliver(owner.node, node, data, partial(_arrive, owner, owner.generation, data))
             if owner.armed and type(message).__name__ == owner.armed:
                 owner.message_left()
 
@@ -85,12 +85,12 @@ class SimulatedNetwork:
         on_reply: Callable[[bytes | RaftCacheError], None],
         deadline_ns: int,
     ) -> None:
-        world, owner, life = self._world, self._owner, self._owner.life
+        world, owner, life = self._world, self._owner, self._owner.generation
         answered = False
 
         def answer(outcome: bytes | RaftCacheError) -> None:
             nonlocal answered
-            if not answered and owner.life == life and owner.host is not None:
+            if not answered and owner.generation == life and owner.host is not None:
                 answered = True
                 on_reply(outcome)
 
@@ -135,12 +135,12 @@ class SimulatedNetwork:
         on_done: Callable[[bool], None],
         pace: Callable[[], int],
     ) -> None:
-        world, owner, life = self._world, self._owner, self._owner.life
+        world, owner, life = self._world, self._owner, self._owner.generation
         over = False
 
         def done(ok: bool) -> None:
             nonlocal over
-            if not over and owner.life == life and owner.host is not None:
+            if not over and owner.generation == life and owner.host is not None:
                 over = True
                 on_done(ok)
 
@@ -193,12 +193,12 @@ class SimulatedNetwork:
     def enable_membership(
         self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        if self._owner.acquaintance is not None:
-            self._owner.acquaintance.begin_life(lives, durable, feature_level)
+        if self._owner.handshakes is not None:
+            self._owner.handshakes.begin_life(lives, durable, feature_level)
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
-        world, owner, life = self._world, self._owner, self._owner.life
-        if owner.acquaintance is not None:
+        world, owner, life = self._world, self._owner, self._owner.generation
+        if owner.handshakes is not None:
             for node in nodes:
                 if world.copies(owner.node, node):
                     world.deliver(owner.node, node, b"hello", lambda peer: peer.hears(owner, life) and None)
@@ -211,5 +211,5 @@ class SimulatedNetwork:
         return 0
 
     def set_cluster(self, cluster: ClusterId) -> None:
-        if self._owner.acquaintance is not None:
-            self._owner.acquaintance.set_cluster(cluster)
+        if self._owner.handshakes is not None:
+            self._owner.handshakes.set_cluster(cluster)

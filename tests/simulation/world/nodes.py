@@ -1,9 +1,9 @@
-"""One simulated machine: its disk and clocks outlive its processes, which run the production host and engine.
+"""A simulated machine. Its disk and clocks outlive its processes, which run the production `Node` and `Engine`.
 
 Rules of this file:
-- a process ends when it ends itself (`fatal`), at a moment of its own (`disk.crash_at`, `armed`), or when the world says so;
-- how it ends is one of `plan.ENDS`. A process that ends *itself* is a kill: the page cache stays;
-- it is started again after a while, as by a supervisor, and so long until it starts.
+- a process ends by itself (`fatal`), at a chosen disk operation or message (`disk.crash_at`, `armed`), or by a fault;
+- it ends in one of the ways in `plan.ENDS`. A process that ends *itself* counts as killed: the page cache survives;
+- it is restarted after a while, as by a supervisor, again and again until it starts.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ if TYPE_CHECKING:
     from tests.simulation.world.world import World
 
 RESTART_MS = 300
-"""After a process that ended itself."""
+"""The delay before a process that ended itself is restarted."""
 
 
 SLOW_SYNC_NS = 30 * MS
 """What each sync of a degraded disk takes more: with one entry in flight, a backlog is still gone within the bound. An entry waits for
 two syncs, its own and the one that another shard has begun."""
 HANGS_ON_NS = 100 * MS
-"""How often it is looked whether a disk still hangs."""
+"""How often blocked disk work checks whether the disk still hangs."""
 
 
 class Crashed(BaseException):
@@ -54,7 +54,9 @@ class Crashed(BaseException):
 
 
 class SimulatedClock:
-    """A node's two hands on the world's time. The monotonic one may be fast or slow."""
+    """A node's monotonic clock and wall clock, both derived from the world's time. The monotonic one may run fast or
+    slow.
+    """
 
     __slots__ = ("_offset_ms", "_world", "speed_percent")
 
@@ -74,7 +76,7 @@ class SimulatedClock:
 
 
 class WorldObserver(NoObserver):
-    """Counts what the engine tells, and writes it into the lanes."""
+    """Counts the engine's events, adds them to the timeline, and fails the run at those that reveal a bug."""
 
     __slots__ = ("_node",)
 
@@ -83,7 +85,7 @@ class WorldObserver(NoObserver):
 
     def event(self, name: str, **fields: object) -> None:
         world = self._node.world
-        world.ghost.count(name)
+        world.checker.count(name)
         if name == "shard_time_resumed":
             world.outages.append((world.now_ns, fields["shard"], fields["passed_ms"]))  # type: ignore[arg-type]
         if name == "replies_lost":
@@ -101,7 +103,7 @@ class WorldObserver(NoObserver):
 
 
 class SimulatedNode:
-    """See the module."""
+    """One simulated machine, with its disk, its clocks and the node process that currently runs on it, if any."""
 
     def __init__(self, world: World, node: NodeId) -> None:
         self.world = world
@@ -113,35 +115,35 @@ class SimulatedNode:
         drift = world.plan.clock_drift_percent
         speed_percent = 100 + random.Random(f"clock {world.seed} {node}").choice([-drift, 0, drift])
         self.clock = SimulatedClock(world, 1_000_000 + 77_000 * node, speed_percent)
-        self.life = 0
-        """+1 at each start and each end."""
+        self.generation = 0
+        """Grows by one at each start and each end of a process, so that events of an ended process can be dropped."""
         self.host: Node | None = None
         self.network: SimulatedNetwork | None = None
         self.random = random.Random(f"node {world.seed} {node}")
         self.paused_until = 0
         self.disk_slow_until = 0
         self.ends_how, self.ends_for_ms = "kill", RESTART_MS
-        """What becomes of it when a `Crashed` is raised."""
+        """How the process ends when `Crashed` is raised, and for how long it then stays down."""
         self.armed, self.armed_skip = "", 0
         """The kind of message after which the process ends, and how many of them still pass."""
         self.held_down = False
-        """Nobody starts it for now."""
+        """Whether the process must not be restarted for now."""
         self.lost_ns = 0
-        """Since when it is down until the cluster has healed without it; 0: it is not."""
+        """When the node was lost, or 0. A lost node stays down until the cluster has healed without it."""
         self.condemned = ""
-        """Why it refuses to start for good: damage that the design says it must not go on with."""
+        """Why the node refuses to start for good, such as damage that it must not run with; "" if it may start."""
         self.impostor = False
-        """It runs on a copy of another's directory; see `acquaintance`."""
+        """Whether this process runs on a copy of another node's data directory; see `handshakes`."""
         self.copy: SimulatedDisk | None = None
-        """What was on the platter when somebody copied it."""
-        self.acquaintance: Handshakes | None = None
+        """A copy of the disk that a fault has taken, on which an impostor may start later."""
+        self.handshakes: Handshakes | None = None
         """Only in worlds with clones: its files would change what seeds do."""
         self.flipped_copy = ""
         """The copy of the hard state in which bits flip: never in both."""
         self.flipped_segment = -1
         """The segment of the log in which a bit flipped, before what is proven to have been synced."""
         slower = world.plan.slow_node_ticks if node == 1 else 0
-        self._sleepers = QuiescenceChecker(world)
+        self._quiescence = QuiescenceChecker(world)
         self.tick_ns = world.settings.tick_ns * (100 + slower) // speed_percent
         self._soon_ns = 0
         self.degraded = world.plan.degraded if node == 1 else ""
@@ -159,20 +161,20 @@ class SimulatedNode:
     # --- Life ---------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """A new process on the disk as it is."""
+        """Starts a new process on the disk as it is."""
         world = self.world
-        self.life += 1
+        self.generation += 1
         self.network = SimulatedNetwork(world, self)
         data = DataDirectory.open(
-            self.disk, DATA, process_id=self.life, new_node_id=lambda: self.node, new_life=self._draw_life
+            self.disk, DATA, process_id=self.generation, new_node_id=lambda: self.node, new_life=self._draw_life
         )
-        self.acquaintance = Handshakes(self, data) if world.plan.clones else None
+        self.handshakes = Handshakes(self, data) if world.plan.clones else None
         home = DiskNodeFiles(self.disk, data, WAL, self.fatal)
         scheduler = _Scheduler(self)
         address = f"127.0.0.1:{self.port}"
         make_random = Extremes if world.plan.extremes else random.Random
         observer = WorldObserver(self)
-        surroundings = Env(
+        env = Env(
             settings=world.settings,
             limits=KvLimits(),
             clock=self.clock,
@@ -192,7 +194,7 @@ class SimulatedNode:
         entry = NodeMetadata(
             self.node, f"n{self.node}", address, address, address, **world.plan.site_of(self.node)._asdict()
         )
-        self.host = Node(surroundings, home, entry=entry, version="simulated", build="interpreted")
+        self.host = Node(env, home, entry=entry, version="simulated", build="interpreted")
         self.host.open()
         world.note(self.node, "start")
         self._tick_later(self.random.randrange(self.tick_ns))
@@ -208,9 +210,9 @@ class SimulatedNode:
     def end(self, reason: str, how: str, for_ms: int) -> None:
         """The process ends, or the machine's power; it is started again after `for_ms`."""
         world = self.world
-        self.life += 1
+        self.generation += 1
         self.host = None
-        self.network = self.acquaintance = None
+        self.network = self.handshakes = None
         self.armed, self.armed_skip = "", 0
         self.ends_how, self.ends_for_ms = "kill", RESTART_MS
         self.paused_until = self._soon_ns = 0
@@ -220,11 +222,11 @@ class SimulatedNode:
             self.disk.crash(self.disk.random, power_cut=how == "cut")
         world.note(self.node, f"END ({how}) {reason}")
         if not self.impostor:
-            world.ghost.after_end(self)
+            world.checker.after_end(self)
         world.after(max(1, for_ms) * MS, self.restart, node=self)
 
     def restart(self) -> None:
-        """Unless it runs already, or must not."""
+        """Starts a new process, unless one is running or the node must stay down, and handles a start that fails."""
         if self.host is not None or self.held_down or self.condemned:
             return
         try:
@@ -251,17 +253,19 @@ class SimulatedNode:
             self.end(str(error), "kill", RESTART_MS)
         else:
             if not self.impostor:
-                self.world.ghost.after_start(self)
+                self.world.checker.after_start(self)
 
     def message_left(self) -> None:
-        """A message of the armed kind is on its way: this was the last thing that the process did, if its turn has come."""
+        """Crashes the process right after it has sent a message of the `armed` kind, once `armed_skip` of them have
+        passed.
+        """
         if self.armed_skip:
             self.armed_skip -= 1
         else:
             raise Crashed(f"after sending {self.armed}")
 
     def heal(self) -> None:
-        """Nothing fails here any more."""
+        """Ends all faults of this node, and restarts it if it is down."""
         if self.world.ends:
             self.degraded = ""
         self.disk.clear_faults()
@@ -274,7 +278,7 @@ class SimulatedNode:
         self.restart()
 
     def free_disk(self) -> None:
-        """There is room again, unless the disk is full for good."""
+        """Lifts the disk's limit on space, unless the plan makes this disk permanently full."""
         self.disk.capacity_bytes = self.disk.used_bytes() if self.degraded == "full disk" else None
 
     def _tick_later(self, delay_ns: int) -> None:
@@ -285,12 +289,12 @@ class SimulatedNode:
         self._tick_later(self.tick_ns)
         # Not `host.tick`: what the engine raises is a finding here, and no reason to end the process.
         if self.host is not None and self.host.engine is not None:
-            self._sleepers.check(self.host.engine)
+            self._quiescence.check(self.host.engine)
             self.host.engine.tick()
 
     def hears(self, speaker: SimulatedNode, process: int) -> bool:
-        """Whether what another process says gets past the handshake."""
-        return self.acquaintance is None or self.acquaintance.admits(speaker, process)
+        """Returns whether this node's handshake admits the process of `speaker` with the generation `process`."""
+        return self.handshakes is None or self.handshakes.admits(speaker, process)
 
     def on_bytes(self, from_node: NodeId, data: bytes) -> None:
         engine = self.engine
@@ -299,7 +303,7 @@ class SimulatedNode:
 
 
 class _Scheduler:
-    """The node's loop and its one thread."""
+    """Simulates a node's event loop and its thread for blocking work, by events of the world."""
 
     def __init__(self, owner: SimulatedNode) -> None:
         self._owner = owner

@@ -1,4 +1,6 @@
-"""A timeline in plain text: one lane per node, time downwards. Drawn for a seed that failed."""
+"""Draws a run's timeline as plain text, with one column (lane) per node and time going down. It is shown for a seed
+that failed.
+"""
 
 from __future__ import annotations
 
@@ -7,18 +9,18 @@ LANE_WIDTH = 36
 
 
 class Timeline:
-    """Collects notes, and draws the last of them."""
+    """Collects timestamped notes during a run, and draws the last of them with one column per node."""
 
     def __init__(self, nodes: int) -> None:
         self._nodes = nodes
         self._notes: list[tuple[int, int, str]] = []
 
     def add(self, at_ns: int, node: int, text: str) -> None:
-        """A note of a node; 0: of the world."""
+        """Adds a note about `node`, or about the whole world if `node` is 0."""
         self._notes.append((at_ns, node, text))
 
     def draw(self, rows_max: int = 80) -> str:
-        """Notes of one moment and one node stand in one row; equal ones that follow each other are counted."""
+        """Returns the timeline. Notes of one node and one millisecond share a row, and repeats are dropped."""
         rows: list[tuple[int, int, list[str]]] = []
         for at_ns, node, text in self._notes:
             at_ms = at_ns // NS_PER_MS

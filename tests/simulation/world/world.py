@@ -1,15 +1,15 @@
-"""A whole cluster in one thread and one heap of events: production engine, log, state machine and codecs over simulated
-disks, clocks and a simulated network, all by one seed.
+"""A whole cluster in one thread and one queue of events. The production engine, log, state machine and codecs run on
+simulated disks, clocks and network, all driven by one seed.
 
 Rules of this file:
-- time is integer nanoseconds; the heap's order is (time, sequence number), so ties are deterministic;
-- an event belongs to a life of a node (its timers, replies on their way to it) and is dropped when that life has ended, or
-  to no life in particular (a message finds whatever process runs when it arrives);
-- what fails is in the plan (`plan.py`), how it fails in `inject.py`; here is only what they act upon;
-- every event goes into the *trace hash*: same seed, same hash, in any interpreter with any hash seed. Every event is
-  followed by a look at the node that it concerned (`invariants.py`); the first violation stops the world.
+- time is in integer nanoseconds. Events are ordered by time and sequence number, so ties are deterministic;
+- an event either belongs to one process of a node (a timer, a reply on its way) and is dropped when that process ends,
+  or to none (a message reaches whichever process runs when it arrives);
+- `plan` says what fails and `inject` how. This file has only what they act on;
+- every event goes into the *trace hash*: the same seed gives the same hash, in any interpreter with any hash seed;
+- after every event, `invariants` checks the node that it concerned. The first violation stops the world.
 
-Caveat: events are counted without idle ones, that is without ticks that left nothing to do, and turns that found nothing.
+Caveat: the count of events leaves out ticks and turns of the engine that had nothing to do.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ DELAY_NS_MIN = 50_000
 
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """A violation. `kind` is what the shrinker keeps while it takes everything else away."""
+    """A violation of an invariant. The shrinker looks for a smaller plan with a violation of the same `kind`."""
 
     kind: str
     text: str
@@ -56,7 +56,7 @@ class Problem:
 
 
 class World:
-    """See the module."""
+    """One simulated cluster: its nodes, the links between them, the simulated time, and the queue of future events."""
 
     def __init__(self, seed: int, plan: Plan | None = None, lanes: Timeline | None = None) -> None:
         self.plan = plan if plan is not None else draw_plan(seed)
@@ -66,13 +66,13 @@ class World:
         self.lanes = lanes
         self.now_ns = 0
         self.events = 0
-        """Without idle ones."""
+        """The number of events so far, without idle ticks and turns."""
         self.steps = 0
-        """With them."""
+        """The number of events so far, including idle ones."""
         self.healed: frozenset[NodeId] = frozenset()
-        """Nodes that nothing happens to any more; empty in the safety phase."""
+        """The nodes that no fault hits any more. It is empty in the safety phase."""
         self.problems: list[Problem] = []
-        self.ghost = InvariantChecker(self)
+        self.checker = InvariantChecker(self)
         self.budget = DamageBudget(self)
         self.history = History()
         """What clients did and saw."""
@@ -81,13 +81,17 @@ class World:
         self.slow: dict[tuple[NodeId, NodeId], int] = {}
         """Directed links that take this many nanoseconds longer."""
         self.isolates_on_change_ms = 0
-        """For so long the next leader that sends a change of membership will be alone; 0: it will not be."""
+        """If not 0, the next leader that sends a membership change is isolated for this long."""
         self.alone_with_learner_ms = 0
-        """For so long the next leader that has a learner will hear nobody else; 0: it will."""
+        """If not 0, the next leader that sends a heartbeat to a learner is cut off with only that learner, for this
+        long.
+        """
         self.outages: list[tuple[int, ShardId, int]] = []
-        """When the time of which shard went on by the wall clocks, and by how many milliseconds."""
+        """Each time that a shard's time was advanced by the wall clocks: when, which shard, and by how many
+        milliseconds.
+        """
         self.ends = False
-        """Everything heals, also what is degraded for good."""
+        """Whether the final phase has begun, in which even permanently degraded disks heal."""
         self.leader_back_ns = 0
         self.outage_until_ns = 0
         """Until then some fault keeps a node away, where they come one at a time, and until then a leader."""
@@ -119,14 +123,16 @@ class World:
         kind: EventKind = EventKind.TIMER,
         node: SimulatedNode | None = None,
     ) -> None:
-        """Runs `function` later; with a `node` only while this life of it lasts."""
+        """Runs `function` after `delay_ns`. With a `node`, it runs only if that node's current process has not ended by
+        then.
+        """
         self._sequence += 1
-        life = 0 if node is None else node.life
+        life = 0 if node is None else node.generation
         heapq.heappush(self._heap, (self.now_ns + delay_ns, self._sequence, kind, node, life, function))
 
     def run_until(self, time_ns: int) -> None:
         """Runs every event up to `time_ns`, or up to the first violation."""
-        heap, pop, stamp, look = self._heap, heapq.heappop, _STAMP.pack, self.ghost.look
+        heap, pop, stamp, look = self._heap, heapq.heappop, _STAMP.pack, self.checker.look
         problems, trace = self.problems, self._trace.update
         while heap and heap[0][0] <= time_ns and not problems:
             at, sequence, kind, node, life, function = pop(heap)
@@ -137,11 +143,13 @@ class World:
                 self.events += 1
                 function()
                 continue
-            if life and node.life != life:
+            if life and node.generation != life:
                 continue
             if node.paused_until > at:
                 # A loop that wakes up looks at its sockets first, and then at its timers. What waits there ends with the process.
-                heapq.heappush(heap, (node.paused_until + (kind == TICK), sequence, kind, node, node.life, function))
+                heapq.heappush(
+                    heap, (node.paused_until + (kind == TICK), sequence, kind, node, node.generation, function)
+                )
                 continue
             self.now_ns = at
             trace(stamp(at, sequence, kind, node.node))
@@ -161,25 +169,27 @@ class World:
             self.now_ns = max(self.now_ns, time_ns)
 
     def wake(self, node: SimulatedNode) -> None:
-        """Its pause ends now, also for what has waited: it must not be overtaken by what comes next."""
+        """Ends the node's pause now, and moves the events that waited for it forward, so that later ones do not
+        overtake them.
+        """
         for place, (at, *event) in enumerate(self._heap):
             if event[2] is node and self.now_ns < node.paused_until <= at <= node.paused_until + 1:
                 self._heap[place] = (self.now_ns + at - node.paused_until, *event)  # type: ignore[assignment]
         heapq.heapify(self._heap)
 
     def fail(self, kind: str, text: str) -> None:
-        """A promise was broken: nothing goes on after this event."""
+        """Records a violation, which stops the world after this event."""
         self.problems.append(Problem(kind, text, self.now_ns))
         self.note(0, f"!! {kind}")
 
     def note(self, node: int, text: str) -> None:
-        """For the lanes, where they are drawn."""
+        """Adds a note to the timeline, if one is being drawn."""
         if self.lanes is not None:
             self.lanes.add(self.now_ns, node, text)
 
     @property
     def trace_hash(self) -> str:
-        """Of all events so far: their times, kinds, nodes, and the bytes of messages."""
+        """The hash of all events so far: their times, kinds and nodes, and the bytes of messages."""
         return self._trace.hexdigest()
 
     # --- Network ------------------------------------------------------------------------------------------------------
@@ -188,7 +198,7 @@ class World:
         return (a, b) not in self.cuts and self.nodes[b].host is not None
 
     def copies(self, a: NodeId, b: NodeId) -> int:
-        """How often a message from a to b arrives."""
+        """Draws how often a message from `a` to `b` arrives: 0, 1 or 2 times."""
         if (a, b) in self.cuts:
             return 0
         if a in self.healed:
@@ -220,7 +230,7 @@ class World:
         heapq.heappush(self._heap, (self.now_ns + delay_ns, self._sequence, EventKind.MESSAGE, target, 0, arrive))
 
     def cut(self, pairs: list[tuple[NodeId, NodeId]], for_ms: int) -> None:
-        """These directed links carry nothing for a while."""
+        """Cuts these directed links for `for_ms`, or until the world heals if that is 0."""
         cuts = self.cuts
         for pair in pairs:
             cuts[pair] = cuts.get(pair, 0) + 1
@@ -236,25 +246,29 @@ class World:
             self.after(for_ms * MS, mend, kind=EventKind.FAULT)
 
     def isolate(self, alone: NodeId, for_ms: int) -> None:
-        """Nothing reaches the node, and nothing of it reaches others."""
+        """Cuts all links to and from the node for `for_ms`."""
         others = [other for other in self.nodes if other != alone]
         self.cut([(alone, other) for other in others] + [(other, alone) for other in others], for_ms)
 
     def change_left(self, node: NodeId) -> None:
-        """A leader sends a change of membership: it may be alone from now on, and the change then was for nothing."""
+        """Isolates a leader that is sending a membership change, if a fault has asked for that. The next leader then
+        truncates the change.
+        """
         for_ms, self.isolates_on_change_ms = self.isolates_on_change_ms, 0
         if for_ms and not self.healed:
             self.note(node, "* alone with a change of membership")
-            self.ghost.count("fault: isolated on a change")
+            self.checker.count("fault: isolated on a change")
             self.isolate(node, for_ms)
 
     def learner_reached(self, leader: SimulatedNode, learner: NodeId) -> None:
-        """A leader sends to a learner. It sleeps until there is another leader, and both hear of nobody else meanwhile."""
+        """Cuts a leader and its learner off from all others, and pauses the leader until another has been elected. Then
+        clients read through it.
+        """
         for_ms, self.alone_with_learner_ms = self.alone_with_learner_ms, 0
         if self.healed:
             return
         self.note(leader.node, f"* alone with the learner on n{learner}")
-        self.ghost.count("fault: alone with a learner")
+        self.checker.count("fault: alone with a learner")
         island = {leader.node, learner}
         self.cut([(a, b) for a in self.nodes for b in self.nodes if a != b and (a in island) != (b in island)], for_ms)
         leader.paused_until = max(leader.paused_until, self.now_ns + (for_ms - 1_500) * MS)
@@ -262,13 +276,15 @@ class World:
             self.after((for_ms - 1_500 + later_ms) * MS, lambda: visit(self, leader), kind=EventKind.CLIENT)
 
     def submit(self, node: SimulatedNode, request: Request, sink: ReplySink) -> None:
-        """A client's request reaches the node: at once, or when its process is awake again, or never if that ends."""
+        """Delivers a client's request to the node: at once, or when its pause ends, or never if its process ends
+        first.
+        """
         host = node.host
         assert host is not None, "clients turn to nodes that run"
         self.after(0, lambda: host.submit([request], sink), kind=EventKind.CLIENT, node=node)
 
     def reachable(self) -> list[SimulatedNode]:
-        """Nodes that clients may turn to: those that run; once some are healed, those."""
+        """Returns the nodes that clients may use: those that run, and once some are healed, only those."""
         return [
             node
             for node in self.nodes.values()
@@ -276,12 +292,12 @@ class World:
         ]
 
     def shard_of(self, key: bytes) -> ShardId:
-        """Slots never move here, so the first plan says where a key lies."""
+        """Returns the shard that owns the key. Slots never move in the simulator."""
         return self._slot_table[slot_of(key)]
 
     def replicas_of(self, node: SimulatedNode) -> list[ReplicaId]:
         """The replicas on this node, running or not."""
-        wal = self.ghost.wal_of(node)
+        wal = self.checker.wal_of(node)
         return wal.replicas() if wal is not None else []
 
     def node_at(self, port: int) -> NodeId:
@@ -303,10 +319,10 @@ class World:
             for _ in node.host.init_steps(plan):
                 continue
             assert node.host.engine is not None, "init failed"
-            self.ghost.look(node)
+            self.checker.look(node)
 
     def heal(self, core: frozenset[NodeId]) -> None:
-        """From here on nothing fails in the core. The others stay as they are, and are cut off from it."""
+        """Ends all faults of the nodes in `core`. The other nodes stay as they are, and are cut off."""
         self.healed = core
         self.slow.clear()
         self._arrivals.clear()
