@@ -139,7 +139,7 @@ def test_every_property_of_the_source_list_is_mapped() -> None:
 def test_every_pitfall_is_mapped() -> None:
     """Each number stands in the core's table, or in the table of those that other layers hold, or in both."""
     found = sections()
-    here = rows(found["Known pitfalls in the core's reach"])
+    here = rows(found["Known pitfalls that concern the Raft core"])
     elsewhere = rows(found["Pitfalls tested elsewhere"])
     assert {int(row[0]) for row in here} | {int(row[0]) for row in elsewhere} == set(range(1, PITFALLS + 1))
     for row in here:
@@ -153,7 +153,7 @@ def test_every_pitfall_is_mapped() -> None:
 
 def test_every_pitfall_test_is_listed_under_its_number() -> None:
     """A test named after a pitfall stands in the row of that pitfall."""
-    here = {int(row[0]): row[2] for row in rows(sections()["Known pitfalls in the core's reach"])}
+    here = {int(row[0]): row[2] for row in rows(sections()["Known pitfalls that concern the Raft core"])}
     for name in names_in("tests/raft/test_pitfalls.py"):
         number = int(name.split("_")[2])
         assert f"::{name}`" in here[number], f"{name} is not in row {number}"
