@@ -900,7 +900,7 @@ def scrub_reads_the_cache(patch: Patches) -> None:
 
 @_bug("a process on a copy of a node's data directory is taken for the node", "etcd #13509")
 def copy_let_in(patch: Patches) -> None:
-    patch.set(BootHistory, "has_reached", lambda self, met: True)
+    patch.set(BootHistory, "has_reached", lambda self, seen: True)
 
 
 @_bug(
