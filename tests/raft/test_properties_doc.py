@@ -77,7 +77,7 @@ SOURCES = {
         NodeAppend NodeAppendWithAsyncStorageWrites CommitPagination CommitPaginationWithAsyncStorageWrites Advance
         ProposeWaitDropped DisableProposalForwarding
     """,
-    "Log, progress, quorum: the leaves at their boundaries": """
+    "Log, progress, quorum: boundary cases": """
         log_test log_unstable_test storage_test progress_test inflights_test quorum_quick
     """,
 }

@@ -505,7 +505,7 @@ def test_last_node_shows_what_lies_in_its_log_and_denies_nothing() -> None:
     assert [b"k"] == [entry.key for entry in listed.result.entries]  # type: ignore[attr-defined]
     absent = nodes.get(leader, b"other", consistency=Consistency.STALE)
     assert isinstance(absent.result, Unavailable)
-    assert "may exist" in absent.result.message
+    assert "cannot tell" in absent.result.message
 
 
 def test_stale_read_goes_to_another_node_where_there_is_no_replica() -> None:

@@ -181,7 +181,7 @@ class _CallbackSink:
     """A `ReplySink` that passes replies to a callback, as long as the node's process has not ended."""
 
     node: SimulatedNode
-    life: int
+    generation: int
     told: Callable[[Reply], None]
 
     def deliver(self, replies: list[Reply]) -> None:

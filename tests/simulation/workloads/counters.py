@@ -154,9 +154,11 @@ class SingleReplySink:
     ended is ignored.
     """
 
-    def __init__(self, node: SimulatedNode, life: int, done: Callable[[Result | RaftCacheError | None], None]) -> None:
+    def __init__(
+        self, node: SimulatedNode, generation: int, done: Callable[[Result | RaftCacheError | None], None]
+    ) -> None:
         self._node = node
-        self._life = life
+        self._life = generation
         self._done = done
         self._over = False
 

@@ -85,18 +85,18 @@ class SimulatedNetwork:
         on_reply: Callable[[bytes | RaftCacheError], None],
         deadline_ns: int,
     ) -> None:
-        world, owner, life = self._world, self._owner, self._owner.generation
+        world, owner, generation = self._world, self._owner, self._owner.generation
         answered = False
 
         def answer(outcome: bytes | RaftCacheError) -> None:
             nonlocal answered
-            if not answered and owner.generation == life and owner.host is not None:
+            if not answered and owner.generation == generation and owner.host is not None:
                 answered = True
                 on_reply(outcome)
 
         def arrive(peer: SimulatedNode) -> None:
             assert peer.host is not None
-            if not peer.hears(owner, life):
+            if not peer.hears(owner, generation):
                 return
 
             def respond(reply: bytes | RaftCacheError) -> None:
@@ -135,12 +135,12 @@ class SimulatedNetwork:
         on_done: Callable[[bool], None],
         pace: Callable[[], int],
     ) -> None:
-        world, owner, life = self._world, self._owner, self._owner.generation
+        world, owner, generation = self._world, self._owner, self._owner.generation
         over = False
 
         def done(ok: bool) -> None:
             nonlocal over
-            if not over and owner.generation == life and owner.host is not None:
+            if not over and owner.generation == generation and owner.host is not None:
                 over = True
                 on_done(ok)
 
@@ -157,7 +157,7 @@ class SimulatedNetwork:
         def arrive(peer: SimulatedNode) -> None:
             assert peer.host is not None
             engine = peer.host.engine
-            if engine is None or not peer.hears(owner, life):
+            if engine is None or not peer.hears(owner, generation):
                 world.deliver(peer.node, owner.node, b"refused", lambda _: done(False))
                 return
             try:
@@ -197,11 +197,11 @@ class SimulatedNetwork:
             self._owner.handshakes.begin_life(lives, durable, feature_level)
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
-        world, owner, life = self._world, self._owner, self._owner.generation
+        world, owner, generation = self._world, self._owner, self._owner.generation
         if owner.handshakes is not None:
             for node in nodes:
                 if world.copies(owner.node, node):
-                    world.deliver(owner.node, node, b"hello", lambda peer: peer.hears(owner, life) and None)
+                    world.deliver(owner.node, node, b"hello", lambda peer: peer.hears(owner, generation) and None)
 
     def refusals(self) -> dict[NodeId, str]:
         return {}

@@ -127,15 +127,15 @@ class World:
         then.
         """
         self._sequence += 1
-        life = 0 if node is None else node.generation
-        heapq.heappush(self._heap, (self.now_ns + delay_ns, self._sequence, kind, node, life, function))
+        generation = 0 if node is None else node.generation
+        heapq.heappush(self._heap, (self.now_ns + delay_ns, self._sequence, kind, node, generation, function))
 
     def run_until(self, time_ns: int) -> None:
         """Runs every event up to `time_ns`, or up to the first violation."""
         heap, pop, stamp, look = self._heap, heapq.heappop, _STAMP.pack, self.checker.look
         problems, trace = self.problems, self._trace.update
         while heap and heap[0][0] <= time_ns and not problems:
-            at, sequence, kind, node, life, function = pop(heap)
+            at, sequence, kind, node, generation, function = pop(heap)
             if node is None:
                 self.now_ns = at
                 trace(stamp(at, sequence, kind, 0))
@@ -143,7 +143,7 @@ class World:
                 self.events += 1
                 function()
                 continue
-            if life and node.generation != life:
+            if generation and node.generation != generation:
                 continue
             if node.paused_until > at:
                 # A loop that wakes up looks at its sockets first, and then at its timers. What waits there ends with the process.
