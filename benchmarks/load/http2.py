@@ -17,7 +17,7 @@ import struct
 from collections import deque
 from typing import TypeAlias
 
-from benchmarks.load.hpack import decode_block, request_blocks
+import hpack
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
@@ -247,10 +247,30 @@ class Connection:
         self._send_blocked()
 
 
+def request_blocks(authority: str, path: str) -> tuple[bytes, bytes]:
+    """Returns the header block of the first gRPC request on a connection, and the block of every later one.
+
+    The first block adds its fields to the server's HPACK table. The later one names them by index, as any gRPC client does.
+    """
+    fields = [
+        (":method", "POST"),
+        (":scheme", "http"),
+        (":path", path),
+        (":authority", authority),
+        ("content-type", "application/grpc"),
+        ("te", "trailers"),
+    ]
+    encoder = hpack.Encoder()
+    return encoder.encode(fields, huffman=False), encoder.encode(fields, huffman=False)
+
+
 def _status_of(block: bytes) -> int | None:
+    """Returns the gRPC status in a response's header block. The server keeps no HPACK table, so each block stands alone."""
+    decoder = hpack.Decoder()
+    decoder.max_allowed_table_size = decoder.header_table_size = 0
     try:
-        fields = decode_block(block)
-    except (ValueError, IndexError) as error:
+        fields = decoder.decode(block)
+    except hpack.HPACKError as error:
         raise ProtocolError(f"header block {block.hex()}: {error}") from error
     for name, value in fields:
         if name == ":status" and value != "200":
