@@ -313,7 +313,7 @@ class Bench:
                 "problems": problems,
                 "measurements": [each.as_json() for each in self.measurements],
             },
-            plots.pictures(summaries, self.measurements),
+            plots.charts(summaries, self.measurements),
         )
         if problems:
             return EXIT_PROBLEMS
@@ -322,15 +322,19 @@ class Bench:
             return EXIT_SKIPPED
         return 0
 
-    def _write(self, results: dict[str, object], pictures: dict[str, str]) -> None:
+    def _write(self, results: dict[str, object], charts: dict[str, plots.Chart]) -> None:
         path = self.options.output
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(results, indent=1) + "\n")
         say(f"\nresults: {path}")
-        for name, picture in pictures.items():
+        for name, chart in charts.items():
             beside = path.with_name(f"{path.stem}-{name}.svg")
-            beside.write_text(picture)
-            say(f"picture: {beside}")
+            try:
+                plots.write_svg(chart, beside)
+            except ImportError:
+                say("No charts were drawn, because matplotlib is missing. `make bench` installs it.")
+                return
+            say(f"chart: {beside}")
 
 
 def say(text: str) -> None:

@@ -11,8 +11,9 @@ from pathlib import Path
 
 from benchmarks.measure.measurement import PEER, PLAIN, Measurement
 from benchmarks.measure.statistics import median_of
-from benchmarks.report.plots import COLOURS, MIB, WIDTH
+from benchmarks.report.plots import COLOURS, MIB
 
+WIDTH = 800
 TOP = Path(__file__).resolve().parents[2]
 RUN = TOP / "benchmarks/results/reference-2026-12-26-etcd-3.5.json"
 PAGE = TOP / "docs/proof/performance.md"
