@@ -1,4 +1,4 @@
-"""Where the CPU time of three nodes goes, load by load, as a table for the lab book: `python -m benchmarks.cpu.profiles`.
+"""Where the CPU time of three nodes goes, load by load, as a table: `python -m benchmarks.cpu.profiles`.
 
 Needs `perf` (Debian: `apt install linux-perf`), and the right to sample the kernel: root, or `kernel.perf_event_paranoid` <= 1.
 """
