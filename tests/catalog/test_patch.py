@@ -133,8 +133,8 @@ def test_power_cut_leaves_the_old_copy_or_the_new_one(count: int) -> None:
     while not saved:
         steps += 1
         node = InProcessCluster(1)[1]
-        assert node.host is not None
-        home = node.host._files
+        assert node.server is not None
+        home = node.server._files
         base = replace(with_shards(node.engine.metadata, 400), epoch=2)
         old = replace(base, next_replica=50, epoch=3)
         new = replace(with_shards(old, count), next_replica=60, epoch=4)

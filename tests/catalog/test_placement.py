@@ -47,9 +47,9 @@ def test_nodes_of_one_host_serve_every_key() -> None:
     """Labels and cores come from the nodes themselves."""
     nodes = InProcessCluster(2, init=False)
     for node in nodes:
-        assert node.host is not None
-        node.host.entry = replace(node.host.entry, host="only")
-        node.host.env = replace(node.host.env, cores=16)
+        assert node.server is not None
+        node.server.entry = replace(node.server.entry, host="only")
+        node.server.env = replace(node.server.env, cores=16)
     addresses = [node.address for node in nodes]
     cluster = administer(nodes, nodes[1].administration.init(addresses, 0))
     assert cluster == administer(nodes, nodes[2].administration.init(addresses, 0))
@@ -64,7 +64,7 @@ def test_asked_node_works_beside_the_others_and_enters_last() -> None:
     """If another one fails, it is no member, and can be asked again."""
     nodes = InProcessCluster(2, init=False)
     asked, addresses = nodes[1], [node.address for node in nodes]
-    assert asked.host is not None
+    assert asked.server is not None
 
     def cut_at_init(call: RecordedRpc) -> bool:
         if call.kind == INIT_NODE.number:
@@ -75,7 +75,7 @@ def test_asked_node_works_beside_the_others_and_enters_last() -> None:
     with pytest.raises(Unavailable):
         administer(nodes, asked.administration.init(addresses, 1))
     assert asked.disk.listdir(f"{DATA}/replicas")
-    assert asked.host.cluster is None
+    assert asked.server.cluster is None
     nodes.hold_calls = lambda call: False
     nodes.heal()
-    assert administer(nodes, asked.administration.init(addresses, 2)) == asked.host.cluster
+    assert administer(nodes, asked.administration.init(addresses, 2)) == asked.server.cluster

@@ -403,7 +403,7 @@ def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
     nodes.until(lambda: bool(spare.engine.replicas), "the empty replica")
     nodes.heal()
     for _ in range(20):
-        assert [] == [check.name for check in readiness_checks(spare.host, draining=False) if not check.ok]
+        assert [] == [check.name for check in readiness_checks(spare.server, draining=False) if not check.ok]
         nodes.tick()
     assert {1, 2, 4} == voters(spare)
 

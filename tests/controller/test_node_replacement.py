@@ -122,7 +122,7 @@ def test_successor_is_invited_again_after_its_job_has_ended(nodes: InProcessClus
     new = empty_node(nodes, name="n4", at=healed)
     nodes.until(lambda: healed.node not in nodes[1].engine.metadata.nodes, "the old node to leave")
     nodes.hold_calls = lambda call: False
-    nodes.until(lambda: new.host.engine is not None, "the successor to join")
+    nodes.until(lambda: new.server.engine is not None, "the successor to join")
 
 
 def test_successor_that_loses_its_disk_is_replaced_in_turn(nodes: InProcessCluster) -> None:
@@ -234,8 +234,8 @@ def test_wiped_node_is_not_ready_before_it_votes_again(nodes: InProcessCluster) 
     new = empty_node(nodes, at=nodes[3])
 
     def ready(node: InProcessNode) -> bool:
-        assert node.host is not None
-        return all(check.ok for check in readiness_checks(node.host, draining=False))
+        assert node.server is not None
+        return all(check.ok for check in readiness_checks(node.server, draining=False))
 
     until_moving(nodes)
     nodes.tick(5)

@@ -30,7 +30,7 @@ from tests.framework.costs.redis_commands import (
     encoded_for_listener,
     loads_of,
 )
-from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire
+from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
 
 SCALE = 128
 CALLS_MAX = 1_200_000 // SCALE
@@ -114,7 +114,7 @@ def scaled() -> Iterator[None]:
 
 
 def one_node(turn_ns: int) -> RedisServers:
-    servers = RedisServers(1, settings=replace(PATIENT, turn_ns=turn_ns), limits=LIMITS)
+    servers = RedisServers(1, settings=replace(LONG_DEADLINE, turn_ns=turn_ns), limits=LIMITS)
     servers.by_node[servers.nodes[1]].services.topology.advertise("127.0.0.1:7404")
     return servers
 

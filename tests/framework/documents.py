@@ -17,7 +17,7 @@ from tests.framework.processes.ports import free_ports
 BLOCK = re.compile(r"^```(sh|python|js)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PORTS = 50
 """The pages use 7400 to 7449."""
-PATIENT = f"""
+LONG_TIMEOUTS = f"""
 set -eu
 raftcache() {{  # "needs attention" passes by itself
     for _ in $(seq 30); do
@@ -47,7 +47,7 @@ class Reader:
         if language == "sh":
             code = re.sub(r"^(sudo|make setup) .*$", "", code, flags=re.MULTILINE)
             code = re.sub(r"raftcache dev --detach", f"raftcache dev --detach --base-port {self._base}", code)
-            return self._run("bash", "-c", PATIENT + code)
+            return self._run("bash", "-c", LONG_TIMEOUTS + code)
         if language == "js":
             if NODE is None:
                 pytest.skip("node is not installed: the rest of the page is not tested")

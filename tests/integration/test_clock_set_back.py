@@ -51,8 +51,8 @@ class Shard:
     def leader(self) -> tuple[NodeId, Replica]:
         """The node that leads, and its replica."""
         for number, node in self.world.nodes.items():
-            if node.host is not None and node.host.engine is not None:
-                replica = node.host.engine.local(SHARD)
+            if node.server is not None and node.server.engine is not None:
+                replica = node.server.engine.local(SHARD)
                 if replica is not None and replica.raft.role is Role.LEADER:
                     return number, replica
         raise LookupError("no leader")
@@ -60,7 +60,7 @@ class Shard:
     def time_ms(self) -> int:
         """The shard's time after one more write, as its leader's state machine has it."""
         number, replica = self.leader()
-        host = self.world.nodes[number].host
+        host = self.world.nodes[number].server
         assert host is not None
         answers = Answers()
         host.submit([Request(None, Put(KEY, b"v"), slot_of(KEY), self.world.now_ns + 3_000 * MS)], answers)
@@ -109,7 +109,7 @@ def test_shard_time_does_not_jump_to_the_clock_of_the_next_leader() -> None:
     latest_ms = shard.time_ms()
     for successor in (behind, ahead, first):
         number, replica = shard.leader()
-        host, to = shard.world.nodes[number].host, shard.world.nodes[successor].host
+        host, to = shard.world.nodes[number].server, shard.world.nodes[successor].server
         assert host is not None
         assert host.engine is not None
         assert to is not None

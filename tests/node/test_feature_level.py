@@ -116,7 +116,7 @@ def test_new_operation_waits_for_its_level(nodes: InProcessCluster, monkeypatch:
 
 def test_release_promises_no_level_that_it_does_not_know(nodes: InProcessCluster) -> None:
     """It would lock itself out of its own data. The cluster is asked by a newer release, just after this node went back."""
-    host = nodes[1].host
+    host = nodes[1].server
     assert host is not None
     with pytest.raises(UnsupportedVersion, match="upgrade it"):
         administer(nodes, PeerClient(host).call(nodes[3].node, REQUIRE_FEATURE_LEVEL, NEXT_LEVEL + 1))

@@ -10,7 +10,7 @@ from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
 
 def unmet(node: InProcessNode) -> list[str]:
     """The names of the checks that make the node answer `/readyz` with 503."""
-    return [check.name for check in readiness_checks(node.host, draining=False) if not check.ok]
+    return [check.name for check in readiness_checks(node.server, draining=False) if not check.ok]
 
 
 @pytest.mark.parametrize("restarted", [False, True], ids=["running", "restarted"])
@@ -31,7 +31,7 @@ def test_a_full_cluster_stays_ready(resource: str, share: int, restarted: bool) 
     nodes.until(lambda: not any(unmet(node) for node in nodes), "every node to be ready")
     assert isinstance(nodes.put(leader, b"more").result, StorageFull)
     assert b"v" == nodes.get(leader, b"k").result.entry.value
-    assert any("is full" in check.detail for check in readiness_checks(leader.host, draining=False))
+    assert any("is full" in check.detail for check in readiness_checks(leader.server, draining=False))
 
 
 def test_a_full_node_among_others_serves_every_request() -> None:

@@ -9,13 +9,13 @@ from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, Role
 from tests.framework.raft.cluster import entry, ids
 from tests.framework.raft.invariants import (
-    GHOST_INVARIANTS,
+    GROUP_INVARIANTS,
     STATE_INVARIANTS,
     STEP_INVARIANTS,
     Durable,
-    Ghost,
     InvariantViolated,
     Peer,
+    SafetyChecker,
     State,
     Step,
     check_state,
@@ -172,118 +172,118 @@ def disk(replica: int, *terms: int, term: int = 3, vote: int = 0, compacted_to: 
     return Durable(ReplicaId(replica), HardState(Term(term), ReplicaId(vote)), held.get, Index(compacted_to))
 
 
-def trip_election_safety(ghost: Ghost) -> None:
-    ghost.check_election_safety(ReplicaId(1), Term(2))
-    ghost.check_election_safety(ReplicaId(1), Term(2))
-    ghost.check_election_safety(ReplicaId(2), Term(3))
-    ghost.check_election_safety(ReplicaId(2), Term(2))
+def trip_election_safety(checker: SafetyChecker) -> None:
+    checker.check_election_safety(ReplicaId(1), Term(2))
+    checker.check_election_safety(ReplicaId(1), Term(2))
+    checker.check_election_safety(ReplicaId(2), Term(3))
+    checker.check_election_safety(ReplicaId(2), Term(2))
 
 
-def trip_followed_leader(ghost: Ghost) -> None:
-    ghost.check_election_safety(ReplicaId(1), Term(2))
-    ghost.check_followed_leader_was_elected(ReplicaId(3), Term(2), ReplicaId(1))
-    ghost.check_followed_leader_was_elected(ReplicaId(3), Term(2), NO_REPLICA)
-    ghost.check_followed_leader_was_elected(ReplicaId(3), Term(2), ReplicaId(2))
+def trip_followed_leader(checker: SafetyChecker) -> None:
+    checker.check_election_safety(ReplicaId(1), Term(2))
+    checker.check_followed_leader_was_elected(ReplicaId(3), Term(2), ReplicaId(1))
+    checker.check_followed_leader_was_elected(ReplicaId(3), Term(2), NO_REPLICA)
+    checker.check_followed_leader_was_elected(ReplicaId(3), Term(2), ReplicaId(2))
 
 
-def trip_vote_once(ghost: Ghost) -> None:
-    ghost.check_vote_is_given_once(ReplicaId(3), Term(2), ReplicaId(1))
-    ghost.check_vote_is_given_once(ReplicaId(3), Term(2), ReplicaId(1))
-    ghost.check_vote_is_given_once(ReplicaId(3), Term(2), ReplicaId(2))
+def trip_vote_once(checker: SafetyChecker) -> None:
+    checker.check_vote_is_given_once(ReplicaId(3), Term(2), ReplicaId(1))
+    checker.check_vote_is_given_once(ReplicaId(3), Term(2), ReplicaId(1))
+    checker.check_vote_is_given_once(ReplicaId(3), Term(2), ReplicaId(2))
 
 
-def trip_log_matching_by_content(ghost: Ghost) -> None:
-    ghost.check_log_matching(entry(2, 5, b"a"), Term(1))
-    ghost.check_log_matching(entry(2, 5, b"a"), None)
-    ghost.check_log_matching(entry(2, 5, b"b"), Term(1))
+def trip_log_matching_by_content(checker: SafetyChecker) -> None:
+    checker.check_log_matching(entry(2, 5, b"a"), Term(1))
+    checker.check_log_matching(entry(2, 5, b"a"), None)
+    checker.check_log_matching(entry(2, 5, b"b"), Term(1))
 
 
-def trip_log_matching_by_predecessor(ghost: Ghost) -> None:
-    ghost.check_log_matching(entry(2, 5), None)
-    ghost.check_log_matching(entry(2, 5), Term(1))
-    ghost.check_log_matching(entry(2, 5), Term(2))
+def trip_log_matching_by_predecessor(checker: SafetyChecker) -> None:
+    checker.check_log_matching(entry(2, 5), None)
+    checker.check_log_matching(entry(2, 5), Term(1))
+    checker.check_log_matching(entry(2, 5), Term(2))
 
 
-def trip_state_machine_safety(ghost: Ghost) -> None:
-    ghost.check_state_machine_safety(ReplicaId(1), entry(2, 5, b"a"))
-    ghost.check_state_machine_safety(ReplicaId(2), entry(2, 5, b"a"))
-    ghost.check_state_machine_safety(ReplicaId(3), entry(3, 5, b"a"))
+def trip_state_machine_safety(checker: SafetyChecker) -> None:
+    checker.check_state_machine_safety(ReplicaId(1), entry(2, 5, b"a"))
+    checker.check_state_machine_safety(ReplicaId(2), entry(2, 5, b"a"))
+    checker.check_state_machine_safety(ReplicaId(3), entry(3, 5, b"a"))
 
 
-def trip_committed_once(ghost: Ghost) -> None:
-    ghost.check_committed_once(ReplicaId(1), Index(5), Term(2), Term(2))
-    ghost.check_committed_once(ReplicaId(2), Index(5), Term(2), Term(3))
-    ghost.check_committed_once(ReplicaId(3), Index(5), Term(3), Term(3))
+def trip_committed_once(checker: SafetyChecker) -> None:
+    checker.check_committed_once(ReplicaId(1), Index(5), Term(2), Term(2))
+    checker.check_committed_once(ReplicaId(2), Index(5), Term(2), Term(3))
+    checker.check_committed_once(ReplicaId(3), Index(5), Term(3), Term(3))
 
 
-def trip_leader_completeness(ghost: Ghost) -> None:
-    ghost.check_committed_once(ReplicaId(1), Index(5), Term(2), Term(2))
+def trip_leader_completeness(checker: SafetyChecker) -> None:
+    checker.check_committed_once(ReplicaId(1), Index(5), Term(2), Term(2))
     have = {Index(5): Term(2)}
-    ghost.check_leader_completeness(LEADER, have.get, Index(1))
-    ghost.check_leader_completeness(LEADER, {}.get, Index(6))
-    ghost.check_leader_completeness(replace(LEADER, term=Term(2)), {}.get, Index(1))
-    ghost.check_leader_completeness(LEADER, {}.get, Index(1))
+    checker.check_leader_completeness(LEADER, have.get, Index(1))
+    checker.check_leader_completeness(LEADER, {}.get, Index(6))
+    checker.check_leader_completeness(replace(LEADER, term=Term(2)), {}.get, Index(1))
+    checker.check_leader_completeness(LEADER, {}.get, Index(1))
 
 
-def trip_commit_durable(ghost: Ghost) -> None:
+def trip_commit_durable(checker: SafetyChecker) -> None:
     disks = [disk(1, 1, 1, 3), disk(2, 1, 1), disk(3, compacted_to=3)]
-    ghost.check_commit_is_durable_on_a_quorum(LEADER, Index(3), Term(3), disks)
-    ghost.check_commit_is_durable_on_a_quorum(LEADER, Index(3), Term(3), disks[:2])
+    checker.check_commit_is_durable_on_a_quorum(LEADER, Index(3), Term(3), disks)
+    checker.check_commit_is_durable_on_a_quorum(LEADER, Index(3), Term(3), disks[:2])
 
 
-def trip_commit_durable_in_outgoing_half(ghost: Ghost) -> None:
+def trip_commit_durable_in_outgoing_half(checker: SafetyChecker) -> None:
     joint = replace(LEADER, configuration=Configuration(voters=ids(1, 2, 3), voters_outgoing=ids(3, 4, 5)))
     disks = [disk(number, 1, 1, 3) for number in (1, 2, 3)]
-    ghost.check_commit_is_durable_on_a_quorum(joint, Index(3), Term(3), [*disks, disk(4, 1, 1, 3)])
-    ghost.check_commit_is_durable_on_a_quorum(joint, Index(3), Term(3), disks)
+    checker.check_commit_is_durable_on_a_quorum(joint, Index(3), Term(3), [*disks, disk(4, 1, 1, 3)])
+    checker.check_commit_is_durable_on_a_quorum(joint, Index(3), Term(3), disks)
 
 
-def trip_commit_own_term(ghost: Ghost) -> None:
-    ghost.check_commit_is_of_own_term(LEADER, Index(5), Term(3))
-    ghost.check_commit_is_of_own_term(LEADER, Index(5), Term(2))
+def trip_commit_own_term(checker: SafetyChecker) -> None:
+    checker.check_commit_is_of_own_term(LEADER, Index(5), Term(3))
+    checker.check_commit_is_of_own_term(LEADER, Index(5), Term(2))
 
 
-def trip_vote_durable(ghost: Ghost) -> None:
-    ghost.check_granted_vote_is_durable(ReplicaId(2), Term(3), disk(1, vote=2))
-    ghost.check_granted_vote_is_durable(ReplicaId(2), Term(3), disk(1, vote=0, term=4))
-    ghost.check_granted_vote_is_durable(ReplicaId(2), Term(3), disk(1, vote=0))
+def trip_vote_durable(checker: SafetyChecker) -> None:
+    checker.check_granted_vote_is_durable(ReplicaId(2), Term(3), disk(1, vote=2))
+    checker.check_granted_vote_is_durable(ReplicaId(2), Term(3), disk(1, vote=0, term=4))
+    checker.check_granted_vote_is_durable(ReplicaId(2), Term(3), disk(1, vote=0))
 
 
-def trip_acknowledgement_durable(ghost: Ghost) -> None:
-    ghost.check_acknowledgement_is_durable(Index(5), Index(5), ReplicaId(1))
-    ghost.check_acknowledgement_is_durable(Index(6), Index(5), ReplicaId(1))
+def trip_acknowledgement_durable(checker: SafetyChecker) -> None:
+    checker.check_acknowledgement_is_durable(Index(5), Index(5), ReplicaId(1))
+    checker.check_acknowledgement_is_durable(Index(6), Index(5), ReplicaId(1))
 
 
-def trip_read_fresh(ghost: Ghost) -> None:
-    ghost.check_read_is_fresh(ReplicaId(1), Index(5), Index(5))
-    ghost.check_read_is_fresh(ReplicaId(1), Index(4), Index(5))
+def trip_read_fresh(checker: SafetyChecker) -> None:
+    checker.check_read_is_fresh(ReplicaId(1), Index(5), Index(5))
+    checker.check_read_is_fresh(ReplicaId(1), Index(4), Index(5))
 
 
-def trip_configuration_latest(ghost: Ghost) -> None:
-    ghost.configurations[Index(3), Term(2)] = Configuration(voters=ids(1, 2, 3, 4))
+def trip_configuration_latest(checker: SafetyChecker) -> None:
+    checker.configurations[Index(3), Term(2)] = Configuration(voters=ids(1, 2, 3, 4))
     sound = replace(FOLLOWER, configuration=Configuration(voters=ids(1, 2, 3, 4)), configuration_index=Index(3))
     log = {Index(3): Term(2)}
-    ghost.check_configuration_is_the_latest_in_the_log(sound, log.get, Index(1))
-    ghost.check_configuration_is_the_latest_in_the_log(FOLLOWER, {Index(3): Term(1)}.get, Index(1))
-    ghost.check_configuration_is_the_latest_in_the_log(FOLLOWER, log.get, Index(1))
+    checker.check_configuration_is_the_latest_in_the_log(sound, log.get, Index(1))
+    checker.check_configuration_is_the_latest_in_the_log(FOLLOWER, {Index(3): Term(1)}.get, Index(1))
+    checker.check_configuration_is_the_latest_in_the_log(FOLLOWER, log.get, Index(1))
 
 
-def trip_configuration_content(ghost: Ghost) -> None:
-    ghost.configurations[Index(3), Term(2)] = Configuration(voters=ids(1, 2, 3, 4))
+def trip_configuration_content(checker: SafetyChecker) -> None:
+    checker.configurations[Index(3), Term(2)] = Configuration(voters=ids(1, 2, 3, 4))
     state = replace(FOLLOWER, configuration_index=Index(3))
-    ghost.check_configuration_is_the_latest_in_the_log(state, {Index(3): Term(2)}.get, Index(1))
+    checker.check_configuration_is_the_latest_in_the_log(state, {Index(3): Term(2)}.get, Index(1))
 
 
-def trip_configuration_index(ghost: Ghost) -> None:
-    ghost.configurations[Index(3), Term(2)] = THREE
-    ghost.configurations[Index(5), Term(2)] = THREE
+def trip_configuration_index(checker: SafetyChecker) -> None:
+    checker.configurations[Index(3), Term(2)] = THREE
+    checker.configurations[Index(5), Term(2)] = THREE
     log = {Index(3): Term(2)}
-    ghost.check_configuration_is_the_latest_in_the_log(FOLLOWER, log.get, Index(1))
+    checker.check_configuration_is_the_latest_in_the_log(FOLLOWER, log.get, Index(1))
     log[Index(5)] = Term(2)
-    ghost.check_configuration_is_the_latest_in_the_log(FOLLOWER, log.get, Index(1))
+    checker.check_configuration_is_the_latest_in_the_log(FOLLOWER, log.get, Index(1))
 
 
-TRIPS: dict[str, list[Callable[[Ghost], None]]] = {
+TRIPS: dict[str, list[Callable[[SafetyChecker], None]]] = {
     "check_election_safety": [trip_election_safety],
     "check_followed_leader_was_elected": [trip_followed_leader],
     "check_vote_is_given_once": [trip_vote_once],
@@ -304,13 +304,13 @@ TRIPS: dict[str, list[Callable[[Ghost], None]]] = {
 }
 
 
-@pytest.mark.parametrize("name", GHOST_INVARIANTS)
+@pytest.mark.parametrize("name", GROUP_INVARIANTS)
 def test_broken_history_trips_its_invariant(name: str) -> None:
-    """Each ghost invariant accepts the sound steps before the last one, and trips on the last."""
+    """Each checker invariant accepts the sound steps before the last one, and trips on the last."""
     for trip in TRIPS[name]:
-        ghost = Ghost()
+        checker = SafetyChecker()
         with pytest.raises(InvariantViolated) as caught:
-            trip(ghost)
+            trip(checker)
         assert caught.value.name == name
         # The violation comes from the last line of the scenario: all that stands before it was accepted.
         frames = [frame for frame in caught.traceback if frame.name == trip.__name__]
@@ -324,11 +324,11 @@ def test_every_invariant_has_its_broken_values() -> None:
     """No invariant is without a proof that it can fail."""
     assert {invariant.__name__ for invariant in STATE_INVARIANTS} == set(BROKEN_STATES)
     assert {invariant.__name__ for invariant in STEP_INVARIANTS} == set(BROKEN_STEPS)
-    assert set(GHOST_INVARIANTS) == set(TRIPS)
+    assert set(GROUP_INVARIANTS) == set(TRIPS)
 
 
 def test_quorum_needs_a_majority_of_each_half() -> None:
-    """The ghost's own idea of a quorum, by example."""
+    """The checker's own idea of a quorum, by example."""
     assert is_quorum(THREE, ids(1, 2))
     assert not is_quorum(THREE, ids(1))
     assert not is_quorum(Configuration(voters=ids(1, 2, 3, 4)), ids(1, 2))
@@ -340,7 +340,7 @@ def test_quorum_needs_a_majority_of_each_half() -> None:
 
 def test_entry_kinds_belong_to_the_identity_of_an_entry() -> None:
     """An empty entry and a command at one position are different entries, though both have no data."""
-    ghost = Ghost()
-    ghost.check_log_matching(LogEntry(Term(2), Index(3), EntryKind.EMPTY, b""), Term(1))
+    checker = SafetyChecker()
+    checker.check_log_matching(LogEntry(Term(2), Index(3), EntryKind.EMPTY, b""), Term(1))
     with pytest.raises(InvariantViolated, match="check_log_matching"):
-        ghost.check_log_matching(LogEntry(Term(2), Index(3), EntryKind.COMMANDS, b""), Term(1))
+        checker.check_log_matching(LogEntry(Term(2), Index(3), EntryKind.COMMANDS, b""), Term(1))

@@ -82,7 +82,7 @@ def test_pitfall_01_interleaved_changes_of_two_leaders(
     cluster.tick(2)
     cluster[2].call("propose_configuration", second)
     cluster.settle()
-    # 1 is back, with its change and whoever it added; 2 is gone. Safety is watched by the ghost.
+    # 1 is back, with its change and whoever it added; 2 is gone. Safety is watched by the checker.
     cluster.isolate(2)
     for pair in itertools.permutations([1, *range(3, voters + 1)], 2):
         cluster.cut_links.discard((ReplicaId(pair[0]), ReplicaId(pair[1])))

@@ -126,7 +126,7 @@ class Schedule:
         if shell is None:
             return
         self.reads += 1
-        shell.reads_asked[self.reads] = self.cluster.group.ghost.commit_max
+        shell.reads_asked[self.reads] = self.cluster.group.checker.commit_max
         self.attempt(shell, "read_index", self.reads)
 
     def partition(self) -> None:

@@ -41,7 +41,7 @@ def main() -> None:
     with serving_redis(BUILD / "cluster") as cluster:
         with killing(cluster) if options.kill else contextlib.nullcontext():
             for name in names:
-                total += report(name, run(name, port_of(cluster, SUITES[name].door)))
+                total += report(name, run(name, port_of(cluster, SUITES[name].listener)))
             print_row("all", [total[outcome] for outcome in OUTCOMES])
         for node in cluster.nodes:
             assert node.running, f"{node.name} ended by itself:\n{node.tail()}"

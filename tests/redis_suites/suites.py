@@ -23,7 +23,7 @@ class Suite:
     members: tuple[str, ...] = ("tests",)
     """What is unpacked."""
     environment: dict[str, str] = field(default_factory=dict)
-    door: str = "redis"
+    listener: str = "redis"
 
     def run(self, name: str, port: int, left_out: dict[str, str], only: list[str]) -> list[Result]:
         """Runs the tests named in `only`, or all. `left_out` maps patterns of names to reasons."""
@@ -53,11 +53,11 @@ def _pytest(*arguments: str) -> tuple[str, ...]:
     return (str(PYTHON), "-m", "pytest", *settings, *arguments)
 
 
-def _redis_py(folder: str, files: str, *options: str, door: str = "redis") -> Suite:
+def _redis_py(folder: str, files: str, *options: str, listener: str = "redis") -> Suite:
     paths = [f"{folder}/test_{name}.py" for name in files.split()]
-    others = "onlycluster" if door == "redis" else "onlynoncluster"
+    others = "onlycluster" if listener == "redis" else "onlynoncluster"
     modules = "--redis-mod-url=redis://localhost:6379"
-    return Suite(Sdist("redis"), _pytest(*paths, "-m", f"not {others}", modules, *options), door=door)
+    return Suite(Sdist("redis"), _pytest(*paths, "-m", f"not {others}", modules, *options), listener=listener)
 
 
 SUITES = {
@@ -66,7 +66,9 @@ SUITES = {
     "redis-py-asyncio": _redis_py(
         "tests/test_asyncio", "commands encoding lock pipeline scripting", "--protocol=2", "-k", "not [single"
     ),
-    "redis-py-cluster": _redis_py("tests", "commands lock scripting", "--redis-cluster-nodes=3", door="redis_cluster"),
+    "redis-py-cluster": _redis_py(
+        "tests", "commands lock scripting", "--redis-cluster-nodes=3", listener="redis_cluster"
+    ),
     "django": Suite(
         Sdist("django"), _pytest("-p", "for_django", "tests/cache/tests.py::RedisCacheTests"), ("tests/cache",)
     ),

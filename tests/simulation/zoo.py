@@ -116,7 +116,7 @@ class Bug:
     like: str
     apply: Callable[[Patches], None]
     habitat: str | None = None
-    """Where it is hunted: "model" (`tests/framework/raft/limbo_model.py`), worlds with the "planner", read "leases" or this budget for damage, or any.
+    """Where it is hunted: "model" (`tests/framework/raft/vote_floor_model.py`), worlds with the "planner", read "leases" or this budget for damage, or any.
     "tests": a test that names it catches it, and `make zoo` leaves it out."""
 
 

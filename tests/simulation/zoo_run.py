@@ -13,7 +13,7 @@ import time
 from collections import Counter as Tally
 from dataclasses import dataclass, field
 
-from tests.framework.raft.limbo_model import Violation, explore
+from tests.framework.raft.vote_floor_model import Violation, explore
 from tests.simulation.faults.plan import draw_plan, leased
 from tests.simulation.run import run
 from tests.simulation.zoo import BUGS, broken

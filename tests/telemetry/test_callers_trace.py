@@ -50,10 +50,10 @@ def spans_of_a_forwarded_put(traceparent: str, *, ratio: float) -> list[tuple[st
     nodes = InProcessCluster(3, tracer=tracer)
     leader = nodes.lead()
     follower = next(node for node in nodes if node is not leader)
-    assert follower.host is not None
+    assert follower.server is not None
     deadline_ns = follower.clock.monotonic_ns() + TIMEOUT_NS
     asked = PendingRequest(Request(0, Put(b"k", b"v"), slot_of(b"k"), deadline_ns, traceparent=traceparent))
-    TracingSubmitter(follower.host, tracer).submit([asked.request], asked)
+    TracingSubmitter(follower.server, tracer).submit([asked.request], asked)
     nodes.until(lambda: bool(asked.replies), "the put is answered")
     assert isinstance(asked.result, WriteResult)
     spans = exporter.get_finished_spans()

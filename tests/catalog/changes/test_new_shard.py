@@ -36,7 +36,7 @@ def grown(nodes: InProcessCluster) -> bool:
 
 
 def status(nodes: InProcessCluster) -> ClusterInfo:
-    answers = {node.node: node.host.status() for node in nodes}
+    answers = {node.node: node.server.status() for node in nodes}
     return cluster_info(nodes[1].engine.metadata, answers)
 
 
@@ -99,7 +99,7 @@ def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch:
 
     monkeypatch.setattr(founder.engine.wal, "create", ends)
     bear(nodes, nodes[1], [2, 1, 3])
-    nodes.until(lambda: founder.host is None, "the founder's node to end")
+    nodes.until(lambda: founder.server is None, "the founder's node to end")
     (header,) = [path for path in founder.disk.paths() if path.endswith("/7/checkpoints/1-1/header.json")]
     founder.disk.flip_bit(header, 100, 3)
     founder.start()

@@ -79,7 +79,7 @@ def test_restarted_node_is_not_ready_before_it_has_caught_up() -> None:
     late.scheduler.hold = True
 
     def unmet() -> list[str]:
-        return [check.name for check in readiness_checks(late.host, draining=False) if not check.ok]
+        return [check.name for check in readiness_checks(late.server, draining=False) if not check.ok]
 
     nodes.until(lambda: "leaders" not in unmet(), "its leaders to be known")
     assert ["caught_up"] == unmet()
@@ -103,7 +103,7 @@ def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeyp
 
     def watched(ready: Ready, now_ns: int) -> None:
         health = engine.leader_transfers.on_health_request(replica.replica_id)
-        info = cluster_info(engine.metadata, {NodeId(3): late.host.status()})
+        info = cluster_info(engine.metadata, {NodeId(3): late.server.status()})
         if ready.committed:
             pages.append((len(ready.committed), health.accepts_leadership, "applying its log" in str(info.problems)))
         take(ready, now_ns)

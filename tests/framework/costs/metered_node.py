@@ -24,9 +24,9 @@ TIMER_SECONDS = 0.001
 class Meter:
     """The largest CPU time, number of function calls and `KeyTable.work_bytes` of one turn, each since the last report."""
 
-    def __init__(self, host: Node, report: Path, is_open: Callable[[], bool], *, counts_calls: bool) -> None:
+    def __init__(self, server: Node, report: Path, is_open: Callable[[], bool], *, counts_calls: bool) -> None:
         self._is_open = is_open
-        self._host = host
+        self._server = server
         self._report = report
         self._loop = asyncio.get_running_loop()
         self._events = 0
@@ -41,7 +41,7 @@ class Meter:
         self._events += 1
 
     def _totals(self) -> dict[str, int]:
-        replicas = self._host.engine.replicas.values() if self._host.engine is not None else ()
+        replicas = self._server.engine.replicas.values() if self._server.engine is not None else ()
         return {
             "cpu_ns": time.thread_time_ns(),
             "calls": self._events // 2,  # One event for the call, and one for the return.
@@ -79,14 +79,14 @@ def serve(*, counts_calls: bool) -> None:
     """Runs the command line, with a meter in the node that it starts."""
     serve_cluster = NodeProcess._serve_cluster
 
-    async def metered(process: NodeProcess, host: Node, *others: Any) -> None:
+    async def metered(process: NodeProcess, server: Node, *others: Any) -> None:
         Meter(
-            host,
+            server,
             Path(process._config.node.data_dir).parent / "meter.json",
             lambda: process._opened,
             counts_calls=counts_calls,
         )
-        await serve_cluster(process, host, *others)
+        await serve_cluster(process, server, *others)
 
     NodeProcess._serve_cluster = metered  # type: ignore[method-assign, assignment]
     main()

@@ -8,17 +8,17 @@ SEED = 2026
 SKEW = 0.9
 
 
-def zipf(keys: int, dice: random.Random) -> Iterator[int]:
+def zipf(keys: int, rng: random.Random) -> Iterator[int]:
     """A few keys get most requests."""
-    order = dice.sample(range(keys), keys)
+    order = rng.sample(range(keys), keys)
     weights = list(itertools.accumulate(rank**-SKEW for rank in range(1, keys + 1)))
     while True:
-        yield from dice.choices(order, cum_weights=weights, k=1024)
+        yield from rng.choices(order, cum_weights=weights, k=1024)
 
 
-def scan(keys: int, dice: random.Random) -> Iterator[int]:
+def scan(keys: int, rng: random.Random) -> Iterator[int]:
     """A tenth of the keys is hot. Now and then a scan reads all others once."""
-    hot = zipf(keys // 10, dice)
+    hot = zipf(keys // 10, rng)
     while True:
         yield from itertools.islice(hot, keys)
         for cold in range(keys // 10, keys):
@@ -27,18 +27,18 @@ def scan(keys: int, dice: random.Random) -> Iterator[int]:
                 yield next(hot)
 
 
-def shifting(keys: int, dice: random.Random) -> Iterator[int]:
+def shifting(keys: int, rng: random.Random) -> Iterator[int]:
     """As `zipf`, but other keys become the popular ones, again and again."""
     while True:
-        yield from itertools.islice(zipf(keys, dice), 2 * keys)
+        yield from itertools.islice(zipf(keys, rng), 2 * keys)
 
 
-def loops(keys: int, dice: random.Random) -> Iterator[int]:
+def loops(keys: int, rng: random.Random) -> Iterator[int]:
     """Four programs each read their own keys in a circle: 0.5, 4.5, 25 and 70 % of them."""
     borders = [0, keys // 200, keys // 20, 3 * keys // 10, keys]
     circles = [itertools.cycle(range(lo, hi)) for lo, hi in itertools.pairwise(borders)]
     while True:
-        yield next(dice.choice(circles))
+        yield next(rng.choice(circles))
 
 
 TRACES: dict[str, Callable[[int, random.Random], Iterator[int]]] = {

@@ -153,8 +153,8 @@ class SimulatedFile:
     def pwrite(self, data: Buffer, offset: int) -> None:
         inode = self._live()
         self._disk.step("pwrite", self.path)
-        room = self._disk.room_for(inode)
-        view = memoryview(data)[: max(0, room - offset)] if offset + len(data) > room else memoryview(data)
+        size_limit = self._disk.size_limit_of(inode)
+        view = memoryview(data)[: max(0, size_limit - offset)] if offset + len(data) > size_limit else memoryview(data)
         if self._disk.journals:
             inode.journal.append(Written(offset, inode.read(len(view), offset), bytes(view), inode.syncs))
         position, taken = offset, 0
@@ -205,14 +205,14 @@ class SimulatedFile:
             for number in beyond:
                 inode.lost.pop(number, None)
                 inode.dirty[number] = bytearray(PAGE_BYTES)
-        elif size > self._disk.room_for(inode):
+        elif size > self._disk.size_limit_of(inode):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
         inode.size = size
 
     def allocate(self, size: int) -> None:
         inode = self._live()
         self._disk.step("allocate", self.path)
-        if size > self._disk.room_for(inode):
+        if size > self._disk.size_limit_of(inode):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self.path)
         inode.size = max(inode.size, size)
 
@@ -492,7 +492,7 @@ class SimulatedDisk:
                     self._faults.remove(fault)
                 raise OSError(fault.error, os.strerror(fault.error), path)
 
-    def room_for(self, inode: _Inode) -> int:
+    def size_limit_of(self, inode: _Inode) -> int:
         """How long `inode` may become within the capacity."""
         if self.capacity_bytes is None:
             return 1 << 50

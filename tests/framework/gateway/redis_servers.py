@@ -23,7 +23,7 @@ from raftcache.statemachine.model.limits import KvLimits
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
 
 Words = str | Sequence[bytes]
-PATIENT = RedisSettings(deadline_ms=20_000)
+LONG_DEADLINE = RedisSettings(deadline_ms=20_000)
 LIMITS = KvLimits(), GatewaySettings()
 
 
@@ -95,7 +95,7 @@ class RedisServers:
         count: int = 3,
         *,
         shards: int = 1,
-        settings: RedisSettings = PATIENT,
+        settings: RedisSettings = LONG_DEADLINE,
         limits: tuple[KvLimits, GatewaySettings] = LIMITS,
         **engine_settings: int,
     ) -> None:
@@ -116,8 +116,8 @@ class RedisServers:
 
     def attach(self, node: InProcessNode) -> None:
         """Creates the Redis server of a node that has started."""
-        host, call_soon = node.host, node.scheduler.call_soon
-        assert host is not None
+        server, call_soon = node.server, node.scheduler.call_soon
+        assert server is not None
 
         def call_later(seconds: float, callback: Callable[[], None]) -> None:
             self._timers.append((node, node.clock.monotonic_ns() + int(seconds * 1e9), lambda: call_soon(callback)))
@@ -125,12 +125,12 @@ class RedisServers:
         def on_bug(error: Exception) -> None:
             raise error
 
-        gateway = Gateway(host, build_routes(host, ""), node.clock, *self.limits)
+        gateway = Gateway(server, build_routes(server, ""), node.clock, *self.limits)
         clients = ClientLimiter(
             ClientLimits(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
         )
         loop = SimpleNamespace(call_soon=call_soon, call_later=call_later)
-        self.by_node[node] = RedisServer(gateway, host.relay, NamespaceUpdater(host), clients, self.settings, loop)
+        self.by_node[node] = RedisServer(gateway, server.relay, NamespaceUpdater(server), clients, self.settings, loop)
 
     def connect(self, node: InProcessNode | None = None) -> Wire:
         """Returns a client of `node`, by default of a node that does not lead the first shard."""

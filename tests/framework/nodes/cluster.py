@@ -133,12 +133,12 @@ class RecordedRpc:
     kind: int
     payload: bytes
     deadline_ns: int
-    life: int
+    generation: int
     on_reply: Callable[[bytes | RaftCacheError], None]
     over: bool = False
 
     def answer(self, outcome: bytes | RaftCacheError) -> None:
-        if not self.over and self.origin.life == self.life:
+        if not self.over and self.origin.generation == self.generation:
             self.over = True
             self.on_reply(outcome)
 
@@ -171,7 +171,7 @@ class Network:
         on_reply: Callable[[bytes | RaftCacheError], None],
         deadline_ns: int,
     ) -> None:
-        self._nodes.call(RecordedRpc(self._owner, node, kind, payload, deadline_ns, self._owner.life, on_reply))
+        self._nodes.call(RecordedRpc(self._owner, node, kind, payload, deadline_ns, self._owner.generation, on_reply))
 
     def request_address(
         self,
@@ -193,25 +193,25 @@ class Network:
         pace: Callable[[], int],
     ) -> None:
         self._nodes.paces.append(pace)
-        life = self._owner.life
+        generation = self._owner.generation
         over = False
 
         def done(ok: bool) -> None:
             nonlocal over
-            if not over and self._owner.life == life:
+            if not over and self._owner.generation == generation:
                 over = True
                 self._owner.scheduler.call_soon(lambda: on_done(ok))
 
         self._nodes.transfers.append((node, done))
 
         def start() -> None:
-            if self._owner.life != life:
+            if self._owner.generation != generation:
                 return
             peer = self._nodes.nodes.get(node)
             if (
                 peer is None
-                or peer.host is None
-                or peer.host.engine is None
+                or peer.server is None
+                or peer.server.engine is None
                 or self._nodes.is_cut(self._owner.node, node)
                 or self.drops_connections(node)
             ):
@@ -234,12 +234,12 @@ class Network:
 
     def connected(self, node: NodeId) -> bool:
         peer = self._nodes.nodes.get(node)
-        return peer is not None and peer.host is not None and not self._nodes.is_cut(self._owner.node, node)
+        return peer is not None and peer.server is not None and not self._nodes.is_cut(self._owner.node, node)
 
     def is_address_taken(self, node: NodeId) -> bool:
         port = int(self._owner.engine.metadata.nodes[node].peer_address.rpartition(":")[2])
         there = self._nodes.nodes.get(self._nodes.at_port(port))
-        return there is not None and there.host is not None and (there.node != node or there.host.cluster is None)
+        return there is not None and there.server is not None and (there.node != node or there.server.cluster is None)
 
     def drops_connections(self, node: NodeId) -> bool:
         return (self._owner.node, node) in self._nodes.no_new_connections
@@ -249,9 +249,9 @@ class Network:
         return False
 
     def enable_membership(
-        self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+        self, boot_ids: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        del lives, durable, feature_level
+        del boot_ids, durable, feature_level
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
         del nodes
@@ -300,8 +300,8 @@ class InProcessNode:
     settings: EngineSettings
     observer: Recorder = field(default_factory=Recorder)
     scheduler: Scheduler = field(default_factory=Scheduler)
-    life: int = 0
-    host: Node | None = None
+    generation: int = 0
+    server: Node | None = None
     disk_free: int = 1 << 40
     memory_free: int = 1 << 40
     busy: bool = False
@@ -313,19 +313,19 @@ class InProcessNode:
 
     @property
     def engine(self) -> Engine:
-        assert self.host is not None, f"node {self.node} is down"
-        assert self.host.engine is not None, f"node {self.node} is in no cluster"
-        return self.host.engine
+        assert self.server is not None, f"node {self.node} is down"
+        assert self.server.engine is not None, f"node {self.node} is in no cluster"
+        return self.server.engine
 
     @property
     def administration(self) -> ClusterAdmin:
-        assert self.host is not None, f"node {self.node} is down"
-        return ClusterAdmin(self.host)
+        assert self.server is not None, f"node {self.node} is down"
+        return ClusterAdmin(self.server)
 
     @property
     def network(self) -> Network:
-        assert self.host is not None, f"node {self.node} is down"
-        network = self.host.network
+        assert self.server is not None, f"node {self.node} is down"
+        network = self.server.network
         assert isinstance(network, Network)
         return network
 
@@ -339,22 +339,22 @@ class InProcessNode:
         return found
 
     def leads(self, shard: ShardId = SHARD) -> bool:
-        found = self.engine.local(shard) if self.host is not None and self.host.engine is not None else None
+        found = self.engine.local(shard) if self.server is not None and self.server.engine is not None else None
         return found is not None and found.is_leader
 
     def start(self) -> None:
-        self.life += 1
+        self.generation += 1
         self.scheduler = Scheduler()
         self.observer = Recorder()
         scheduler = self.scheduler
-        data = DataDirectory.open(self.disk, DATA, process_id=self.life, new_node_id=lambda: self.node)
+        data = DataDirectory.open(self.disk, DATA, process_id=self.generation, new_node_id=lambda: self.node)
         home = DiskNodeFiles(self.disk, data, WalConfig(segment_bytes=self.nodes.segment_bytes), self.fatal)
         network = Network(self.nodes, self)
-        surroundings = Env(
+        env = Env(
             settings=self.settings,
             limits=KvLimits(),
             clock=self.clock,
-            random=random.Random(self.node * 1000 + self.life),
+            random=random.Random(self.node * 1000 + self.generation),
             network=network,
             rpc=RpcEndpoint(self.node, network, self.clock, self.observer),
             scheduler=scheduler,
@@ -370,9 +370,9 @@ class InProcessNode:
             realm=self.realm,
         )
         entry = NodeMetadata(self.node, self.name or f"n{self.node}", self.address, self.address, self.address)
-        host = Node(surroundings, home, entry=entry.with_labels(self.labels), version="test", build="interpreted")
-        self.host = host
-        host.open()
+        server = Node(env, home, entry=entry.with_labels(self.labels), version="test", build="interpreted")
+        self.server = server
+        server.open()
 
     def fatal(self, reason: str) -> NoReturn:
         self.fatal_reason = reason
@@ -380,8 +380,8 @@ class InProcessNode:
 
     def crash(self, *, power_cut: bool = True) -> None:
         """The process ends, and what was not synced is lost."""
-        self.life += 1
-        self.host = None
+        self.generation += 1
+        self.server = None
         self.disk.crash(self.nodes.random, power_cut=power_cut)
         for target, done in self.nodes.transfers:
             if target == self.node:
@@ -389,21 +389,21 @@ class InProcessNode:
 
     def kill(self) -> None:
         """The process ends, the machine goes on: what was written is there, synced or not."""
-        self.life += 1
-        self.host = None
+        self.generation += 1
+        self.server = None
         self.disk.kill()
 
     def stop(self) -> None:
         """A clean shutdown."""
         self.engine.close()
-        self.life += 1
-        self.host = None
+        self.generation += 1
+        self.server = None
         # The lock goes with the process; what is synced stays.
         self.disk.crash(self.nodes.random)
 
     def take(self, from_node: NodeId, data: bytes) -> None:
-        if self.host is not None and self.host.engine is not None:
-            self.host.engine.on_messages(from_node, decode_section(data))
+        if self.server is not None and self.server.engine is not None:
+            self.server.engine.on_messages(from_node, decode_section(data))
 
 
 class InProcessCluster:
@@ -464,13 +464,13 @@ class InProcessCluster:
 
     def init(self, shards: int, *, feature_level: int = BASE) -> ClusterMetadata:
         """All nodes become one cluster."""
-        entries = [node.host.entry for node in self if node.host is not None]
+        entries = [node.server.entry for node in self if node.server is not None]
         plan = initial_metadata(ClusterId(77), entries, shards, feature_level=feature_level)
         for node in self:
-            assert node.host is not None
-            for _ in node.host.init_steps(plan):
+            assert node.server is not None
+            for _ in node.server.init_steps(plan):
                 continue
-            assert node.host.engine is not None, f"init of node {node.node} failed"
+            assert node.server.engine is not None, f"init of node {node.node} failed"
         self.run()
         return plan
 
@@ -506,7 +506,7 @@ class InProcessCluster:
     def let_go(self, call: RecordedRpc) -> None:
         """The request sets out."""
         target = self.nodes.get(call.target)
-        if target is None or target.host is None or self.is_cut(call.origin.node, call.target):
+        if target is None or target.server is None or self.is_cut(call.origin.node, call.target):
             refused = Unavailable(f"node {call.target} is not connected")
             call.origin.scheduler.call_soon(lambda: call.answer(refused))
             return
@@ -518,8 +518,8 @@ class InProcessCluster:
                 self.post(target, call.origin.node, lambda _: call.answer(reply))
 
         def arrive(peer: InProcessNode) -> None:
-            if peer.host is not None:
-                peer.host.env.rpc.on_request(call.origin.node, call.kind, call.payload, answer)
+            if peer.server is not None:
+                peer.server.env.rpc.on_request(call.origin.node, call.kind, call.payload, answer)
 
         self.post(call.origin, call.target, arrive)
 
@@ -530,10 +530,10 @@ class InProcessCluster:
         for _ in range(ROUNDS_MAX):
             moved = False
             for node in list(self):
-                if node.host is None:
+                if node.server is None:
                     continue
                 try:
-                    while node.host is not None and node.scheduler.step():
+                    while node.server is not None and node.scheduler.step():
                         moved = True
                 except ProcessEnded:
                     node.crash()
@@ -541,7 +541,7 @@ class InProcessCluster:
                 origin, target, function = self.mail.popleft()
                 moved = True
                 peer = self.nodes.get(target)
-                if peer is not None and peer.host is not None and not self.is_cut(origin, target):
+                if peer is not None and peer.server is not None and not self.is_cut(origin, target):
                     try:
                         function(peer)
                     except ProcessEnded:
@@ -556,9 +556,9 @@ class InProcessCluster:
             for node in self:
                 node.clock.advance_ns(self.settings.tick_ns)
             for node in list(self):
-                if node.host is not None and node.host.engine is not None:
+                if node.server is not None and node.server.engine is not None:
                     try:
-                        node.host.engine.tick()
+                        node.server.engine.tick()
                     except ProcessEnded:
                         node.crash()
             for call in self.calls:
@@ -579,7 +579,7 @@ class InProcessCluster:
         """The node that leads the shard, once the leader has committed in its term."""
 
         def leader() -> InProcessNode | None:
-            leading = [node for node in self if node.host is not None and node.leads(shard)]
+            leading = [node for node in self if node.server is not None and node.leads(shard)]
             newest = max(leading, key=lambda node: node.replica(shard).raft.term, default=None)
             return newest if newest is not None and newest.replica(shard).raft.committed_in_own_term() else None
 
@@ -608,7 +608,7 @@ class InProcessCluster:
         """Whether all running replicas of the shard hold the same state."""
         states = set()
         for node in self:
-            replica = node.engine.local(shard) if node.host is not None and node.host.engine is not None else None
+            replica = node.engine.local(shard) if node.server is not None and node.server.engine is not None else None
             if replica is not None:
                 if replica.machine is None or replica.stopped:
                     return False
@@ -646,8 +646,8 @@ class InProcessCluster:
             ordered=ordered,
         )
         asked = PendingRequest(request)
-        assert node.host is not None, f"node {node.node} is down"
-        node.host.submit([request], asked)
+        assert node.server is not None, f"node {node.node} is down"
+        node.server.submit([request], asked)
         if run:
             self.run()
         return asked
@@ -664,14 +664,16 @@ def at_end_nothing_in_flight(nodes: InProcessCluster) -> Iterator[None]:
     """Whatever happened inside: in the end every request was answered and nothing is counted any more."""
     yield
     for node in nodes:
-        if node.host is not None and node.host.engine is not None:
+        if node.server is not None and node.server.engine is not None:
             requests = node.engine.pending
             assert (0, 0) == (len(requests), requests.bytes), f"node {node.node} leaks"
 
 
 def replica_ids(nodes: InProcessCluster, shard: ShardId = SHARD) -> dict[NodeId, ReplicaId]:
     """Where the replicas of the shard are, by the newest directory."""
-    directory = max((node.engine.metadata for node in nodes if node.host and node.host.engine), key=lambda d: d.epoch)
+    directory = max(
+        (node.engine.metadata for node in nodes if node.server and node.server.engine), key=lambda d: d.epoch
+    )
     return {placed.node: placed.replica for placed in directory.shards[shard].replicas}
 
 
@@ -709,7 +711,7 @@ def change(
     shard: ShardId = SHARD,
 ) -> str:
     """Asks `asked` for a change of replicas; what it says."""
-    assert asked.host is not None
+    assert asked.server is not None
     to = target.node if target is not None else None
     return administer(
         nodes, asked.administration.change_replicas(ReplicaChangeSpec(shard, action, node.node, to))
@@ -718,7 +720,7 @@ def change(
 
 def join(nodes: InProcessCluster, node: InProcessNode, through: InProcessNode) -> None:
     """Takes a new node in."""
-    assert through.host is not None
+    assert through.server is not None
     administer(nodes, through.administration.node_join(node.address))
 
 

@@ -92,23 +92,23 @@ class PaperCluster:
         self._now_ms += ROUND_MS
         self._lost_ms.update(dict.fromkeys(self.lagging, ROUND_MS // 2))
         led: dict[NodeId, list[ShardLoad]] = {node: [] for node in self.nodes}
-        room = {node: self.disks.get(node, DISK_BYTES) for node in self.nodes}
+        free_bytes = {node: self.disks.get(node, DISK_BYTES) for node in self.nodes}
         heard = {}
         for shard, voters in self.voters.items():
             self._requests[shard] += self.loads[shard] * ROUND_MS // 1_000
             for node in voters:
-                room[node] -= STATE_COPIES * self.sizes[shard]
+                free_bytes[node] -= STATE_COPIES * self.sizes[shard]
             up = [node for node in voters if node not in self.down]
             if 2 * len(up) > len(voters):
                 heard[shard] = tuple(up)
                 led[up[0]].append(ShardLoad(shard, 1, self.sizes[shard], self._requests[shard], up))
         reports = {
-            node: LoadReport(self._now_ms, self._lost_ms[node], room[node], True, False, led[node])
+            node: LoadReport(self._now_ms, self._lost_ms[node], free_bytes[node], True, False, led[node])
             for node in self.nodes
         }
         self.survey.record_round(reports | dict.fromkeys(self.down), ROUND_MS, self.settings)
         nodes = {
-            node: NodeView(f"n{node}", self.site(node), watched.health(self.settings), room[node])
+            node: NodeView(f"n{node}", self.site(node), watched.health(self.settings), free_bytes[node])
             for node, watched in self.survey.nodes.items()
         }
         return ClusterView(self.settings, nodes, [self._view(shard, heard.get(shard, ())) for shard in self.voters])

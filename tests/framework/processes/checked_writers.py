@@ -65,12 +65,12 @@ class Writers:
         self.stop()
 
     def _run(self, writer: int) -> None:
-        dice = random.Random(self._seed * 1000 + writer)
+        rng = random.Random(self._seed * 1000 + writer)
         number = 0
         while not self._stopping.is_set():
             # A client gives up on a node that stands still after one call; here that is left out, for it only takes time.
-            node = dice.choice([node for node in self._cluster.nodes if node.starts and not node.paused])
-            key, value = b"w%d-%d" % (writer, number), dice.randbytes(self._value_bytes)
+            node = rng.choice([node for node in self._cluster.nodes if node.starts and not node.paused])
+            key, value = b"w%d-%d" % (writer, number), rng.randbytes(self._value_bytes)
             number += 1
             try:
                 stub = kv_pb2_grpc.KvServiceStub(self._cluster.channel(node.address))

@@ -46,9 +46,9 @@ from raftcache.raft.messages import (
 from raftcache.raft.progress import ProgressState
 from tests.framework.raft.invariants import (
     Durable,
-    Ghost,
     InvariantViolated,
     Peer,
+    SafetyChecker,
     State,
     Step,
     check_state,
@@ -174,9 +174,9 @@ class Observer(Protocol):
 
 @dataclass(slots=True)
 class Group:
-    """What the shells of one group share: the ghost, the contents of snapshots, and whoever listens."""
+    """What the shells of one group share: the checker, the contents of snapshots, and whoever listens."""
 
-    ghost: Ghost = field(default_factory=Ghost)
+    checker: SafetyChecker = field(default_factory=SafetyChecker)
     snapshots: dict[tuple[Index, Term], tuple[Applied, ...]] = field(default_factory=dict)
     shells: dict[ReplicaId, "Shell"] = field(default_factory=dict)
     observer: "Observer | None" = None
@@ -209,7 +209,7 @@ class Shell:
         self.id = ReplicaId(replica)
         self.group = group if group is not None else Group()
         self.group.shells[self.id] = self
-        self.seed, self.lives, self.checked, self.options = seed, 0, checked, options
+        self.seed, self.boots, self.checked, self.options = seed, 0, checked, options
         self.now_ns = 0
         first = configuration or Configuration(voters=ids(*voters), learners=ids(*learners))
         start = SnapshotMeta(BOOT_INDEX, BOOT_TERM, first)
@@ -230,7 +230,7 @@ class Shell:
     def restart(self, *, promised: bool = False) -> None:
         """Comes back from what is on disk: checkpoint, log, hard state; by default when it may vote again."""
         assert not self.running, f"{self.id} is running"
-        self.lives += 1
+        self.boots += 1
         self.running, self.pending, self.outbox, self.held = True, deque[Ready](), list[Message](), list[Ready]()
         self.written = self.image.copy()
         self.log = MemoryLog(self.written)
@@ -258,7 +258,7 @@ class Shell:
             configuration=checkpoint.meta.configuration,
             configurations=in_log,
             applied=checkpoint.meta.index,
-            random=random.Random(self.seed * 1_000_003 + self.id * 1_009 + self.lives),
+            random=random.Random(self.seed * 1_000_003 + self.id * 1_009 + self.boots),
             now_ns=self.now_ns - (0 if promised else ELECTION_TICKS * TICK_NS),
         )
         if self.checked:
@@ -336,7 +336,7 @@ class Shell:
                     state_replaced=name == "persisted" and arguments[0].snapshot_keeps_log,
                 )
             )
-            self._check_against_ghost(before, after)
+            self._check_group_safety(before, after)
             if self.group.observer is not None:
                 self.group.observer.called(self, name, arguments[0] if arguments else None, before, after)
 
@@ -352,7 +352,7 @@ class Shell:
 
     def read(self, number: int) -> None:
         """Asks for a read index; what is committed anywhere now must be covered by the answer."""
-        self.reads_asked[number] = self.group.ghost.commit_max
+        self.reads_asked[number] = self.group.checker.commit_max
         self.call("read_index", number)
 
     def run(self) -> list[Message]:
@@ -392,7 +392,7 @@ class Shell:
             self.to_apply.extend(ready.committed)
         for state in ready.read_states:
             if self.checked and state.context in self.reads_asked:
-                self.group.ghost.check_read_is_fresh(self.id, state.index, self.reads_asked[state.context])
+                self.group.checker.check_read_is_fresh(self.id, state.index, self.reads_asked[state.context])
         self.read_states.extend(ready.read_states)
         self.reads_dropped.extend(ready.reads_dropped)
         return ready
@@ -427,7 +427,7 @@ class Shell:
         while self.to_apply:
             item = self.to_apply.popleft()
             if self.checked:
-                self.group.ghost.check_state_machine_safety(self.id, item)
+                self.group.checker.check_state_machine_safety(self.id, item)
             self.machine.append((item.index, item.term, item.kind, item.data))
         self.call("applied_to", self.machine[-1][0])
 
@@ -520,7 +520,7 @@ class Shell:
         return Index(index)
 
     def durable(self) -> Durable:
-        """The disk as the ghost sees it."""
+        """The disk as the checker sees it."""
         image = self.image
         return Durable(self.id, image.hard_state, image.term_at, image.start.index)
 
@@ -531,9 +531,9 @@ class Shell:
     def _register(self, item: LogEntry, previous_term: Term | None) -> None:
         if not self.checked:
             return
-        self.group.ghost.check_log_matching(item, previous_term)
+        self.group.checker.check_log_matching(item, previous_term)
         if item.kind is EntryKind.CONFIGURATION:
-            self.group.ghost.configurations[item.index, item.term] = decode_configuration(item.data)
+            self.group.checker.configurations[item.index, item.term] = decode_configuration(item.data)
 
     def _check_handed_out(self, item: LogEntry) -> None:
         if item.index != self.handed_out + 1:
@@ -548,17 +548,17 @@ class Shell:
             )
 
     def _send(self, messages: list[Message]) -> None:
-        ghost = self.group.ghost
+        checker = self.group.checker
         for message in messages:
             assert message.from_ == self.id, f"{self.id} sends a message of {message.from_}: {message}"
             assert message.to not in (self.id, NO_REPLICA), f"{self.id} sends to {message.to}: {message}"
             if self.checked:
                 match message:
                     case VoteReply(granted=True, pre=False):
-                        ghost.check_granted_vote_is_durable(message.to, message.term, self.durable())
-                        ghost.check_vote_is_given_once(self.id, message.term, message.to)
+                        checker.check_granted_vote_is_durable(message.to, message.term, self.durable())
+                        checker.check_vote_is_given_once(self.id, message.term, message.to)
                     case AppendEntriesReply(rejected=False):
-                        ghost.check_acknowledgement_is_durable(message.index, self.image.last_index(), self.id)
+                        checker.check_acknowledgement_is_durable(message.index, self.image.last_index(), self.id)
                     case AppendEntries():
                         previous = message.previous_term
                         for offset, item in enumerate(message.entries):
@@ -566,41 +566,41 @@ class Shell:
                             self._register(item, previous)
                             previous = item.term
                     case RequestVote(pre=False):
-                        ghost.check_vote_is_given_once(self.id, message.term, self.id)
+                        checker.check_vote_is_given_once(self.id, message.term, self.id)
                     case _:
                         pass
             if self.group.observer is not None:
                 self.group.observer.sent(self, message)
         self.outbox.extend(messages)
 
-    def _check_against_ghost(self, before: State, after: State) -> None:
-        ghost, raft = self.group.ghost, self.raft
+    def _check_group_safety(self, before: State, after: State) -> None:
+        checker, raft = self.group.checker, self.raft
         first = Index(self.written.start.index + 1)
         # A vote in memory binds only once it has left (checked in `_send`): a crash may forget it before.
         if after.role is Role.LEADER:
-            ghost.check_election_safety(self.id, after.term)
+            checker.check_election_safety(self.id, after.term)
             if before.role is not Role.LEADER:
-                ghost.check_leader_completeness(after, raft.log.term, first)
-        ghost.check_followed_leader_was_elected(self.id, after.term, after.leader)
+                checker.check_leader_completeness(after, raft.log.term, first)
+        checker.check_followed_leader_was_elected(self.id, after.term, after.leader)
         if after.commit > before.commit:
             by_counting = after.role is Role.LEADER
             top = raft.log.term(after.commit)
             assert top is not None, f"{self.id} commits {after.commit}, of which it knows no term"
             if by_counting:
-                ghost.check_commit_is_of_own_term(after, after.commit, top)
+                checker.check_commit_is_of_own_term(after, after.commit, top)
                 disks = [shell.durable() for shell in self.group.shells.values()]
                 if len(disks) > 1:
-                    ghost.check_commit_is_durable_on_a_quorum(after, after.commit, top, disks)
+                    checker.check_commit_is_durable_on_a_quorum(after, after.commit, top, disks)
             for index in range(before.commit + 1, after.commit + 1):
                 term = raft.log.term(Index(index))
                 if term is not None:
-                    ghost.check_committed_once(self.id, Index(index), term, after.term)
+                    checker.check_committed_once(self.id, Index(index), term, after.term)
         if (before.configuration_index, before.last_index, before.last_term) != (
             after.configuration_index,
             after.last_index,
             after.last_term,
         ):
-            ghost.check_configuration_is_the_latest_in_the_log(after, raft.log.term, first)
+            checker.check_configuration_is_the_latest_in_the_log(after, raft.log.term, first)
 
 
 Predicate = Callable[[Message], bool]

@@ -3,7 +3,7 @@
 Three kinds, by what they look at:
 - **state**: one observation of one replica is legal by itself;
 - **step**: what one call may change, and what it may never change;
-- **ghost**: what the whole group has promised so far. The `Ghost` remembers what no single replica does: who led which
+- **checker**: what the whole group has promised so far. The `SafetyChecker` remembers what no single replica does: who led which
   term, who voted for whom (across restarts), every entry ever seen, every entry ever committed.
 
 Rules of this file:
@@ -352,7 +352,7 @@ STEP_INVARIANTS: tuple[Callable[[Step], None], ...] = (
 )
 
 
-# --- Ghost: what the whole group has promised -------------------------------------------------------------------------
+# --- SafetyChecker: what the whole group has promised -------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -381,7 +381,7 @@ class CommittedEntry:
 
 
 @dataclass(slots=True)
-class Ghost:
+class SafetyChecker:
     """The memory that no replica has. Every method may raise `InvariantViolated`."""
 
     leaders: dict[Term, ReplicaId] = field(default_factory=dict)
@@ -538,7 +538,7 @@ class Ghost:
             )
 
 
-GHOST_INVARIANTS = tuple(sorted(name for name in vars(Ghost) if name.startswith("check_")))
+GROUP_INVARIANTS = tuple(sorted(name for name in vars(SafetyChecker) if name.startswith("check_")))
 
 
 def check_state(state: State) -> None:

@@ -26,7 +26,7 @@ CONFIGURATION = Configuration(voters=(ReplicaId(1), ReplicaId(2), ReplicaId(3)))
 FIRST = SnapshotMeta(Index(1), Term(1), CONFIGURATION)
 LMDB = LmdbConfig(map_bytes=1 << 30)
 UNPACED = StateConfig(copy_bytes_per_second=0, free_bytes_min=0)
-PATIENCE_SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 
 class Loop:
@@ -40,7 +40,7 @@ class Loop:
 
     def run_until(self, done: Callable[[], bool]) -> None:
         while not done():
-            self._posted.get(timeout=PATIENCE_SECONDS)()
+            self._posted.get(timeout=TIMEOUT_SECONDS)()
 
     def drain(self) -> None:
         """What is there now; tasks in threads may post more."""

@@ -143,7 +143,7 @@ def in_child(work: Callable[[], int]) -> int:
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
 
 
-def killed_life(path: Path, kill_at: int) -> int:
+def run_until_killed(path: Path, kill_at: int) -> int:
     """The run, on a disk that kills; the promise of the moment stands in the file `promised`."""
     path.mkdir()
     (path / "sender").mkdir()
@@ -184,7 +184,7 @@ def run_operations(directory: Path, stride: int) -> None:
     kill_at = 0
     while True:
         path = directory / str(kill_at)
-        ended = in_child(partial(killed_life, path, kill_at))
+        ended = in_child(partial(run_until_killed, path, kill_at))
         started = in_child(partial(checked_start, path))
         sys.stdout.write(f"{kill_at} {ended} {started}\n")
         if ended == 0:
@@ -197,11 +197,11 @@ def run_flips(directory: Path, count: int, seed: int) -> None:
     for number in range(count):
         path = directory / str(number)
         position, bit = random.random(), random.randrange(8)
-        ended = in_child(partial(flipped_life, path, position, bit))
+        ended = in_child(partial(run_with_flipped_bit, path, position, bit))
         sys.stdout.write(f"{number} {ended} {position:.4f} {bit}\n")
 
 
-def flipped_life(path: Path, position: float, bit: int) -> int:
+def run_with_flipped_bit(path: Path, position: float, bit: int) -> int:
     """10: the checkpoint reports damage. 11: it verifies, and indeed nothing is wrong. 12: it verifies and lies."""
     path.mkdir()
     replica = Replica(Home.lmdb(path))

@@ -14,7 +14,7 @@ from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CloseSession, KeyAccess, Put
-from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire, Words, packed
+from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire, Words, packed
 from tests.framework.nodes.cluster import SHARD
 from tests.fuzz.on_resp import parsed
 
@@ -55,7 +55,7 @@ def test_a_read_sees_no_less_than_the_one_before_it() -> None:
 @pytest.mark.parametrize(("strict", "seen"), [(False, b"1"), (True, None)])
 def test_strict_order_holds_between_slots(strict: bool, seen: object) -> None:
     """Without it, a flag may be seen before its data."""
-    servers = RedisServers(settings=replace(PATIENT, strict_order=strict))
+    servers = RedisServers(settings=replace(LONG_DEADLINE, strict_order=strict))
     wire = servers.connect()
     wire.call("SET session opened")
     send_held(wire, "SET data 1")
@@ -146,11 +146,11 @@ def test_reads_of_a_slot_in_several_rounds_see_one_snapshot() -> None:
     executor._gateway = replace(gateway, node=SimpleNamespace(submit=lambda *asked: rounds.append(asked)))
     wire.send("MGET " + " ".join(f"{{t}}{number}" for number in range(130)))
     servers.nodes.run()
-    leader.host.submit(*rounds.pop())
+    leader.server.submit(*rounds.pop())
     servers.nodes.run()
     executor._gateway = gateway
     servers.connect().call("MSET {t}0 new {t}129 new")
-    leader.host.submit(*rounds.pop())
+    leader.server.submit(*rounds.pop())
     assert [b"new", b"new"] == wire.replies(1)[0][::129]
 
 
@@ -253,8 +253,8 @@ def test_a_transaction_is_repeated_if_a_native_write_gets_in_between() -> None:
     def submit(requests: list[Request], sink: object) -> None:
         if intruders and requests[0].operation.writes():
             intruder = Request(None, intruders.pop(), requests[0].slot, requests[0].deadline_ns)
-            leader.host.submit([intruder], CallbackSink(lambda _: None))
-        leader.host.submit(requests, sink)
+            leader.server.submit([intruder], CallbackSink(lambda _: None))
+        leader.server.submit(requests, sink)
 
     executor._gateway = replace(executor._gateway, node=SimpleNamespace(submit=submit))
     assert [11, 12] == wire.pipeline("MULTI", "INCR n", "INCR n", "EXEC")[-1]

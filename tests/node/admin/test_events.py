@@ -23,18 +23,18 @@ class Journals:
             self.attach(node, bytes_max)
 
     def attach(self, node: InProcessNode, bytes_max: int = BYTES_MAX) -> None:
-        assert node.host is not None
+        assert node.server is not None
         self.of[node] = EventJournal(
-            node.node, "n", node.clock.wall_ms, run=f"{node.node}.{node.life}", bytes_max=bytes_max
+            node.node, "n", node.clock.wall_ms, run=f"{node.node}.{node.generation}", bytes_max=bytes_max
         )
-        self._copies[node] = EventReplicator(node.host, self.of[node])
+        self._copies[node] = EventReplicator(node.server, self.of[node])
 
     def copy(self, rounds: int = 1) -> list[RecordedRpc]:
         """Returns the requests of the last round."""
         for _ in range(rounds):
             before = len(self.nodes.calls)
             for node, copies in self._copies.items():
-                if node.host is not None:
+                if node.server is not None:
                     copies.tick()
             self.nodes.run()
         return [call for call in self.nodes.calls[before:] if call.kind == STORE_EVENTS.number]
@@ -140,7 +140,7 @@ def test_a_problem_dates_from_its_latest_beginning() -> None:
     began_ms = node.clock.wall_ms()
     nodes.isolate(node)
     nodes.tick(60)
-    answer = node.host.status()
+    answer = node.server.status()
     answer.findings = ProcessFindings(notices={"b'key' is odd": "of_a_newer_release"}, since_ms=onsets.since_ms)
     found = {each.code: each for each in cluster_info(node.engine.metadata, {node.node: answer}).findings}
     assert began_ms == found["memory_full"].since_ms

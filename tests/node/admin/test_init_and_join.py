@@ -43,7 +43,7 @@ def blank(count: int = 3) -> InProcessCluster:
 def init(
     nodes: InProcessCluster, asked: InProcessNode, members: list[InProcessNode] | None = None, *, shards: int = 1
 ) -> ClusterId:
-    assert asked.host is not None
+    assert asked.server is not None
     addresses = [node.address for node in members or list(nodes)]
     return administer(nodes, asked.administration.init(addresses, shards))
 
@@ -58,7 +58,7 @@ def answer(host: Node, number: int, payload: bytes) -> None:
 
 def works(nodes: InProcessCluster) -> None:
     """One cluster, all of whose members began with the very same states."""
-    clusters = {node.host.cluster for node in nodes if node.host is not None}
+    clusters = {node.server.cluster for node in nodes if node.server is not None}
     assert 1 == len(clusters), clusters
     leader = nodes.lead()
     nodes.lead(CATALOG)
@@ -70,7 +70,7 @@ def test_three_nodes_become_one_cluster() -> None:
     """One call on one of them; the id is the same everywhere."""
     nodes = blank()
     cluster = init(nodes, nodes[2])
-    assert {cluster} == {node.host.cluster for node in nodes if node.host is not None}
+    assert {cluster} == {node.server.cluster for node in nodes if node.server is not None}
     works(nodes)
 
 
@@ -136,8 +136,8 @@ def test_crash_of_a_member_at_any_step_of_its_init_is_made_good_by_repeating_it(
         victim.crash(power_cut=bool(step % 2))
         victim.start()
         nodes.run()
-        assert nodes[1].host is not None
-        nodes[1].host.initializing_cluster = None
+        assert nodes[1].server is not None
+        nodes[1].server.initializing_cluster = None
         init(nodes, nodes[1])
         works(nodes)
     assert steps > 5, "the init of a member was interrupted at many steps"
@@ -150,7 +150,7 @@ def test_member_whose_disk_was_full_is_told_again_in_the_same_process() -> None:
     victim.disk.capacity_bytes = victim.disk.used_bytes() + 100_000
     with pytest.raises(RaftCacheError):
         init(nodes, nodes[1])
-    assert victim.host is not None
+    assert victim.server is not None
     victim.disk.capacity_bytes = None
     init(nodes, nodes[1])
     works(nodes)
@@ -188,8 +188,8 @@ def test_two_nodes_of_one_name_are_refused() -> None:
     """Nobody could say which is meant; host names of cloned machines are equal."""
     nodes = blank()
     for node in (nodes[1], nodes[3]):
-        assert node.host is not None
-        node.host.entry = replace(node.host.entry, name="same")
+        assert node.server is not None
+        node.server.entry = replace(node.server.entry, name="same")
     with pytest.raises(
         InvalidRequest, match=r"7001 and .*7003 are both named same: start this one with another --name"
     ):
@@ -199,11 +199,11 @@ def test_two_nodes_of_one_name_are_refused() -> None:
 def test_two_addresses_of_one_node_are_refused() -> None:
     """Named twice, it would have two votes."""
     nodes = blank()
-    assert nodes[1].host is not None
+    assert nodes[1].server is not None
     addresses = [nodes[1].address, nodes[2].address, nodes[2].address]
     with pytest.raises(InvalidRequest, match="the same node 2"):
         administer(nodes, nodes[1].administration.init(addresses, 1))
-    assert nodes[1].host.cluster is None
+    assert nodes[1].server.cluster is None
 
 
 @pytest.mark.parametrize(
@@ -212,7 +212,7 @@ def test_two_addresses_of_one_node_are_refused() -> None:
 def test_address_that_is_none_is_refused(address: str) -> None:
     """Before anybody is asked."""
     nodes = blank(1)
-    assert nodes[1].host is not None
+    assert nodes[1].server is not None
     with pytest.raises(InvalidRequest, match=f"^the address {re.escape(repr(address))} "):
         administer(nodes, nodes[1].administration.init([address], 1))
 
@@ -221,14 +221,14 @@ def test_address_that_is_none_is_refused(address: str) -> None:
 def test_node_that_tells_others_a_wrong_address_is_refused(where: str) -> None:
     """It answers where the operator says, but what it advertises leads to nobody, or to another node."""
     nodes = blank()
-    host = nodes[3].host
+    host = nodes[3].server
     assert host is not None
     wrong = "127.0.0.1:9" if where == "nowhere" else nodes[2].address
     host.entry = NodeMetadata(host.node, "n3", wrong, wrong, wrong)
     with pytest.raises(InvalidRequest, match="advertise_peer"):
         init(nodes, nodes[1])
-    assert nodes[1].host is not None
-    assert nodes[1].host.cluster is None
+    assert nodes[1].server is not None
+    assert nodes[1].server.cluster is None
 
 
 def test_node_of_another_cluster_is_refused() -> None:
@@ -237,11 +237,11 @@ def test_node_of_another_cluster_is_refused() -> None:
     init(nodes, nodes[4], [nodes[4]])
     with pytest.raises(PreconditionFailed, match="belongs to cluster"):
         init(nodes, nodes[1], [nodes[1], nodes[2], nodes[4]])
-    assert nodes[1].host is not None
-    assert nodes[1].host.cluster is None
+    assert nodes[1].server is not None
+    assert nodes[1].server.cluster is None
     init(nodes, nodes[1], [nodes[1], nodes[2], nodes[3]])
-    assert nodes[4].host is not None
-    assert nodes[4].host.cluster != nodes[1].host.cluster
+    assert nodes[4].server is not None
+    assert nodes[4].server.cluster != nodes[1].server.cluster
 
 
 def test_init_of_part_of_a_cluster_is_refused() -> None:
@@ -283,7 +283,7 @@ def test_init_waits_for_a_member_that_is_still_at_it() -> None:
     def observe(call: RecordedRpc) -> bool:
         if call.kind == INIT_NODE.number and call.target == 2:
             asked.append(call)
-            nodes[2].host._init_running = len(asked) < 3  # type: ignore[union-attr]
+            nodes[2].server._init_running = len(asked) < 3  # type: ignore[union-attr]
         return False
 
     nodes.hold_calls = observe
@@ -318,7 +318,7 @@ def test_two_inits_at_once_do_not_tear_the_nodes_apart() -> None:
 def test_member_that_makes_a_cluster_itself_joins_no_other() -> None:
     """Neither by an init of somebody else nor by a join."""
     nodes = blank(2)
-    host = nodes[1].host
+    host = nodes[1].server
     assert host is not None
     host.initializing_cluster = ClusterId(5)
     other = initial_metadata(ClusterId(6), [host.entry], 1)
@@ -332,16 +332,16 @@ def test_member_that_makes_a_cluster_itself_joins_no_other() -> None:
 def test_restart_in_the_midst_of_an_init_begins_again_from_nothing() -> None:
     """Before the cluster's id is durable nothing of the attempt counts."""
     nodes = blank()
-    entries = [node.host.entry for node in nodes if node.host is not None]
+    entries = [node.server.entry for node in nodes if node.server is not None]
     plan = initial_metadata(ClusterId(5), entries, 1)
-    host = nodes[1].host
+    host = nodes[1].server
     assert host is not None
     steps = host.init_steps(plan)
     next(steps)
     nodes[1].crash(power_cut=False)
     nodes[1].start()
-    assert nodes[1].host is not None
-    assert nodes[1].host.cluster is None
+    assert nodes[1].server is not None
+    assert nodes[1].server.cluster is None
     init(nodes, nodes[2])
     works(nodes)
 
@@ -359,12 +359,12 @@ def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
     """The node is in the metadata and was not told: asked again, it is told."""
     nodes, member, newcomer = member_and_stranger()
     nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
-    assert member.host is not None
-    assert newcomer.host is not None
+    assert member.server is not None
+    assert newcomer.server is not None
     with pytest.raises((AssertionError, RaftCacheError)):
         administer(nodes, member.administration.node_join(newcomer.address), ticks=40)
     assert newcomer.node in member.engine.metadata.nodes
-    assert newcomer.host.cluster is None
+    assert newcomer.server.cluster is None
     nodes.hold_calls = lambda call: False
     newcomer.crash()
     newcomer.start()
@@ -391,7 +391,7 @@ def test_join_of_a_node_of_another_cluster_is_refused() -> None:
     """It keeps what it has."""
     nodes, member, newcomer = member_and_stranger()
     init(nodes, newcomer, [newcomer])
-    assert member.host is not None
+    assert member.server is not None
     with pytest.raises(PreconditionFailed, match="belongs to cluster"):
         administer(nodes, member.administration.node_join(newcomer.address))
     assert newcomer.node not in member.engine.metadata.nodes
@@ -401,7 +401,7 @@ def test_joined_node_serves_clients_before_it_has_a_replica() -> None:
     """It finds the leaders by asking."""
     nodes, member, newcomer = member_and_stranger()
     nodes.lead()
-    assert member.host is not None
+    assert member.server is not None
     administer(nodes, member.administration.node_join(newcomer.address))
     asked = nodes.put(newcomer, b"k")
     nodes.tick(2)
@@ -411,11 +411,11 @@ def test_joined_node_serves_clients_before_it_has_a_replica() -> None:
 def test_metadata_that_does_not_name_the_node_makes_it_no_member() -> None:
     """A join with somebody else's invitation is refused."""
     _nodes, member, newcomer = member_and_stranger()
-    assert newcomer.host is not None
+    assert newcomer.server is not None
     payload = (7).to_bytes(8, "little") + member.engine.metadata.encode()
     with pytest.raises(InvalidRequest):
-        answer(newcomer.host, JOIN_CLUSTER.number, payload)
-    assert newcomer.host.cluster is None
+        answer(newcomer.server, JOIN_CLUSTER.number, payload)
+    assert newcomer.server.cluster is None
 
 
 def test_node_that_is_starting_refuses_forwarded_requests_definitely() -> None:
@@ -423,8 +423,8 @@ def test_node_that_is_starting_refuses_forwarded_requests_definitely() -> None:
     nodes = blank(1)
     request = Request("t", Put(b"k", b""), slot_of(b"k"), 10**12)
     answers: list[bytes] = []
-    assert nodes[1].host is not None
-    nodes[1].host.env.rpc.on_request(NodeId(2), FORWARD.number, encode_requests(SHARD, [request], 0), answers.append)
+    assert nodes[1].server is not None
+    nodes[1].server.env.rpc.on_request(NodeId(2), FORWARD.number, encode_requests(SHARD, [request], 0), answers.append)
     assert [Unavailable] == [type(answer) for answer in answers]
 
 
@@ -440,13 +440,13 @@ def test_nonsense_of_every_kind_gets_one_answer_and_ends_nothing(kind: int, payl
     """Nothing that another node sends can end this one."""
     nodes = InProcessCluster(1, init=joined)
     node = nodes[1]
-    assert node.host is not None
+    assert node.server is not None
     answers: list[bytes] = []
-    node.host.env.rpc.on_request(NodeId(9), kind, payload, answers.append)
+    node.server.env.rpc.on_request(NodeId(9), kind, payload, answers.append)
     nodes.run()
     assert 1 == len(answers)
     assert "" == node.fatal_reason
-    assert node.host.cluster == (77 if joined else None)
+    assert node.server.cluster == (77 if joined else None)
 
 
 def test_metadata_survives_its_bytes() -> None:

@@ -38,7 +38,7 @@ def fetch(nodes: InProcessCluster, console: WebConsole, name: str, caller: str =
 
 
 def console_of(nodes: InProcessCluster) -> WebConsole:
-    return WebConsole(nodes[1].host, ConsoleAccess(Config()))
+    return WebConsole(nodes[1].server, ConsoleAccess(Config()))
 
 
 def test_only_addresses_and_known_names_are_served() -> None:
@@ -79,7 +79,7 @@ def test_keys_in_error_messages_stay_private() -> None:
     nodes = InProcessCluster()
     nodes.lead()
     nodes[1].replica().stopped = "the record under " + repr(b"it's a \"secret") + " is damaged"
-    for said in (fetch(nodes, console_of(nodes), "cluster"), readiness_checks(nodes[1].host, draining=False)):
+    for said in (fetch(nodes, console_of(nodes), "cluster"), readiness_checks(nodes[1].server, draining=False)):
         assert "the record under" in str(said)
         assert "secret" not in str(said)
 
@@ -90,9 +90,9 @@ def test_load_adds_up_over_the_nodes_that_respond() -> None:
     nodes.make_leader(nodes[1])
     recorders = []
     for node, took_ns in ((nodes[1], 700_000), (nodes[2], 3_000_000)):
-        metrics, sampler = Metrics(), KeySampler(node.host, Random(1))
-        recorders.append(LoadRecorder(node.host, metrics, sampler))
-        deadline_ns = node.host.clock.monotonic_ns() + NS_PER_SECOND
+        metrics, sampler = Metrics(), KeySampler(node.server, Random(1))
+        recorders.append(LoadRecorder(node.server, metrics, sampler))
+        deadline_ns = node.server.clock.monotonic_ns() + NS_PER_SECOND
         sampler.submit([Request(None, Get(b"hot"), slot_of(b"hot"), deadline_ns) for _ in range(50)], Mock())
         metrics.rpc("Get", "OK", took_ns)
     nodes[3].kill()

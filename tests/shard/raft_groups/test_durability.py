@@ -288,7 +288,7 @@ def test_full_disk_refuses_writes_hands_leadership_on_and_comes_back() -> None:
         asked = [nodes.put(leader, b"k%d" % number, value, timeout_ns=20_000 * MS) for number in range(30)]
         nodes.until(lambda: not leader.leads() and any(n.leads() for n in nodes), "another leader")
         nodes.until(lambda: all(each.replies for each in asked), "all replies", ticks=250)
-        assert leader.host is not None, leader.fatal_reason
+        assert leader.server is not None, leader.fatal_reason
         # What was proposed here and committed by the others is unknown here until it is on this disk, too.
         assert {WriteResult, StorageFull, OutcomeUnknown} >= {type(each.result) for each in asked}
         assert not leader.engine.leader_transfers.accepts_leadership
@@ -415,7 +415,7 @@ def test_failed_sync_ends_the_process_and_the_others_go_on() -> None:
     nodes.put(leader, b"before")
     leader.disk.inject("fdatasync", 5)
     asked = nodes.put(leader, b"k")
-    assert leader.host is None
+    assert leader.server is None
     assert leader.fatal_reason
     assert [] == asked.replies
     new = nodes.lead()
@@ -473,7 +473,7 @@ def test_disk_below_its_floor_lets_the_metadata_through() -> None:
     node.disk_free = 0
     nodes.tick(10)
     assert isinstance(nodes.put(node, b"k").result, StorageFull)
-    answers = {node.node: node.host.status()}
+    answers = {node.node: node.server.status()}
     (problem,) = cluster_info(node.engine.metadata, answers).problems
     assert "the disk of this node is full" in problem
     answers[node.node].write_refusal = ""

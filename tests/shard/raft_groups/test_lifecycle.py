@@ -719,7 +719,7 @@ def test_crash_at_any_step_of_installing_a_snapshot_leaves_the_old_state_or_the_
         crash_at = victim.disk.crash_at = victim.disk.operations + step
         with contextlib.suppress(SimulatedCrash, ProcessEnded):
             nodes.tick(15)
-        if victim.host is not None and victim.disk.operations < crash_at:
+        if victim.server is not None and victim.disk.operations < crash_at:
             assert "snapshot_installed" in victim.observer.names()
             break
         interrupted += 1

@@ -20,7 +20,7 @@ Fault = Callable[[InProcessCluster, InProcessNode], None]
 
 
 def all_quiesced(nodes: InProcessCluster) -> bool:
-    return all(node.replica().is_quiesced for node in nodes if node.host is not None)
+    return all(node.replica().is_quiesced for node in nodes if node.server is not None)
 
 
 def quiesce(nodes: InProcessCluster) -> None:

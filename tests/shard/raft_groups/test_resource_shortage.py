@@ -219,7 +219,7 @@ def test_full_memory_refuses_puts_until_there_is_space() -> None:
         nodes.tick(30)
         assert expected == served(nodes)
         assert (expected is NO_PUTS) == ("limits.memory_bytes_max" in str(nodes.put(leader, b"k").result))
-        scraped = sample_node(leader.host, Mock(status=list), 0)
+        scraped = sample_node(leader.server, Mock(status=list), 0)
         assert (expected is NO_PUTS, False) == (scraped.memory_full, scraped.disk_full)
     told = [name for name in leader.observer.names() if name.startswith(("memory", "disk"))]
     assert ["memory_low", "memory_recovered"] == told

@@ -113,7 +113,7 @@ def test_status_names_the_slow_disk() -> None:
     """While it is slow, by the name of its node."""
     nodes, home = cluster()
     other = next(node for node in nodes if node is not home)
-    assert other.host is not None
+    assert other.server is not None
     home.scheduler.hold = True
     nodes.put(home, b"k")
     nodes.tick(12)

@@ -53,7 +53,7 @@ def four(**options: object) -> InProcessCluster:
 
 def done(nodes: InProcessCluster, shard: ShardId = SHARD) -> bool:
     """Whether all running nodes know that no change is in progress."""
-    running = [node for node in nodes if node.host is not None and node.host.engine is not None]
+    running = [node for node in nodes if node.server is not None and node.server.engine is not None]
     newest = max(node.engine.metadata.epoch for node in running)
     return all(node.engine.metadata.epoch == newest and settled(nodes, node, shard) for node in running)
 
@@ -200,7 +200,7 @@ def test_dead_node_is_replaced() -> None:
         change(nodes, nodes[1], "move", nodes[3], nodes[4], shard)
         nodes.until(lambda shard=shard: done(nodes, shard), "the move")  # type: ignore[misc]
         assert {1, 2, 4} == voters(nodes.lead(shard), shard)
-    assert nodes[1].host is not None
+    assert nodes[1].server is not None
     assert "removed" in administer(nodes, nodes[1].administration.node_remove(NodeId(3)))
     # The dead node comes back with what it had: its replicas are gone for good, and nobody is disturbed.
     term = nodes.lead().replica().raft.term
@@ -215,13 +215,13 @@ def test_removed_node_takes_nothing_until_it_is_taken_in_again() -> None:
     """It says so to whoever asks, also after a restart: what it would answer is nobody's concern any more."""
     nodes = four()
     leaver = nodes[4]
-    assert leaver.host is not None
-    assert "" == leaver.host.not_member_reason()
-    assert nodes[1].host is not None
+    assert leaver.server is not None
+    assert "" == leaver.server.not_member_reason()
+    assert nodes[1].server is not None
     administer(nodes, nodes[1].administration.node_remove(leaver.node))
     nodes.until(lambda: "left_cluster" in leaver.observer.names(), "the node to hear of it")
     for _ in range(2):
-        assert "was removed from cluster" in leaver.host.not_member_reason()
+        assert "was removed from cluster" in leaver.server.not_member_reason()
         refused = nodes.put(leaver, b"k").result
         assert isinstance(refused, Unavailable)
         assert refused.definite
@@ -230,7 +230,7 @@ def test_removed_node_takes_nothing_until_it_is_taken_in_again() -> None:
         leaver.crash()
         leaver.start()
     join(nodes, leaver, nodes[1])
-    assert "" == leaver.host.not_member_reason()
+    assert "" == leaver.server.not_member_reason()
     assert isinstance(nodes.put(leaver, b"k").result, WriteResult)
 
 
@@ -292,7 +292,7 @@ def test_change_survives_the_crash_of_every_leader_on_its_way(seed: int) -> None
     change(nodes, nodes[1], "move", nodes[2], nodes[4])
     for _ in range(4):
         nodes.tick(nodes.random.randrange(1, 12))
-        victim = nodes.random.choice([node for node in nodes if node.host is not None])
+        victim = nodes.random.choice([node for node in nodes if node.server is not None])
         victim.crash()
         nodes.tick(nodes.random.randrange(1, 25))
         victim.start()
@@ -413,7 +413,7 @@ def test_voter_that_the_group_does_not_have_is_replaced() -> None:
     nodes.run()
     assert {1, 2} == voters(leader)
     nodes.until(lambda: bool(leader.engine.reconciler.disagreements), "the leader to notice")
-    assert leader.host is not None
+    assert leader.server is not None
     info = administer(nodes, leader.administration.cluster())
     assert any("other members than the cluster metadata lists" in problem for problem in info.problems), info.problems
     nodes.until(lambda: done(nodes) and {1, 2, 3} == voters(nodes.lead()), "the replacement")
@@ -580,7 +580,7 @@ def test_node_with_replicas_is_not_removed() -> None:
     nodes.make_leader(nodes[1], CATALOG)
     nodes[3].crash()
     nodes.tick(15)
-    assert nodes[1].host is not None
+    assert nodes[1].server is not None
     with pytest.raises(PreconditionFailed, match="raftcache shard replicas move 0 n3"):
         administer(nodes, nodes[1].administration.node_remove(NodeId(3)))
 
@@ -622,19 +622,19 @@ def test_metadata_of_another_cluster_or_nonsense_is_not_adopted() -> None:
     """Whatever another node sends as metadata: it is refused, reported, and ends nothing."""
     nodes = InProcessCluster(3)
     node = nodes.lead()
-    assert node.host is not None
+    assert node.server is not None
     directory = node.engine.metadata
     foreign = replace(directory, cluster=type(directory.cluster)(5), epoch=99)
     newer = replace(foreign, feature_level=9).encode()
     answers: list[bytes] = []
     for data in (foreign.encode(), newer, b"{}", b"\xff", b"[]", b"\1"):
         changes = DocumentChanges(99, whole=data)
-        node.host.env.rpc.on_request(
+        node.server.env.rpc.on_request(
             NodeId(2), PUSH_METADATA.number, PUSH_METADATA.request.encode(changes), answers.append
         )
         node.engine.replicated_metadata._on_pulled(changes)
     for payload in (b"", b"\xc1", b"\1" * 9):
-        node.host.env.rpc.on_request(NodeId(2), PULL_METADATA.number, payload, answers.append)
+        node.server.env.rpc.on_request(NodeId(2), PULL_METADATA.number, payload, answers.append)
     assert 9 == len(answers)
     assert directory == node.engine.metadata
     assert "bad_request_from_node" in node.observer.names()
@@ -835,7 +835,7 @@ def test_transfer_of_leadership_is_waited_for() -> None:
     """The operator's call ends when the other node leads, and says so when asked again."""
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
-    assert nodes[3].host is not None
+    assert nodes[3].server is not None
     said = administer(nodes, nodes[3].administration.transfer_leader(SHARD, NodeId(2)))
     assert nodes[2].leads(), said
     assert "already" in administer(nodes, nodes[3].administration.transfer_leader(SHARD, NodeId(2)))
@@ -848,7 +848,7 @@ def test_transfer_to_a_dead_node_ends_as_unknown_in_time() -> None:
     nodes.make_leader(nodes[1], CATALOG)
     nodes[3].crash()
     nodes.tick(3)
-    assert nodes[2].host is not None
+    assert nodes[2].server is not None
     started_ns = nodes[2].clock.monotonic_ns()
     with pytest.raises(OutcomeUnknown):
         administer(nodes, nodes[2].administration.transfer_leader(SHARD, NodeId(3)))
@@ -866,10 +866,10 @@ def test_status_counts_on_nobody_who_cannot_lead() -> None:
         node.replica().raft.request_snapshot()
         node.engine.ready_queue.add(node.replica())
     nodes.run()
-    assert leader.host is not None
+    assert leader.server is not None
 
     def status() -> tuple[int, list[str]]:
-        assert leader.host is not None
+        assert leader.server is not None
         info = administer(nodes, leader.administration.cluster())
         return next(each for each in info.shards if each.shard == SHARD).failure_tolerance, info.problems
 
@@ -888,7 +888,7 @@ def test_status_of_a_stopped_leader_is_not_that_of_a_leader() -> None:
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     leader.engine.lifecycle.stop(leader.replica(), AssertionError("a bug"))
-    assert leader.host is not None
+    assert leader.server is not None
     info = administer(nodes, leader.administration.cluster())
     shard = next(each for each in info.shards if each.shard == SHARD)
     assert shard.leader_node != leader.node
@@ -912,7 +912,7 @@ def test_status_names_a_replica_that_is_not_running() -> None:
         replace(directory, epoch=directory.epoch + 1, shards=shards, next_replica=directory.next_replica + 1)
     )
     nodes.run()
-    assert node.host is not None
+    assert node.server is not None
     info = administer(nodes, node.administration.cluster())
     assert any("was a voter here" in problem for problem in info.problems), info.problems
 
@@ -921,7 +921,7 @@ def test_status_names_a_member_that_is_not_let_in() -> None:
     """Once, whoever refuses it; strangers that knock are not the cluster's problem."""
     nodes = InProcessCluster()
     leader = nodes.lead()
-    answers = {node.node: node.host.status() for node in nodes}
+    answers = {node.node: node.server.status() for node in nodes}
     for answer in answers.values():
         answer.refused_peers = {NodeId(2): "an old copy", NodeId(99): "of another cluster"}
     assert ["node n2 (2) is refused by the other nodes: an old copy"] == [

@@ -51,10 +51,10 @@ class CountCopy:
 def share(node: InProcessNode) -> tuple[ReplicatedDocument[Count], CountCopy]:
     """As `Engine` does it for the metadata."""
     engine, copy = node.engine, CountCopy()
-    assert node.host is not None
-    document = ReplicatedDocument(KIND, copy, node.host.env, engine.registry, engine.submit)
-    node.host.env.rpc.serve(KIND.pull, document.changes_since)
-    node.host.env.rpc.serve(KIND.push, document.apply_changes)
+    assert node.server is not None
+    document = ReplicatedDocument(KIND, copy, node.server.env, engine.registry, engine.submit)
+    node.server.env.rpc.serve(KIND.pull, document.changes_since)
+    node.server.env.rpc.serve(KIND.push, document.apply_changes)
     return document, copy
 
 

@@ -164,7 +164,7 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
     followers[0].crash()
     alter(machine_of(followers[1]))
     nodes.until(lambda: bool(leader.engine.consistency_check.undecided), "the difference to be noticed", 2 * ROUND)
-    assert leader.host is not None
+    assert leader.server is not None
     info = administer(nodes, leader.administration.cluster())
     assert 1 == sum("have different states" in problem for problem in info.problems)
     taken = [node.engine.checkpointer.checkpoints for node in (leader, followers[1])]

@@ -51,7 +51,7 @@ def scrub(node: InProcessNode) -> None:
 
 
 def problems(nodes: InProcessCluster) -> list[str]:
-    answers = {node.node: node.host.status() for node in nodes if node.host is not None}
+    answers = {node.node: node.server.status() for node in nodes if node.server is not None}
     return cluster_info(nodes[min(answers)].engine.metadata, answers).problems
 
 

@@ -51,7 +51,7 @@ class Run:
         )
 
     def up(self) -> list[InProcessNode]:
-        return [node for node in self.nodes if node.host is not None]
+        return [node for node in self.nodes if node.server is not None]
 
     def submit(self, count: int) -> None:
         draw, nodes = self.random, self.nodes
@@ -72,8 +72,8 @@ class Run:
                 case _:
                     asked = nodes.put(node, key, timeout_ns=timeout_ns, run=False, ordered=ordered)
                     if ordered:
-                        self.streams.setdefault((node.node, node.life, key), []).append(asked)
-            self.asked.append((node, node.life, asked))
+                        self.streams.setdefault((node.node, node.generation, key), []).append(asked)
+            self.asked.append((node, node.generation, asked))
 
     def step(self) -> None:
         draw, nodes = self.random, self.nodes
@@ -82,7 +82,7 @@ class Run:
         match draw.randrange(22):
             case 0:
                 victim = draw.choice(list(nodes))
-                if victim.host is None:
+                if victim.server is None:
                     victim.start()
                 elif len(self.up()) > 2:
                     victim.crash()
@@ -128,7 +128,7 @@ class Run:
         for _ in range(count):
             self.nodes.tick()
             for node, life, asked in self.asked:
-                if node.life == life and asked.request.deadline_ns <= node.clock.monotonic_ns():
+                if node.generation == life and asked.request.deadline_ns <= node.clock.monotonic_ns():
                     assert asked.replies, f"seed {self.seed}: no reply in time to {asked.request}"
 
     def forget(self) -> None:
@@ -164,7 +164,7 @@ class Run:
         nodes.hold_calls = nodes.lose_answers = never  # type: ignore[assignment]
         nodes.heal()
         for node in nodes:
-            if node.host is None:
+            if node.server is None:
                 node.start()
             node.scheduler.hold = False
             node.disk_free = 1 << 40
@@ -223,7 +223,7 @@ def test_the_books_are_closed_by_a_shutdown_too() -> None:
             node.engine.close()
             assert (0, 0) == (len(requests), requests.bytes), f"seed {seed}: node {node.node} leaks"
             for owner, life, asked in run.asked:
-                if owner is node and life == node.life:
+                if owner is node and life == node.generation:
                     assert 1 == len(asked.replies), f"seed {seed}: no reply to {asked.request}"
 
 

@@ -716,7 +716,7 @@ def test_forwarding_to_a_guess_does_not_storm_while_there_is_no_leader() -> None
     nodes.tick(50)
     assert stranger.engine.router.forwarded - forwarded_before <= 100
     for node in nodes:
-        if node.host is None:
+        if node.server is None:
             node.start()
     nodes.until(lambda: all(each.replies for each in asked), "all replies")
     assert all(isinstance(each.result, WriteResult) for each in asked)
@@ -903,7 +903,7 @@ def test_large_reads_for_another_node_are_not_done_in_vain(
         rounds = 0
         while requests:
             answers: list[bytes] = []
-            leader.host.env.rpc.on_request(
+            leader.server.env.rpc.on_request(
                 follower.node, FORWARD.number, encode_requests(SHARD, requests, now_ns), answers.append
             )
             nodes.run()
@@ -927,7 +927,7 @@ def test_nothing_is_read_for_a_node_that_does_not_take_its_answers(monkeypatch: 
         for _ in range(2):
             answers: list[bytes] = []
             payload = encode_requests(SHARD, [request], now_ns)
-            leader.host.env.rpc.on_request(NodeId(3), FORWARD.number, payload, answers.append)
+            leader.server.env.rpc.on_request(NodeId(3), FORWARD.number, payload, answers.append)
             nodes.run()
             (reply,) = decode_replies(answers[0], [request])
             found.append((is_again(reply), type(reply.result)))
@@ -1046,7 +1046,9 @@ def test_what_is_forwarded_to_a_node_that_ends_is_answered() -> None:
     request = Request(0, Put(b"k", b"v"), slot_of(b"k"), now_ns + 5_000 * MS)
     answers: list[bytes] = []
     leader.engine.close()
-    leader.host.env.rpc.on_request(NodeId(3), FORWARD.number, encode_requests(SHARD, [request], now_ns), answers.append)
+    leader.server.env.rpc.on_request(
+        NodeId(3), FORWARD.number, encode_requests(SHARD, [request], now_ns), answers.append
+    )
     (reply,) = decode_replies(answers[0], [request])
     assert isinstance(reply.result, Unavailable)
     assert reply.result.definite
@@ -1082,10 +1084,10 @@ def test_impossible_slot_from_another_node_is_refused_and_leaks_nothing(slot: in
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
-        assert node.host is not None
+        assert node.server is not None
         answers: list[bytes] = []
         payload = encode_requests(SHARD, [Request(0, Put(b"k", b""), Slot(slot), 10**12)], 0)
-        node.host.env.rpc.on_request(NodeId(9), FORWARD.number, payload, answers.append)
+        node.server.env.rpc.on_request(NodeId(9), FORWARD.number, payload, answers.append)
         nodes.run()
         assert 1 == len(answers)
 
@@ -1096,9 +1098,9 @@ def test_unreadable_forwarded_payload_gets_an_answer(payload: bytes) -> None:
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
-        assert node.host is not None
+        assert node.server is not None
         answers: list[bytes] = []
-        node.host.env.rpc.on_request(NodeId(9), FORWARD.number, payload, answers.append)
+        node.server.env.rpc.on_request(NodeId(9), FORWARD.number, payload, answers.append)
         nodes.run()
         assert 1 == len(answers)
 

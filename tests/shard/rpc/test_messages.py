@@ -17,11 +17,11 @@ def test_every_rpc_is_served_and_survives_garbage() -> None:
     """Each request gets one outcome, and bytes that are no MessagePack are refused by every typed RPC."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
-    assert node.host is not None
+    assert node.server is not None
     for name, rpc in RPCS.items():
         for payload in (b"\xc1", *map(msgpack.encode, (None, -1, 2**64 - 1, "x", [], [[]], [-1], {}, {"shard": 1}))):
             outcomes: list[bytes | RaftCacheError] = []
-            node.host.env.rpc.on_request(NodeId(9), rpc.number, payload, outcomes.append)
+            node.server.env.rpc.on_request(NodeId(9), rpc.number, payload, outcomes.append)
             nodes.run()
             assert 1 == len(outcomes), name
             assert "does not serve" not in str(outcomes[0]), name

@@ -32,7 +32,7 @@ def test_a_watcher_ends_with_its_namespace() -> None:
     """It sees no other namespace, ends with its own, and cannot resume in a new one of the same name."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
-    namespaces = NamespaceAdmin(node.host)
+    namespaces = NamespaceAdmin(node.server)
     routes = SimpleNamespace(
         cluster=GATEWAY.routes.cluster,
         namespace=lambda name: node.engine.registry.metadata.namespaces.named(name).number,

@@ -29,7 +29,7 @@ def not_converged(world: World) -> list[str]:
         engine = node.engine
         if node.condemned:
             continue
-        if node.host is None:
+        if node.server is None:
             problems.append(f"node {node.node} is not up at the end")
         if engine is None:
             continue  # not taken in yet

@@ -144,7 +144,7 @@ class InvariantChecker:
         seen = self._seen.get(replica)
         return [each for _, each in seen.raft._configurations] if seen is not None else []
 
-    def standing(self, shard: ShardId) -> dict[ReplicaId, tuple[tuple[int, int], Configuration]]:
+    def last_known_logs(self, shard: ShardId) -> dict[ReplicaId, tuple[tuple[int, int], Configuration]]:
         """Returns, for each replica of the shard, the term and index of its last entry and its configuration, as of
         when it last ran.
         """
@@ -207,11 +207,11 @@ class InvariantChecker:
 
     def look(self, node: SimulatedNode) -> None:
         """Checks those replicas of the node that have changed since the last call."""
-        host = node.host
-        if host is None or host.engine is None or node.impostor:
+        server = node.server
+        if server is None or server.engine is None or node.impostor:
             return
         keys = self._keys
-        for replica_id, replica in host.engine.replicas.items():
+        for replica_id, replica in server.engine.replicas.items():
             raft = replica.raft
             log = raft.log
             key = (log.commit, log.last_index, log.last_term, log.applied, raft, raft.term, raft.role, replica.stopped)
@@ -508,7 +508,7 @@ class InvariantChecker:
             engine, wal = node.engine, self.wal_of(node)
             wals = [wal] if wal is not None else []
             if engine is not None and node.node in self._wals and node.node == self._turn:
-                wals += self._platter(node)
+                wals += self._recover_durable_log(node)
             for each in wals:
                 for replica in each.replicas():
                     log = each.log(replica)
@@ -534,7 +534,7 @@ class InvariantChecker:
             if problem:
                 self._fail("changes", replica, problem)
 
-    def _platter(self, node: SimulatedNode) -> list[Wal]:
+    def _recover_durable_log(self, node: SimulatedNode) -> list[Wal]:
         """Recovers the log that a power cut would leave on the node now, and checks that it holds what was promised.
         Returns it in a list, which is empty if it is unreadable.
         """

@@ -44,7 +44,7 @@ def heal_a_majority(world: World) -> int:
     for node in world.nodes.values():
         if node.node not in core and world.plan.left_out == "down":
             node.held_down = True
-            if node.host is not None:
+            if node.server is not None:
                 node.end("left out", "kill", 1)
     world.heal(core)
     probes = [Probe(world, shard) for shard in range(1, world.plan.shards + 1)]
@@ -105,7 +105,7 @@ def _somebody_can_win(shard: ShardId, core: frozenset[NodeId], world: World) -> 
     which it denies them, and it does not know itself that it is one. Only who is left out can help.
     """
     inside = {replica for node in core for replica in world.replicas_of(world.nodes[node])}
-    known = {replica: found for replica, found in world.checker.standing(shard).items() if replica in inside}
+    known = {replica: found for replica, found in world.checker.last_known_logs(shard).items() if replica in inside}
     for candidate, (end, configuration) in known.items():
         halves = [half for half in (configuration.voters, configuration.voters_outgoing) if half]
         votes = [sum(voter in known and known[voter][0] <= end for voter in half) for half in halves]

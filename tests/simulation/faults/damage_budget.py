@@ -109,7 +109,7 @@ class DamageBudget:
             node.disk.damage(path, content)
             offsets = [batch.header.offset for batch in lost if batch.path == path]
             self._world.note(node.node, f"damaged {path} {offsets[:1]}..{offsets[-1:]}")
-        self._world.checker.count("damage while it runs" if node.host is not None else "damage while it is down")
+        self._world.checker.count("damage while it runs" if node.server is not None else "damage while it is down")
         current = node.engine.wal._tail.current if node.engine is not None else None
         if current is not None and not node.disk.exists(current.path):
             # Else all that it writes from now on would be lost as well, which no budget has allowed.
@@ -132,12 +132,12 @@ class DamageBudget:
         return sorted(filter(node.disk.exists, self._wounds.get(node.node, ())))
 
     def _allows(self, node: SimulatedNode, files: Files, batches: list[_Batch], lost: list[_Batch]) -> bool:
-        platter = node.disk.survivor()
-        before = self._hard_states(node, platter)
+        durable = node.disk.survivor()
+        before = self._hard_states(node, durable)
         for path, content in files.items():
-            if platter.exists(path):
-                platter.damage(path, content)
-        after = self._hard_states(node, platter)
+            if durable.exists(path):
+                durable.damage(path, content)
+        after = self._hard_states(node, durable)
         if not after:
             return self._name == "beyond"
         gone = set(lost)
@@ -165,12 +165,12 @@ class DamageBudget:
             for entry in self._entries(node, lost)
         )
 
-    def _hard_states(self, node: SimulatedNode, platter: SimulatedDisk) -> list[tuple[int, int]]:
+    def _hard_states(self, node: SimulatedNode, durable: SimulatedDisk) -> list[tuple[int, int]]:
         """Returns the sequence number and watermark of each readable copy of the node's hard state."""
         found: list[tuple[int, int]] = []
         for copy, path in enumerate(hard_state_paths(LOG)):
             try:
-                table = _load(platter, path, copy, cluster=self._world.cluster, node=node.node)
+                table = _load(durable, path, copy, cluster=self._world.cluster, node=node.node)
             except UnsupportedVersion:
                 continue
             if table is not None:

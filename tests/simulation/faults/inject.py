@@ -99,17 +99,17 @@ def _do(world: World, fault: Fault) -> None:
         case "slow link":
             world.slow[_link(fault)] = fault.number * MS
 
-            def mend() -> None:
+            def restore_speed() -> None:
                 world.slow.pop(_link(fault), None)
 
-            world.after(fault.for_ms * MS, mend, kind=EventKind.FAULT)
+            world.after(fault.for_ms * MS, restore_speed, kind=EventKind.FAULT)
         case "crash all":
             for each in world.nodes.values():
-                if each.host is not None:
+                if each.server is not None:
                     each.end("the power fails everywhere", fault.how, fault.for_ms)
         case "lose" if node is not None:
             node.held_down, node.lost_ns = True, max(1, world.now_ns)
-            if node.host is not None:
+            if node.server is not None:
                 node.end("it is lost", "torn", 1)
         case "copy" if node is not None:
             node.copy = node.disk.survivor()
@@ -120,7 +120,7 @@ def _do(world: World, fault: Fault) -> None:
             world.budget.damage(node, target=target, kind=fault.how, draw=random.Random(fault.number))
         case _ if node is not None and fault.kind == "flip":
             _flip(node, fault)
-        case _ if node is not None and node.host is not None:
+        case _ if node is not None and node.server is not None:
             _do_to(node, fault)
 
 
@@ -136,7 +136,7 @@ def _clone(node: SimulatedNode, fault: Fault) -> None:
     impostor.impostor, impostor.disk = True, node.copy.survivor()
     impostor.disk.crash_error = Crashed
     world.impostors.append(impostor)
-    if fault.for_ms and node.host is not None:
+    if fault.for_ms and node.server is not None:
         node.end("a copy takes its place", "kill", fault.for_ms)
     impostor.restart()
 

@@ -420,11 +420,11 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
 
 
 def _settings(draw: random.Random, *, slow: bool) -> EngineSettings:
-    patience_ns = draw.choice([300, 1_000]) * MS
+    leader_timeout_ns = draw.choice([300, 1_000]) * MS
     # A timeout that no round trip keeps within elects nobody: the operator's mistake, and a seed without commands.
     election_timeout_ticks = 10 if slow else draw.choice([5, 5, 10])
     return EngineSettings(
-        leader_timeout_ns=patience_ns,
+        leader_timeout_ns=leader_timeout_ns,
         election_timeout_ticks=election_timeout_ticks,
         heartbeat_ticks=election_timeout_ticks // 5,
         quiesce_after_ticks=0,

@@ -104,7 +104,7 @@ def test_a_flipped_bit_in_the_newest_batch_is_survived_only_if_it_is_told_from_a
 
 
 @pytest.mark.parametrize("kind", DAMAGE)
-def test_damage_reaches_the_platter(kind: str) -> None:
+def test_damage_reaches_durable_storage(kind: str) -> None:
     """A power cut does not undo it."""
     draw = Random(kind)
     disk = SimulatedDisk(draw)

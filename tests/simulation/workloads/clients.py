@@ -82,7 +82,7 @@ def visit(world: World, node: SimulatedNode) -> None:
     """Reads every key and writes one through `node`, which was a leader a moment ago and may not know that it was
     replaced.
     """
-    if node.host is not None:
+    if node.server is not None:
         for key in KEYS:
             _ask(world, Event(VISITOR, "get", key, None, world.now_ns), Get(key), node, lambda ok: None)
         key, value = KEYS[world.now_ns // MS % len(KEYS)], b"%d.%d" % (VISITOR, len(world.history.events))
@@ -105,13 +105,13 @@ class _Sink:
         self._world = world
         self._event = event
         self._node = node
-        self._life = node.generation
+        self._generation = node.generation
         self._done = done
         self._over = False
         self._newest = world.checker.newest(world.shard_of(event.key))
 
     def deliver(self, replies: list[Reply]) -> None:
-        if self._over or self._node.generation != self._life:
+        if self._over or self._node.generation != self._generation:
             return
         self._over = True
         [reply] = replies

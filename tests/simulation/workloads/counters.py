@@ -158,12 +158,12 @@ class SingleReplySink:
         self, node: SimulatedNode, generation: int, done: Callable[[Result | RaftCacheError | None], None]
     ) -> None:
         self._node = node
-        self._life = generation
+        self._generation = generation
         self._done = done
         self._over = False
 
     def deliver(self, replies: list[Reply]) -> None:
-        if not self._over and self._node.generation == self._life:
+        if not self._over and self._node.generation == self._generation:
             self._over = True
             [reply] = replies
             if reply.index and not isinstance(reply.result, RaftCacheError):

@@ -88,9 +88,9 @@ class ExpiryWorkload(Feature):
             story.misses += 1
             self.world.checker.count("expired keys missed")
             self.world.after(0, partial(self._check_log, story))
-            for since_ns, life_ms in story.promises:
-                if (passed_ms := self.shard_time_passed_ms(put.key, since_ns)) < life_ms:
-                    self.world.fail("expired early", f"{put.key!r} is gone after {passed_ms} of {life_ms} ms")
+            for since_ns, ttl_ms in story.promises:
+                if (passed_ms := self.shard_time_passed_ms(put.key, since_ns)) < ttl_ms:
+                    self.world.fail("expired early", f"{put.key!r} is gone after {passed_ms} of {ttl_ms} ms")
         if story.misses == MISSES:
             self.later(100, self._write)
         else:

@@ -101,7 +101,7 @@ class JobWorkload(Feature):
         metadata = newest_metadata(world)
         for node in world.nodes.values():
             listed = metadata.nodes.get(node.node)
-            if node.host is not None and node.host.cluster is None:
+            if node.server is not None and node.server.cluster is None:
                 self._joiner.take_in(through, node)
             elif world.ends and listed is None and node.engine is not None and node is not through:
                 node.condemned = "it was removed"

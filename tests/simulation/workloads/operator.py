@@ -68,7 +68,7 @@ class Operator:
         if not members:
             return
         through = draw.choice(members)
-        strangers = [n for n in world.nodes.values() if n.host is not None and n.host.cluster is None]
+        strangers = [n for n in world.nodes.values() if n.server is not None and n.server.cluster is None]
         if strangers and draw.random() < 0.5:
             self.take_in(through, draw.choice(strangers))
         elif draw.random() < 0.4:
@@ -84,8 +84,8 @@ class Operator:
                 continue
             for stranger in self._world.nodes.values():
                 if (
-                    stranger.host is not None
-                    and stranger.host.cluster is None
+                    stranger.server is not None
+                    and stranger.server.cluster is None
                     and stranger.node in engine.metadata.nodes
                 ):
                     self.take_in(through, stranger)
@@ -93,8 +93,8 @@ class Operator:
 
     def take_in(self, through: SimulatedNode, stranger: SimulatedNode) -> None:
         """Joins `stranger` to the cluster through the member `through`, as `raftcache node join` does."""
-        assert stranger.host is not None
-        entry = stranger.host.entry
+        assert stranger.server is not None
+        entry = stranger.server.entry
         engine = through.engine
         assert engine is not None
 

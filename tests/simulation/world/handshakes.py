@@ -34,8 +34,8 @@ class _Heard:
 
     received_bytes_at_conflict = -1
 
-    def __init__(self, speaker: SimulatedNode, life: int) -> None:
-        self.boot_id = life
+    def __init__(self, speaker: SimulatedNode, boot_id: int) -> None:
+        self.boot_id = boot_id
         self._speaker, self._process = speaker, speaker.generation
 
     @property
@@ -62,10 +62,10 @@ class Handshakes:
             last_seen=self._handler.book.last_seen,
         )
 
-    def begin_life(
-        self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+    def begin_boot(
+        self, boot_ids: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        self.local.boot_ids, self.local.durable, self.local.feature_level = lives, durable, feature_level
+        self.local.boot_ids, self.local.durable, self.local.feature_level = boot_ids, durable, feature_level
 
     def set_cluster(self, cluster: ClusterId) -> None:
         self.local.set_cluster(cluster)
@@ -103,7 +103,7 @@ class Handshakes:
         self._handler.on_connected(speaker.node, identity.address)
         return True
 
-    def end_as_copy(self, by: NodeId, life: int) -> None:
+    def end_as_copy(self, by: NodeId, boot_id: int) -> None:
         """Ends this process, because the node `by` has found its data directory to be a stale copy. Unless it is an
         impostor, that is a violation.
         """
@@ -111,7 +111,7 @@ class Handshakes:
         owner.world.checker.count("copies found out")
         if not owner.impostor:
             owner.world.fail("taken for a copy", f"node {owner.node} is not known to others any more")
-        self._handler.on_stale_copy("a copy", by, life)
+        self._handler.on_stale_copy("a copy", by, boot_id)
 
 
 def all_know_better(copy: SimulatedDisk, node: SimulatedNode) -> bool:
@@ -128,8 +128,8 @@ def all_know_better(copy: SimulatedDisk, node: SimulatedNode) -> bool:
     ended = data.boot_ids._ended
     # Not by `lived`, which may be what is broken.
     return all(
-        life != 0 and (life not in ended or log > ended[life][0] or votes > ended[life][1])
-        for life, log, votes in known
+        boot_id != 0 and (boot_id not in ended or log > ended[boot_id][0] or votes > ended[boot_id][1])
+        for boot_id, log, votes in known
     )
 
 

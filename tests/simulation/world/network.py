@@ -90,12 +90,12 @@ class SimulatedNetwork:
 
         def answer(outcome: bytes | RaftCacheError) -> None:
             nonlocal answered
-            if not answered and owner.generation == generation and owner.host is not None:
+            if not answered and owner.generation == generation and owner.server is not None:
                 answered = True
                 on_reply(outcome)
 
         def arrive(peer: SimulatedNode) -> None:
-            assert peer.host is not None
+            assert peer.server is not None
             if not peer.hears(owner, generation):
                 return
 
@@ -106,7 +106,7 @@ class SimulatedNetwork:
                     outcome = reply if isinstance(reply, bytes) else decode_error(data)
                     world.deliver(peer.node, owner.node, data, lambda _: answer(outcome))
 
-            peer.host.env.rpc.on_request(owner.node, kind, payload, respond)
+            peer.server.env.rpc.on_request(owner.node, kind, payload, respond)
 
         if node not in world.nodes or not self.connected(node):
             world.after(MS, lambda: answer(Unavailable(f"node {node} is not connected")), node=owner)
@@ -140,7 +140,7 @@ class SimulatedNetwork:
 
         def done(ok: bool) -> None:
             nonlocal over
-            if not over and owner.generation == generation and owner.host is not None:
+            if not over and owner.generation == generation and owner.server is not None:
                 over = True
                 on_done(ok)
 
@@ -155,8 +155,8 @@ class SimulatedNetwork:
             return
 
         def arrive(peer: SimulatedNode) -> None:
-            assert peer.host is not None
-            engine = peer.host.engine
+            assert peer.server is not None
+            engine = peer.server.engine
             if engine is None or not peer.hears(owner, generation):
                 world.deliver(peer.node, owner.node, b"refused", lambda _: done(False))
                 return
@@ -191,10 +191,10 @@ class SimulatedNetwork:
         return False
 
     def enable_membership(
-        self, lives: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
+        self, boot_ids: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
         if self._owner.handshakes is not None:
-            self._owner.handshakes.begin_life(lives, durable, feature_level)
+            self._owner.handshakes.begin_boot(boot_ids, durable, feature_level)
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
         world, owner, generation = self._world, self._owner, self._owner.generation

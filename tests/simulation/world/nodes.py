@@ -117,7 +117,7 @@ class SimulatedNode:
         self.clock = SimulatedClock(world, 1_000_000 + 77_000 * node, speed_percent)
         self.generation = 0
         """Grows by one at each start and each end of a process, so that events of an ended process can be dropped."""
-        self.host: Node | None = None
+        self.server: Node | None = None
         self.network: SimulatedNetwork | None = None
         self.random = random.Random(f"node {world.seed} {node}")
         self.paused_until = 0
@@ -151,7 +151,7 @@ class SimulatedNode:
     @property
     def engine(self) -> Engine | None:
         """The running engine, if there is one."""
-        return self.host.engine if self.host is not None else None
+        return self.server.engine if self.server is not None else None
 
     def has_work(self) -> bool:
         """Whether a turn now would have something to do."""
@@ -194,8 +194,8 @@ class SimulatedNode:
         entry = NodeMetadata(
             self.node, f"n{self.node}", address, address, address, **world.plan.site_of(self.node)._asdict()
         )
-        self.host = Node(env, home, entry=entry, version="simulated", build="interpreted")
-        self.host.open()
+        self.server = Node(env, home, entry=entry, version="simulated", build="interpreted")
+        self.server.open()
         world.note(self.node, "start")
         self._tick_later(self.random.randrange(self.tick_ns))
 
@@ -211,7 +211,7 @@ class SimulatedNode:
         """The process ends, or the machine's power; it is started again after `for_ms`."""
         world = self.world
         self.generation += 1
-        self.host = None
+        self.server = None
         self.network = self.handshakes = None
         self.armed, self.armed_skip = "", 0
         self.ends_how, self.ends_for_ms = "kill", RESTART_MS
@@ -227,16 +227,16 @@ class SimulatedNode:
 
     def restart(self) -> None:
         """Starts a new process, unless one is running or the node must stay down, and handles a start that fails."""
-        if self.host is not None or self.held_down or self.condemned:
+        if self.server is not None or self.held_down or self.condemned:
             return
         try:
             self.start()
         except IdentityMismatch as known:
-            self.host = None
+            self.server = None
             self.condemned = str(known)
             self.disk.kill()
         except (Corruption, UnsupportedVersion) as damage:
-            self.host = None
+            self.server = None
             if self.world.plan.may_refuse():
                 # As it should: it may have promised what it no longer knows.
                 self.condemned = str(damage)
@@ -288,9 +288,9 @@ class SimulatedNode:
         # First, so that a tick that ends the process does not end its successor's.
         self._tick_later(self.tick_ns)
         # Not `host.tick`: what the engine raises is a finding here, and no reason to end the process.
-        if self.host is not None and self.host.engine is not None:
-            self._quiescence.check(self.host.engine)
-            self.host.engine.tick()
+        if self.server is not None and self.server.engine is not None:
+            self._quiescence.check(self.server.engine)
+            self.server.engine.tick()
 
     def hears(self, speaker: SimulatedNode, process: int) -> bool:
         """Returns whether this node's handshake admits the process of `speaker` with the generation `process`."""

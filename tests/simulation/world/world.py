@@ -195,7 +195,7 @@ class World:
     # --- Network ------------------------------------------------------------------------------------------------------
 
     def connected(self, a: NodeId, b: NodeId) -> bool:
-        return (a, b) not in self.cuts and self.nodes[b].host is not None
+        return (a, b) not in self.cuts and self.nodes[b].server is not None
 
     def copies(self, a: NodeId, b: NodeId) -> int:
         """Draws how often a message from `a` to `b` arrives: 0, 1 or 2 times."""
@@ -222,7 +222,7 @@ class World:
         target = self.nodes[b]
 
         def arrive() -> None:
-            if target.host is not None and (a, b) not in self.cuts:
+            if target.server is not None and (a, b) not in self.cuts:
                 function(target)
 
         self._trace.update(_STAMP.pack(delay_ns, len(data), crc32(data), a << 8 | b))
@@ -279,7 +279,7 @@ class World:
         """Delivers a client's request to the node: at once, or when its pause ends, or never if its process ends
         first.
         """
-        host = node.host
+        host = node.server
         assert host is not None, "clients turn to nodes that run"
         self.after(0, lambda: host.submit([request], sink), kind=EventKind.CLIENT, node=node)
 
@@ -288,7 +288,7 @@ class World:
         return [
             node
             for node in self.nodes.values()
-            if node.host is not None and (not self.healed or node.node in self.healed)
+            if node.server is not None and (not self.healed or node.node in self.healed)
         ]
 
     def shard_of(self, key: bytes) -> ShardId:
@@ -310,15 +310,15 @@ class World:
         for node in self.nodes.values():
             node.start()
         first = [node for node in self.nodes.values() if node.node <= self.plan.nodes]
-        entries = [node.host.entry for node in first if node.host is not None]
+        entries = [node.server.entry for node in first if node.server is not None]
         plan = initial_metadata(self.cluster, entries, self.plan.shards)
         plan = replace(plan, settings=self.plan.cluster_settings())
         self._slot_table = plan.slot_table()
         for node in first:
-            assert node.host is not None
-            for _ in node.host.init_steps(plan):
+            assert node.server is not None
+            for _ in node.server.init_steps(plan):
                 continue
-            assert node.host.engine is not None, "init failed"
+            assert node.server.engine is not None, "init failed"
             self.checker.look(node)
 
     def heal(self, core: frozenset[NodeId]) -> None:

@@ -10,7 +10,7 @@ from raftcache.storage.state import incoming_snapshot
 from raftcache.storage.state.checkpoints import CheckpointDraft
 from raftcache.storage.state.store import CheckpointFailed, CheckpointResult
 from tests.framework.processes.cluster import wait_until
-from tests.framework.storage.state_driver import FIRST, PATIENCE_SECONDS, UNPACED, Home, Replica, transfer, verified
+from tests.framework.storage.state_driver import FIRST, TIMEOUT_SECONDS, UNPACED, Home, Replica, transfer, verified
 
 
 def pair(home: Home, follow_bytes_min: int = 1) -> tuple[Replica, Replica]:
@@ -65,7 +65,7 @@ def test_sender_waits_for_a_slow_disk_and_the_loop_does_not(tmp_path: Path, monk
     home, answers = Home.lmdb(tmp_path), threading.Event()
     sender, receiver = pair(home)
     in_time: list[bool] = []
-    monkeypatch.setattr(CheckpointDraft, "_sync", lambda *_: in_time.append(answers.wait(PATIENCE_SECONDS)))
+    monkeypatch.setattr(CheckpointDraft, "_sync", lambda *_: in_time.append(answers.wait(TIMEOUT_SECONDS)))
     monkeypatch.setattr(incoming_snapshot, "SYNC_EVERY_BYTES", 1000)
     monkeypatch.setattr(incoming_snapshot, "UNSYNCED_BYTES_MAX", 2000)
     source = sender.store.open_checkpoint_for_read(FIRST)

@@ -17,7 +17,7 @@ def fill(wire: Wire, count: int, prefix: str = "k") -> list[bytes]:
 
 
 def tables(servers: RedisServers) -> list[KeyTable]:
-    replicas = [each for node in servers.nodes for each in node.host.engine.replicas.values()]
+    replicas = [each for node in servers.nodes for each in node.server.engine.replicas.values()]
     return [each.machine.table for each in replicas if each.shard]
 
 
@@ -52,7 +52,7 @@ def test_a_database_evicts_also_after_a_flush() -> None:
 def test_a_node_that_missed_a_flush_serves_the_new_database(command: str, reply: object) -> None:
     """The node was cut off, and still has the old namespace number."""
     servers = RedisServers(4)
-    late = next(node for node in servers.nodes if 0 not in node.host.engine.replicas)
+    late = next(node for node in servers.nodes if 0 not in node.server.engine.replicas)
     wire = servers.connect(next(node for node in servers.nodes if node is not late))
     fill(wire, 5)
     servers.nodes.isolate(late)

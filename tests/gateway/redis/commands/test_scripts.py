@@ -77,7 +77,7 @@ def test_scripts_count_once_when_their_leader_dies() -> None:
     servers = RedisServers()
     wire, leader = servers.connect(), next(node for node in servers.nodes if node.leads())
     name = wire.call([b"SCRIPT", b"LOAD", COUNT.encode()]).decode()
-    handlers, unsent = leader.host.relay.handlers, []
+    handlers, unsent = leader.server.relay.handlers, []
     on_call = handlers[b"redis.leader_call"]
     handlers[b"redis.leader_call"] = lambda message, _: on_call(message, unsent.append)
     wire.send(*[f"EVALSHA {name} 1 n"] * 20)

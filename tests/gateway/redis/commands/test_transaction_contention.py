@@ -59,7 +59,7 @@ def test_a_latch_that_is_not_released_expires() -> None:
     request = Request(
         None, OptimisticCommit(slot, [], []), slot, ends_ns, local_only=True, latch=Latch({b"n"}, ends_ns)
     )
-    leader.host.submit([request], CallbackSink(lambda _: None))
+    leader.server.submit([request], CallbackSink(lambda _: None))
     assert [b"0", 1] == wire.pipeline("GET n", "INCR other")
     assert leader.clock.monotonic_ns() < ends_ns
     assert 1 == wire.call("INCR n")
@@ -86,7 +86,7 @@ def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: 
         for key in PAIR
     ]
     commit = Request(None, OptimisticCommit(slot_of(PAIR[0]), [], changes, b"", namespace), slot_of(PAIR[0]), 1 << 62)
-    node.host.submit([commit], CallbackSink(lambda _: None))
+    node.server.submit([commit], CallbackSink(lambda _: None))
     for _ in range(50):
         servers.nodes.ask(node, Append(large[0], b"x", namespace=namespace), run=False)
     while node.scheduler.step():

@@ -14,14 +14,14 @@ from raftcache.gateway.redis.execution.command_table import STEP_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.statemachine.model.limits import KvLimits
-from tests.framework.gateway.redis_servers import PATIENT, RedisServers, Wire, Words
+from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire, Words
 
 PAGE = bytes(10_000)
 SMALL = (
     KvLimits(transaction_bytes_max=50_000),
     GatewaySettings(batch_reply_bytes_max=100_000, in_flight_bytes_max=200_000),
 )
-PAUSING = replace(PATIENT, turn_ns=0)
+PAUSING = replace(LONG_DEADLINE, turn_ns=0)
 """The Redis server pauses after every step."""
 
 

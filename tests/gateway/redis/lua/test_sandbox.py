@@ -16,7 +16,7 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired
 from raftcache.gateway.redis.lua.child_process import LuaProcess
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
-from tests.framework.gateway.redis_servers import COUNT, PATIENT, RedisServers, Wire, script
+from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisServers, Wire, script
 
 LONG = pytest.mark.long
 LOOP = "function() while true do end end"
@@ -31,7 +31,7 @@ PROBE = script(
 
 @pytest.fixture(scope="module")
 def wire() -> Wire:
-    return RedisServers(settings=replace(PATIENT, script_memory_bytes=16 << 20)).connect()
+    return RedisServers(settings=replace(LONG_DEADLINE, script_memory_bytes=16 << 20)).connect()
 
 
 @pytest.mark.slow

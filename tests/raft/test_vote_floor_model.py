@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.framework.raft.limbo_model import Violation, explore, repair_all
+from tests.framework.raft.vote_floor_model import Violation, explore, repair_all
 from tests.simulation.zoo import broken
 
 
