@@ -12,9 +12,9 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
-from redis import Connection, ConnectionPool
+from redis import Connection, SSLConnection
 from redis.exceptions import AuthenticationError, InvalidResponse, NoPermissionError, RedisError, ResponseError
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -127,33 +127,44 @@ def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
 
     Raises: `CliError`.
     """
-    _check_url(url)
-    pool = ConnectionPool.from_url(
-        url,
-        password=os.environb.get(b"REDISCLI_AUTH"),  # A password in the URL takes precedence.
-        protocol=2,
-        socket_timeout=timeout,
-        socket_connect_timeout=timeout,
-    )
+    parts = _split_url(url)
+    password = unquote_to_bytes(parts.password or "") or os.environb.get(b"REDISCLI_AUTH")
+    options: dict[str, Any] = {
+        "host": parts.hostname,
+        "port": parts.port or 6379,
+        "db": int(parts.path.lstrip("/") or 0),
+        "username": unquote_to_bytes(parts.username) if parts.username and password else None,
+        "password": password,
+        "protocol": 2,
+        "driver_info": None,  # No CLIENT SETINFO, a failed call before Redis 7.2 (redis/redis-py#3085).
+        "socket_timeout": timeout,
+        "socket_connect_timeout": timeout,
+    }
+    connection = (SSLConnection if parts.scheme == "rediss" else Connection)(**options)
     try:
-        connection = pool.get_connection()
+        connection.connect()  # type: ignore[no-untyped-call] # redis-py leaves it untyped
     except RedisError as error:
         raise _to_cli_error(error) from None
     try:
         yield RedisSource(connection)
     finally:
-        pool.disconnect()
+        connection.disconnect()  # type: ignore[no-untyped-call] # and this one
 
 
-def _check_url(url: str) -> None:
-    """Raises `CliError` for a malformed URL. redis-py would take a mistyped database for 0, and no host for localhost."""
+def _split_url(url: str) -> SplitResult:
+    """Returns the parts of a Redis URL. Raises: `CliError` if it is malformed.
+
+    redis-py's own parser takes a mistyped database for 0 and no host for localhost, and garbles a password that is not
+    UTF-8.
+    """
     try:
         parts = urlsplit(url)
-        valid = parts.hostname and parts.port != 0 and re.fullmatch(r"/?[0-9]{0,9}", parts.path)
+        valid = (parts.hostname or "").encode("idna") and parts.port != 0 and re.fullmatch(r"/?[0-9]{0,9}", parts.path)
     except ValueError:
         valid = None
     if not valid or parts.query or parts.fragment:
         raise CliError("write the URL as redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]", code=ExitCode.USAGE)
+    return parts
 
 
 def _to_cli_error(error: RedisError) -> CliError:

@@ -1,7 +1,8 @@
-"""What `raftcache import redis://` refuses before it reads a key. Real imports are tested beside the Redis gateway."""
+"""What `raftcache import redis://` sends and refuses before it reads a key. Real imports are tested beside the Redis gateway."""
 
 import socket
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from click.testing import CliRunner
@@ -11,7 +12,9 @@ from raftcache.cli.data.redis_source import open_source
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 
 
-@pytest.mark.parametrize("rest", ["host/x", "host/1x", "host/1/2", "host/-1", "host:port/1", "host/1?db=2", "/1"])
+@pytest.mark.parametrize(
+    "rest", ["host/x", "host/1x", "host/1/2", "host/-1", "host:port/1", "host/1?db=2", "/1", "a..b"]
+)
 def test_a_malformed_url_is_refused(rest: str) -> None:
     """redis-py alone would read another database or host than the one that was meant."""
     with pytest.raises(CliError, match="write the URL as") as raised, open_source(f"redis://{rest}", 1.0):
@@ -36,3 +39,35 @@ def test_a_missing_library_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> N
         monkeypatch.delitem(sys.modules, f"raftcache.cli.data.{module}", raising=False)
     result = CliRunner().invoke(main, ["import", "redis://localhost", "--endpoints", "127.0.0.1:1"])
     assert (ExitCode.FAILURE, True) == (result.exit_code, "pip install '.[redis]'" in result.output)
+
+
+def received_by(listener: socket.socket) -> bytes:
+    """Accepts one connection, replies OK to each command, and returns all that the client has sent."""
+    received = b""
+    with listener.accept()[0] as connection:
+        while data := connection.recv(4096):
+            received += data
+            connection.sendall(b"+OK\r\n" * data.count(b"*"))
+    return received
+
+
+@pytest.mark.parametrize(
+    ("login", "expected"),
+    [
+        ("", b""),
+        ("reader@", b""),
+        (":%FF%23@", b"*2\r\n$4\r\nAUTH\r\n$2\r\n\xff#\r\n"),
+        ("%FE:p@", b"*3\r\n$4\r\nAUTH\r\n$1\r\n\xfe\r\n$1\r\np\r\n"),
+    ],
+)
+def test_connecting_sends_only_the_login_of_the_url(
+    monkeypatch: pytest.MonkeyPatch, login: str, expected: bytes
+) -> None:
+    """A password need not be UTF-8. No CLIENT SETINFO is sent, which an old or restricted Redis counts as an error."""
+    monkeypatch.delenv("REDISCLI_AUTH", raising=False)
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as server:
+        listener.settimeout(10.0)
+        received = server.submit(received_by, listener)
+        with open_source(f"redis://{login}127.0.0.1:{listener.getsockname()[1]}", 10.0):
+            pass
+        assert expected == received.result()
