@@ -29,10 +29,14 @@ async def dial(loop: asyncio.AbstractEventLoop, host: str, port: int, *, failed_
     task = asyncio.current_task()
     assert task is not None, "a coroutine runs in a task"
     cancellations = task.cancelling()
-    # The families alternate already. If the library reordered them, it could undo the rotation.
-    connected = await aiohappyeyeballs.start_connection(
-        addresses, happy_eyeballs_delay=ATTEMPT_DELAY_SECONDS, interleave=0, loop=loop
-    )
+    try:
+        # The families alternate already. If the library reordered them, it could undo the rotation.
+        connected = await aiohappyeyeballs.start_connection(
+            addresses, happy_eyeballs_delay=ATTEMPT_DELAY_SECONDS, interleave=0, loop=loop
+        )
+    except RuntimeError as error:
+        # uvloop may take a new descriptor for that of a closed transport (MagicStack/uvloop#653).
+        raise OSError(str(error)) from error
     if task.cancelling() > cancellations:
         # The library swallows a cancellation that arrives while it waits for the losing attempts to end.
         connected.close()

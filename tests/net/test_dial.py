@@ -62,3 +62,13 @@ async def test_a_cancellation_while_the_losing_attempts_end_is_not_lost(monkeypa
     with pytest.raises(asyncio.CancelledError):
         await dialing
     assert {-1} == {each.fileno() for each in sockets}
+
+
+async def test_a_runtime_error_of_the_event_loop_is_a_failed_attempt(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Callers retry only after an `OSError`, and uvloop may raise `RuntimeError` (MagicStack/uvloop#653)."""
+
+    async def connect(sock: socket.socket, address: tuple[str, int]) -> None:
+        raise RuntimeError("File descriptor 9 is used by transport")
+
+    with pytest.raises(OSError, match="used by transport"):
+        await dial.dial(fake_network(monkeypatch, connect), "several.test", 1)
