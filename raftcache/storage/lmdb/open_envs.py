@@ -33,7 +33,7 @@ class OpenEnvironments:
     def __init__(self, open_max: int, on_many: Callable[[], None] | None = None) -> None:
         """Allows `open_max` open environments; only those that are being copied may exceed it.
 
-        `on_many` is called once, when space has to be made and more than `KEPT_OPEN` environments stay open.
+        `on_many` is called once, as soon as more than `KEPT_OPEN` environments are open.
         """
         self._on_many = on_many
         self._open_max = open_max
@@ -44,15 +44,15 @@ class OpenEnvironments:
         if len(self._queue) >= self._open_max:
             self.suspend_one()
         self._queue[state] = None
+        if self._on_many is not None and len(self._queue) > KEPT_OPEN:
+            self._on_many()
+            self._on_many = None
 
     def suspend_one(self) -> None:
         """Suspends an environment that was not used recently, to free file descriptors for one more."""
         count = len(self._queue)
         # In the second round none has been used since.
         self._suspend(down_to=min(count, self._open_max) - 1, looks=2 * count)
-        if self._on_many is not None and len(self._queue) > KEPT_OPEN:
-            self._on_many()
-            self._on_many = None
 
     def remove(self, state: Suspendable) -> None:
         """Stops tracking an environment that was closed for good."""

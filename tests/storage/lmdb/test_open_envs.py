@@ -100,3 +100,18 @@ def test_closed_state_is_not_reopened(states: list[LmdbRecords], synced: bool) -
     with pytest.raises(StateLost):
         states[0].get(b"k")
     assert 0 == files_open(states[0].directory)
+
+
+def test_many_open_states_are_reported_once_and_below_the_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Sweeps close and reopen states from `KEPT_OPEN` on, however many file descriptors the process may have."""
+    monkeypatch.setattr(open_envs, "KEPT_OPEN", 2)
+    made: list[LmdbRecords] = []
+    reported_after: list[int] = []
+    queue = OpenEnvironments(100, lambda: reported_after.append(len(made)))
+    with ExitStack() as stack:
+        for number in range(5):
+            made.append(LmdbRecords(tmp_path / str(number), LmdbConfig(map_bytes=1 << 20, open_states=queue)))
+            stack.callback(made[-1].close, synced=False)
+    assert [2] == reported_after
