@@ -101,6 +101,8 @@ class NodeStatus(Struct, kw_only=True):
     """The bytes that the node can store before it refuses writes."""
     write_refusal: str
     """Why the node refuses writes for lack of disk space or memory, or "" if it accepts them."""
+    disk_full: bool
+    """Whether `write_refusal` is about the disk. Otherwise it is about the memory."""
     log_damage: str
     """A message if the node is repairing its write-ahead log; otherwise ""."""
     log_latency_ms: int
@@ -141,6 +143,7 @@ def node_status(
         election_timeout_ms=env.settings.election_timeout_ticks * env.settings.tick_ns // MS,
         free_bytes=engine.space_guard.free_bytes(),
         write_refusal=engine.space_guard.write_refusal,
+        disk_full=bool(engine.space_guard.disk_low),
         log_damage=engine.log_repair.problem,
         log_latency_ms=latency.current_ns() // MS,
         advertised_log_latency_ms=latency.report().current_ns // MS,

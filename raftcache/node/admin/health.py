@@ -122,8 +122,8 @@ def _node_findings(node: NodeId, name: str, status: NodeStatus) -> Iterator[Find
     be opened.
     """
     found: list[tuple[str, str]] = []
-    if refusing := status.write_refusal:
-        found.append(("memory_full" if refusing.startswith("the memory") else "disk_full", refusing))
+    if status.write_refusal:
+        found.append(("disk_full" if status.disk_full else "memory_full", status.write_refusal))
     if status.log_damage:
         found.append(("log_damaged", status.log_damage))
     # A newer release may report codes that this one does not know.
