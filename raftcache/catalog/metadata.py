@@ -260,7 +260,10 @@ class ClusterMetadata:
         Raises: `UnsupportedVersion` if the document has a feature level that this release does not know; `ValueError`
         if it is malformed.
         """
-        level = json.decode(data, type=_Header).format
+        try:
+            level = json.decode(data, type=_Header).format
+        except RecursionError as error:
+            raise ValueError("the JSON is nested too deeply") from error
         if level > NEWEST:
             raise UnsupportedVersion(
                 f"the cluster has feature level {level}, and this release knows up to {NEWEST}: upgrade this node"

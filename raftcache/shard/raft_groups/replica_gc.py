@@ -96,7 +96,7 @@ class ReplicaGc:
 def led_groups(registry: ReplicaRegistry, shards: list[ShardId]) -> list[GroupMembers]:
     """Returns the members of those of `shards` that this node leads. It serves the RPC `GROUP_MEMBERS`."""
     groups = []
-    for shard in shards:
+    for shard in sorted(set(shards)):
         replica = registry.local(shard)
         if replica is not None and replica.is_leader:
             raft = replica.raft

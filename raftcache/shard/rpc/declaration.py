@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final, Generic, TypeVar, cast
 
-from msgspec import DecodeError, msgpack
+from msgspec import DecodeError, msgpack, to_builtins
 
 if TYPE_CHECKING:
     from typing_extensions import TypeForm
@@ -30,13 +30,31 @@ ResponseT = TypeVar("ResponseT")
 _declared_numbers: set[int] = set()
 
 
+def _encode(value: object) -> bytes:
+    """Returns `value` as MessagePack. Text that is not valid Unicode is sent with backslash escapes."""
+    try:
+        return msgpack.encode(value)
+    except UnicodeEncodeError:
+        # A file name that is not UTF-8 holds surrogates, and status reports and settings name files.
+        return msgpack.encode(_escape_surrogates(to_builtins(value, builtin_types=(bytes,))))
+
+
+def _escape_surrogates(value: object) -> object:
+    """Returns a copy of nested lists, tuples and dicts in which each surrogate in a string is a backslash escape."""
+    if isinstance(value, str):
+        return value.encode(errors="backslashreplace").decode()
+    if isinstance(value, dict):
+        return {_escape_surrogates(key): _escape_surrogates(item) for key, item in value.items()}
+    return [_escape_surrogates(item) for item in value] if isinstance(value, list | tuple) else value
+
+
 class MessageCodec(Generic[T]):
     """Encodes and decodes the values of one type, which is the request or the response of an RPC."""
 
     def __init__(self, message_type: TypeForm[T], bytes_max: int | None) -> None:
         is_raw = cast("object", message_type) is bytes
         # `bytes(value)` returns a `bytes` object itself, without a copy.
-        self.encode = cast("Callable[[T], bytes]", bytes if is_raw else msgpack.Encoder().encode)
+        self.encode = cast("Callable[[T], bytes]", bytes if is_raw else _encode)
         self._decode = cast("Callable[[bytes], T]", bytes if is_raw else msgpack.Decoder(message_type).decode)
         self._bytes_max = bytes_max
 

@@ -30,7 +30,7 @@ OnResponse = Callable[[ResponseT | RaftCacheError], None]
 
 _RawHandler = Callable[[NodeId, bytes, OnResponse[bytes]], None]
 
-_BAD_CONTENT: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, struct.error)
+_BAD_CONTENT: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError, struct.error)
 """The exceptions that a handler raises when a well-typed request holds nonsense, such as bytes that it cannot parse."""
 
 

@@ -5,8 +5,10 @@ from msgspec import msgpack
 
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.ids import NodeId
+from raftcache.node.status import NODE_STATUS
 from raftcache.shard.raft_groups.replica_gc import led_groups
 from raftcache.shard.rpc import messages
+from raftcache.shard.rpc.bootstrap import INIT_NODE, JOIN_CLUSTER
 from raftcache.shard.rpc.declaration import Rpc
 from tests.framework.nodes.cluster import SHARD, InProcessCluster
 
@@ -38,3 +40,29 @@ def test_only_a_leader_reports_the_members_of_its_group(is_leader: bool) -> None
     node = leader if is_leader else next(other for other in nodes if other is not leader)
     voters = sorted(leader.replica().raft.configuration.voters)
     assert ([voters] if is_leader else []) == [group.members for group in led_groups(node.engine.registry, [SHARD])]
+
+
+def test_a_shard_that_is_named_many_times_is_reported_once() -> None:
+    """A request of a megabyte must not make the node build a million reports."""
+    node = InProcessCluster(1).lead()
+    assert [SHARD] == [group.shard for group in led_groups(node.engine.registry, [SHARD] * 3)]
+
+
+def test_a_status_that_names_a_file_in_another_encoding_arrives() -> None:
+    """A node whose status cannot be sent would count as down. Python gives such a file name with surrogates."""
+    node = InProcessCluster(1).lead()
+    status = node.server.status()
+    status.log_damage, status.findings.notices = "/caf\udce9/log", {"/caf\udce9/é": "quarantined_data"}
+    received = NODE_STATUS.response.decode(NODE_STATUS.response.encode(status))
+    assert "/caf\\udce9/log" == received.log_damage
+    assert {"/caf\\udce9/é": "quarantined_data"} == received.findings.notices
+    assert status.replicas == received.replicas
+
+
+@pytest.mark.parametrize(("rpc", "epoch"), [(INIT_NODE, b""), (JOIN_CLUSTER, bytes(8))])
+def test_endlessly_nested_metadata_is_refused(rpc: Rpc[bytes, None], epoch: bytes) -> None:
+    """A node of no cluster may send these two RPCs, so they must not raise whatever they carry."""
+    node = InProcessCluster(1).lead()
+    outcomes: list[bytes | RaftCacheError] = []
+    node.server.env.rpc.on_request(NodeId(9), rpc.number, epoch + b'{"x":' + b"[" * 100_000, outcomes.append)
+    assert [True] == [isinstance(outcome, RaftCacheError) for outcome in outcomes]
