@@ -30,6 +30,8 @@ cluster.
 """
 REQUEST_KEYS_MAX = 1_000
 """The maximum number of keys in one restore request, the same as in a client's largest batch."""
+RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "jobs.bytes-per-second"}
+"""The current name of each cluster setting that a backup of release 0.3.0 holds under another one."""
 
 
 def verify_backup(archive: BackupArchive) -> BackupManifest:
@@ -142,7 +144,7 @@ def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
         )
         _change_namespace(admin, namespace.name, settings)
     for name, value in manifest.settings.items():
-        request = admin_pb2.ChangeSettingRequest(name=name, value=value)
+        request = admin_pb2.ChangeSettingRequest(name=RENAMED_SETTINGS.get(name, name), value=value)
         admin.call_with_retries("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
 
 

@@ -1,0 +1,30 @@
+"""The cluster settings that a restore takes from a backup."""
+
+from typing import cast
+from unittest.mock import Mock
+
+from raftcache.catalog.settings import ClusterSettings, with_changed_setting
+from raftcache.cli.backup.restore import _restore_settings
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.storage.backup.manifest import BackupManifest
+
+
+def test_every_setting_of_release_0_3_0_is_restored() -> None:
+    """A backup holds the settings under the names of the release that saved it, and two have been renamed since."""
+    saved = {
+        "read-leases": "on",
+        "heal": "off",
+        "heal.after": "1s",
+        "heal.limit": "1%",
+        "balance": "off",
+        "balance.leaders": "off",
+        "balance.after": "2s",
+        "balance.pin": "3s",
+        "ops.moves-max": "4",
+        "ops.bytes-per-second": "1MiB",
+    }
+    admin, settings = Mock(), ClusterSettings()
+    _restore_settings(cast("AdminClient", admin), BackupManifest(id=1, cluster=1, settings=saved, started_ms=0))
+    for call in admin.call_with_retries.call_args_list:
+        settings = with_changed_setting(settings, call.args[1].name, call.args[1].value)
+    assert ClusterSettings(True, False, 1000, 1, False, False, 2000, 3000, 4, 1 << 20) == settings
