@@ -47,6 +47,9 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
     yield from _check_addresses(config)
     yield from _check_tls(config)
     yield from _check_processes(config)
+    if config.node.name.encode(errors="replace").decode() != config.node.name:
+        # An environment variable may hold any bytes, and the cluster metadata only text.
+        yield ConfigViolation("node.name", "must be UTF-8 text")
     for label in LABELS:
         if (value := getattr(config.node, label)) and not is_valid_label(value):
             yield ConfigViolation(f"node.{label}", f"must be {LABEL_RULE}")

@@ -44,6 +44,7 @@ def test_the_defaults_break_no_rule() -> None:
         ({"limits.in_flight_bytes_max": "40MiB"}, "limits.in_flight_bytes_max"),
         ({"limits.session_reply_bytes_total_max": "512KiB"}, "limits.session_reply_bytes_total_max"),
         ({"listen.peer": "127.0.0.1:7400"}, "listen.peer"),
+        ({"node.name": "caf\udce9"}, "node.name"),
         ({"listen.client": ""}, "listen.client"),
         ({"listen.client": "0.0.0.0:7400", "tls.insecure": True}, "listen.advertise_client"),
         ({"listen.admin": "[::]:7402"}, "listen.advertise_admin"),
