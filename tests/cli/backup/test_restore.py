@@ -26,5 +26,5 @@ def test_every_setting_of_release_0_3_0_is_restored() -> None:
     admin, settings = Mock(), ClusterSettings()
     _restore_settings(cast("AdminClient", admin), BackupManifest(id=1, cluster=1, settings=saved, started_ms=0))
     for call in admin.call_with_retries.call_args_list:
-        settings = with_changed_setting(settings, call.args[1].name, call.args[1].value)
+        settings = with_changed_setting(settings, name=call.args[1].name, value=call.args[1].value)
     assert ClusterSettings(True, False, 1000, 1, False, False, 2000, 3000, 4, 1 << 20) == settings
