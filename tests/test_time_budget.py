@@ -46,7 +46,7 @@ def test_budget_is_spent_when_its_time_has_passed() -> None:
 
 
 def test_work_budget_ends_with_its_time_but_not_before_the_first_step() -> None:
-    """Steps that count little and take long end the turn too. The time of each turn runs from its first question."""
+    """Slow steps end a turn even if they count little work, and the time runs from the turn's first check."""
     clock = ManualClock()
     budget = WorkBudget(clock, 100)
     for _ in range(2):

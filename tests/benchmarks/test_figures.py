@@ -41,42 +41,42 @@ STATUS = "Name:\tpython\nVmRSS:\t  70000 kB\nRssAnon:\t   40000 kB\nRssFile:\t  
 
 
 def test_h2load_report_is_read() -> None:
-    """Seconds in whatever unit it chose, successes, and bytes of data."""
+    """The parser reads the duration in any unit, the successes and the data bytes from h2load's report."""
     report = h2load.parse_report(H2LOAD)
     assert (3000, 2998, 2, 108_000) == (report.requests, report.succeeded, report.failed, report.data_bytes)
     assert pytest.approx(0.11449) == report.seconds
 
 
 def test_h2load_report_without_its_lines_is_refused() -> None:
-    """As when it cannot connect."""
+    """A report without its result lines, as after a failed connection, is refused."""
     with pytest.raises(ValueError, match="cannot be read"):
         h2load.parse_report("starting benchmark...\n")
 
 
 def test_h2load_log_gives_the_time_of_each_success() -> None:
-    """Start, status, duration; a failure has no time."""
+    """Each successful line of h2load's log gives a latency, and a failed one gives none."""
     assert [6945, 9691] == list(h2load.parse_log("1795415324193003\t200\t6945\n17954\t200\t9691\n17955\t500\t1\n"))
 
 
-def test_processor_time_is_found_behind_any_name() -> None:
-    """A name with spaces and parentheses; 200 ticks."""
+def test_cpu_time_is_found_behind_any_process_name() -> None:
+    """CPU time is parsed correctly behind a process name with spaces and parentheses."""
     assert 200 / usage.TICKS_PER_SECOND == usage.parse_cpu_seconds(STAT)
 
 
 def test_memory_is_told_by_kind() -> None:
-    """Anonymous memory apart from that of files."""
+    """Anonymous memory is reported separately from file-backed memory."""
     assert usage.Memory(anonymous=40_000 * 1024, file=30_000 * 1024) == usage.parse_memory(STATUS)
 
 
 def test_busy_time_counts_no_waiting() -> None:
-    """Idle and iowait are the fourth and fifth."""
+    """Busy time excludes idle and iowait, the fourth and fifth columns."""
     assert (1 + 2 + 3 + 6 + 7) / usage.TICKS_PER_SECOND == usage.parse_busy_seconds(
         "cpu  1 2 3 4 5 6 7 8 0 0\ncpu0 1\n"
     )
 
 
 def test_metrics_are_read_with_their_labels() -> None:
-    """Comments are not series."""
+    """Metrics are parsed with their labels, and comment lines are skipped."""
     text = '# HELP a x\na_sum 10.0\na_count 4.0\nb{shard="1"} 2e3\n'
     found = prometheus.parse(text)
     assert {"a_sum": 10.0, "a_count": 4.0, 'b{shard="1"}': 2000.0} == found
@@ -92,7 +92,7 @@ def lags(*, by_4_ms: int, by_5_ms: int, by_8_ms: int, checkpoints: int = 0) -> d
 
 
 def test_lag_of_an_event_loop_is_what_was_noted_between_two_scrapes() -> None:
-    """The bucket of the 999th of 1,000; what stands in it from before is not counted."""
+    """The lag is the bucket of the 99.9th percentile of the samples between two scrapes."""
     before = lags(by_4_ms=0, by_5_ms=0, by_8_ms=50, checkpoints=3)
     within = lags(by_4_ms=998, by_5_ms=999, by_8_ms=1050, checkpoints=5)
     assert NodeLag(1000, above=0.004, below=0.005, checkpoints=2) == lag_between(before, within)
@@ -102,13 +102,13 @@ def test_lag_of_an_event_loop_is_what_was_noted_between_two_scrapes() -> None:
 
 
 def test_the_limit_of_the_lag_can_be_told_from_the_metric() -> None:
-    """A bucket of the node's histogram ends at it; the names are those that a node has."""
+    """The node's lag histogram has a bucket that ends at the limit, under the name that the benchmark reads."""
     assert LAG_SECONDS_MAX in names.LOOP_LAG.buckets
     assert (names.LOOP_LAG.name, f'{names.CHECKPOINTS.name}{{outcome="ok"}}') == (LAG, CHECKPOINTS)
 
 
 def test_files_of_a_directory_are_counted_by_the_blocks_that_they_take(tmp_path: Path) -> None:
-    """A file of a hole takes none."""
+    """Files count by their allocated blocks, so a sparse file counts as nothing."""
     (tmp_path / "deep").mkdir()
     before = usage.disk_bytes(tmp_path)
     (tmp_path / "deep" / "full").write_bytes(b"x" * 100_000)
@@ -119,7 +119,7 @@ def test_files_of_a_directory_are_counted_by_the_blocks_that_they_take(tmp_path:
 
 @given(st.lists(st.integers(0, 1000), min_size=1), st.floats(0.01, 1.0))
 def test_a_percentile_is_a_value_that_its_share_is_not_above(values: list[int], share: float) -> None:
-    """Nearest rank: no value is invented, and none smaller would do."""
+    """A percentile is the nearest-rank value: the smallest sample that its share of the samples does not exceed."""
     ordered = sorted(values)
     found = percentile(ordered, share)
     assert found in ordered
@@ -148,7 +148,7 @@ def measured(system: str, run: int, operations: int, load: str = "put, one key",
 
 
 def test_ratios_compare_within_one_run() -> None:
-    """The median of the ratios of each run: a machine that slows down for one run slows both."""
+    """A ratio is the median of the ratios within each run, so a slow run affects both systems alike."""
     ours = [measured("raftcache", 1, 100), measured("raftcache", 2, 10), measured("raftcache", 3, 60)]
     theirs = [measured("etcd", 1, 200), measured("etcd", 2, 20), measured("etcd", 3, 100)]
     mine, others = summarise(ours + theirs)
@@ -158,13 +158,13 @@ def test_ratios_compare_within_one_run() -> None:
 
 
 def test_without_a_peer_there_is_no_ratio() -> None:
-    """As for the stream, which etcd does not have."""
+    """A measurement without a counterpart, such as the stream that etcd lacks, has no ratio."""
     (mine,) = summarise([measured("raftcache", 1, 100)])
     assert mine.ratio is None
 
 
-def test_what_is_wanted_is_compared_with_what_was_measured() -> None:
-    """A ratio that is met, one that is not, and shards."""
+def test_targets_are_compared_with_measurements() -> None:
+    """The verdicts cover a ratio that is met, one that is missed, and the target for shards."""
     runs = [
         measured("raftcache", 1, 30),
         measured("etcd", 1, 100),
@@ -204,7 +204,7 @@ def test_a_floor_and_an_aim_are_judged_apart() -> None:
 
 
 def test_batches_of_both_sizes_have_their_own_floors() -> None:
-    """Ten in a request gain more than a hundred."""
+    """Batches of 10 and of 100 each have their own minimum ratio."""
     runs = [
         measured(system, 1, operations, f"batches of {size} puts", outstanding)
         for size, outstanding in ((10, 64), (100, 16))
@@ -213,8 +213,8 @@ def test_batches_of_both_sizes_have_their_own_floors() -> None:
     assert [(">= 3.5", False), (">= 2.5", True)] == [(each.wanted, each.met) for each in judged(*runs).values()]
 
 
-def test_of_latency_and_processor_time_less_is_better() -> None:
-    """p99 half of the peer's is just enough; CPU time is that of all nodes, per operation."""
+def test_lower_latency_and_cpu_time_are_better() -> None:
+    """A p99 of half the peer's just meets the target, and CPU time is summed over all nodes per operation."""
     ours = replace(measured("raftcache", 1, 1000, outstanding=256), p99_us=50, cpu_seconds={"n1": 0.5, "n2": 0.5})
     theirs = replace(measured("etcd", 1, 400, outstanding=256), p99_us=100, cpu_seconds={"e1": 0.5, "e2": 0.75})
     assert (1000, 3125) == (ours.cpu_us, theirs.cpu_us)
@@ -227,7 +227,7 @@ def test_of_latency_and_processor_time_less_is_better() -> None:
 
 
 def test_memory_is_compared_by_the_largest_node() -> None:
-    """Anonymous memory; that of files is told beside it and not judged."""
+    """Memory is judged by the anonymous memory of the largest node; file-backed memory is only reported."""
     ours = replace(measured("raftcache", 1, 1, PUTS_LOAD, PUTS_OUTSTANDING), file_bytes={"n1": 900, "n2": 800})
     theirs = replace(ours, system="etcd", anonymous_bytes={"e1": 25, "e2": 5})
     summary, _ = summarise([ours, theirs])
@@ -237,7 +237,7 @@ def test_memory_is_compared_by_the_largest_node() -> None:
 
 
 def test_shards_and_hops_have_their_own_shares() -> None:
-    """16 shards owe more than 64, and a node that passes calls on owes less; leaders that are spread owe nothing."""
+    """16 shards have a higher target than 64, forwarded calls a lower one, and spread leaders none."""
     found = judged(
         measured("raftcache", 1, 100, "put, by shards"),
         measured("raftcache, 16 shards", 1, 87, "put, by shards"),
@@ -252,7 +252,7 @@ def test_shards_and_hops_have_their_own_shares() -> None:
 
 
 def test_shards_are_compared_within_one_run() -> None:
-    """As etcd is: a run in which the machine was slow slows both."""
+    """Shard counts are compared within one run, so a slow run affects both alike."""
     found = judged(
         *(measured("raftcache", run, ops, "put, by shards") for run, ops in ((1, 100), (2, 10), (3, 50))),
         *(measured("raftcache, 64 shards", run, ops, "put, by shards") for run, ops in ((1, 90), (2, 9), (3, 10))),
@@ -275,7 +275,7 @@ def test_lag_is_shown_only_with_a_checkpoint_and_enough_probes() -> None:
 
 
 def test_lag_is_told_beside_that_of_a_loop_that_does_nothing() -> None:
-    """Whether a bound can be met at all on a machine is seen from what is not ours."""
+    """Lag is reported beside that of an idle event loop, which shows what the machine allows at best."""
     node = NodeLag(2000, above=0.004, below=0.005, checkpoints=1)
     idle = {"probes": 2000.0, "p99_9_seconds": 0.0042, "max_seconds": 0.02}
     (found,) = verdicts([], Absolute(loop_lag={"n1": node}, idle_loop=idle), grpc_server="http2")
@@ -284,14 +284,14 @@ def test_lag_is_told_beside_that_of_a_loop_that_does_nothing() -> None:
 
 @pytest.mark.slow
 def test_idle_loop_measures_in_a_process_of_its_own() -> None:
-    """Twenty times a second, and no lag is negative."""
+    """The idle loop samples twenty times a second in its own process, and no lag is negative."""
     found = idle_loop.finish(idle_loop.start(0.5), 30.0)
     assert 1 <= found["probes"] <= 10
     assert 0 <= found["p99_9_seconds"] <= found["max_seconds"]
 
 
 def test_step_that_cannot_be_filled_is_told_and_ends_its_series(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is no figure, and what stands on it is none either."""
+    """A step whose data cannot be loaded is reported, and neither it nor later steps yield a figure."""
 
     def fill(*arguments: object, **options: object) -> None:
         raise NotFilled("5 failed (5 with status 4)")
@@ -321,7 +321,7 @@ def soaked(*, last_p99_us: float, last_bytes: int, windows: int = 9) -> list[Mea
 
 
 def test_a_soak_compares_its_last_third_with_its_first() -> None:
-    """p99 of each load, memory of the largest node; what grows too far is not met."""
+    """A soak fails if a load's p99 or the largest node's memory grows too much from the first third to the last."""
     growth = soak.growth(soaked(last_p99_us=20.0, last_bytes=105))
     assert {"p99 of puts": 2.0, "p99 of gets": 2.0, "anonymous memory": 1.05} == {
         name: grown for name, grown in growth.items() if name not in ("windows", "seconds")
@@ -337,13 +337,13 @@ def test_a_soak_compares_its_last_third_with_its_first() -> None:
 
 
 def test_a_short_soak_says_nothing() -> None:
-    """A third of it would be a window or none."""
+    """A soak that is too short to be split into thirds gets no verdict."""
     assert {} == soak.growth(soaked(last_p99_us=20.0, last_bytes=200, windows=soak.WINDOWS_MIN - 1))
     assert [] == verdicts([], Absolute(soak={}), grpc_server="http2")
 
 
 def test_data_that_would_not_fit_is_not_written() -> None:
-    """Values beyond what a node may take; for the peer, beyond what it is filled with quickly."""
+    """A data set is skipped if it exceeds what a node may hold, or what the peer can load quickly."""
     assert "" == feasible(Step(10_000, 256 << 10), peer=False)
     assert "3.0 GB of values alone" in feasible(Step(NODE_BYTES_MAX // 100 + 1, 100), peer=False)
     assert "" == feasible(Step(1_000_000, 100), peer=True)
@@ -352,7 +352,7 @@ def test_data_that_would_not_fit_is_not_written() -> None:
 
 
 def test_the_python_client_is_compared_with_the_ordinary_one() -> None:
-    """At 64 outstanding, whatever the transport that is not asked about does."""
+    """The Python client is compared at 64 outstanding requests, and the other transport does not affect the verdict."""
     runs = [replace(measured("raftcache", 1, ops, "put, tasks"), generator=name) for name, ops in CLIENTS.items()]
     summaries = summarise(runs)
     (verdict,) = verdicts(summaries, Absolute(), grpc_server="http2")
@@ -367,7 +367,7 @@ def test_the_python_client_is_compared_with_the_ordinary_one() -> None:
 
 
 def test_absolute_figures_are_judged_where_they_were_measured() -> None:
-    """The worst of several, and nothing of what was not measured."""
+    """An absolute target is judged by the worst measurement, and not at all without one."""
     absolute = Absolute(new_leader_seconds=[1.0, 1.0, 5.0], handover_requests=10, handover_failures={"x": 1})
     assert [True, False, False] == [each.met for each in verdicts([], absolute, grpc_server="http2")]
     assert [] == verdicts([], Absolute(), grpc_server="http2")

@@ -78,8 +78,8 @@ def answer(stream: int, message: bytes, status: bytes = STATUS_0) -> bytes:
 
 
 @pytest.mark.parametrize("step", [1, 2, 7, 1000])
-def test_answers_are_found_however_the_bytes_are_cut(connection: Connection, step: int) -> None:
-    """A message and the status of each call, in the order of arrival."""
+def test_responses_are_found_however_the_bytes_are_split(connection: Connection, step: int) -> None:
+    """Each call's message and status are found in the order of arrival, however the bytes are split."""
     connection.open(b"")
     connection.open(b"")
     data = answer(3, b"three") + answer(1, b"one")
@@ -88,7 +88,7 @@ def test_answers_are_found_however_the_bytes_are_cut(connection: Connection, ste
 
 
 def test_a_refused_call_has_its_status(connection: Connection) -> None:
-    """Trailers only: no data at all. h2load would call this a success."""
+    """A trailers-only refusal has its status, although h2load would count it as a success."""
     stream = connection.open(b"")
     refusal = frame(HEADERS, END_HEADERS | END_STREAM, stream, OK_HEADERS + STATUS_14)
     assert [(stream, None, 14)] == connection.receive(refusal)
@@ -99,13 +99,13 @@ def test_a_refused_call_has_its_status(connection: Connection) -> None:
     [frame(RST_STREAM, 0, 1, b"\0\0\0\2"), frame(HEADERS, END_HEADERS | END_STREAM, 1, OK_HEADERS)],
 )
 def test_an_end_without_a_status_is_no_success(connection: Connection, end: bytes) -> None:
-    """Reset by the server, or ended without trailers."""
+    """A stream that is reset, or that ends without trailers, is not a success."""
     connection.open(b"")
     assert [(1, None, STATUS_NONE)] == connection.receive(end)
 
 
 def test_a_message_in_several_frames_is_put_together(connection: Connection) -> None:
-    """And two messages in one frame are taken apart."""
+    """A message in several frames is reassembled, and two messages in one frame are separated."""
     connection.open(b"", end=False)
     data = framed(b"first") + framed(b"second") + framed(b"third")
     events = connection.receive(
@@ -115,7 +115,7 @@ def test_a_message_in_several_frames_is_put_together(connection: Connection) -> 
 
 
 def test_data_waits_for_the_window_of_the_connection(connection: Connection) -> None:
-    """What has no room is sent when the server makes room, in order."""
+    """Data beyond the connection's window is sent, in order, when the server opens the window."""
     body = b"x" * 16_000
     for _ in range(5):
         connection.open(body)
@@ -138,14 +138,14 @@ def test_data_waits_for_the_window_of_its_stream(connection: Connection) -> None
     assert [(END_STREAM, 15)] == [(flags, len(payload)) for kind, flags, _, payload in sent(connection) if kind == DATA]
 
 
-def test_a_ping_is_answered(connection: Connection) -> None:
-    """grpcio's servers measure with them and cut off who is silent."""
+def test_a_ping_is_acknowledged(connection: Connection) -> None:
+    """Pings are acknowledged, because grpcio's servers disconnect a client that ignores them."""
     connection.receive(frame(PING, 0, 0, b"12345678"))
     assert [(PING, ACK, 0, b"12345678")] == sent(connection)
 
 
-def test_a_goodbye_ends_the_load(connection: Connection) -> None:
-    """A benchmark has no use for a server that goes away."""
+def test_a_goaway_ends_the_load(connection: Connection) -> None:
+    """A GOAWAY ends the load, since the measurement is useless without the server."""
     with pytest.raises(ProtocolError, match="ends the connection"):
         connection.receive(frame(GOAWAY, 0, 0, bytes(8) + b"too_many_pings"))
 
@@ -179,8 +179,8 @@ def address() -> Iterator[str]:
     server.stop(None).wait()
 
 
-def test_every_call_of_a_grpcio_server_is_answered(address: str) -> None:
-    """More data than any window holds, and a status for each call."""
+def test_every_call_to_a_grpcio_server_gets_a_response(address: str) -> None:
+    """Each call gets its status, although the calls carry more data than any window holds."""
     bodies = itertools.islice(itertools.cycle((0, framed(b"x" * size)) for size in (1, 100, 20_000, 70_000)), 200)
     result = run_unary([address, address], "/test/Unary", bodies, outstanding=20, seconds=60.0, keep_answers=500)
     assert {0: 200} == dict(result.statuses)
@@ -189,15 +189,15 @@ def test_every_call_of_a_grpcio_server_is_answered(address: str) -> None:
 
 
 def test_refusals_of_a_grpcio_server_are_counted_by_status(address: str) -> None:
-    """11 is OUT_OF_RANGE; only the others have a latency."""
+    """Refusals are counted by status, here 11 (OUT_OF_RANGE), and only successes have a latency."""
     bodies = ((0, framed(b"x" if number % 2 else b"")) for number in range(40))
     result = run_unary([address], "/test/Unary", bodies, outstanding=8, seconds=60.0)
     assert {0: 20, 11: 20} == dict(result.statuses)
     assert (20, 20, 20) == (result.succeeded, result.failed, len(result.latencies_ns))
 
 
-def test_a_stream_of_a_grpcio_server_is_answered_to_its_end(address: str) -> None:
-    """Each message is answered; then the stream ends without an error."""
+def test_a_stream_to_a_grpcio_server_gets_all_its_responses(address: str) -> None:
+    """Each message gets a response, and the stream then ends without an error."""
     bodies = ((0, framed(b"m" * number)) for number in range(1, 101))
     result = run_stream(address, "/test/Stream", bodies, outstanding=16, seconds=60.0, keep_answers=100)
     assert {0: 100} == dict(result.statuses)

@@ -46,7 +46,7 @@ def requests(count: int) -> Iterator[tuple[int, bytes]]:
 
 
 def test_a_closed_loop_ends_with_its_requests(address: str) -> None:
-    """All of them are answered and timed."""
+    """A closed loop ends when all its requests have a response and a latency."""
     result = run_unary([address], ECHO, requests(50), outstanding=8, seconds=60.0, keep_answers=3)
     assert (50, 0, 50) == (result.succeeded, result.failed, len(result.latencies_ns))
     assert 3 == len(result.answers)
@@ -54,7 +54,7 @@ def test_a_closed_loop_ends_with_its_requests(address: str) -> None:
 
 
 def test_loads_beside_each_other_are_told_apart(address: str) -> None:
-    """Each by its own statuses."""
+    """Concurrent loads each count their own statuses."""
     shares = [Share(address, ECHO, requests(20), 4), Share(address, REFUSE, requests(10), 4)]
     good, bad = run_beside(shares, seconds=60.0)
     assert (20, 0, 0, 10) == (good.succeeded, good.failed, bad.succeeded, bad.failed)
@@ -62,7 +62,7 @@ def test_loads_beside_each_other_are_told_apart(address: str) -> None:
 
 
 def test_an_open_loop_sends_all_that_fell_due(address: str) -> None:
-    """Some hundred calls, each answered and each with the time by which it was late."""
+    """An open loop sends every call that falls due, and records its response and how late it was sent."""
     result, late_us = run_open(address, ECHO, itertools.repeat((0, framed(b"x"))), rate=2000, seconds=0.05)
     assert result.succeeded == len(late_us) == len(result.latencies_ns) > 0
     assert 0 == result.failed
@@ -70,7 +70,7 @@ def test_an_open_loop_sends_all_that_fell_due(address: str) -> None:
 
 
 async def test_latency_of_an_open_loop_counts_from_the_time_a_call_was_due(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A call that waits here for room, because the server is slow, has waited: its latency says so."""
+    """The time that a call waits in the loader, because the server is slow, counts toward its latency."""
     load = OpenLoad(itertools.repeat((0, framed(b"x"))), rate=1000, outstanding_max=2)
     target = Target("127.0.0.1:1", ECHO, load.on_events)
     load.targets.append(target)

@@ -1,4 +1,4 @@
-"""The command line as its users have it: in this process where that will do, as a process of its own where it must be."""
+"""Fixtures that run the command line, in this process where possible and as a subprocess where necessary."""
 
 import os
 from collections.abc import Iterator

@@ -38,7 +38,7 @@ ALL = dict(commands(main))
 
 
 def test_the_list_of_commands_says_what_their_own_help_says() -> None:
-    """It is written twice, so that help imports no command."""
+    """The command list, which is duplicated so that help imports no command, matches each command's own help."""
     for section in COMMANDS.values():
         for name, (_, about) in section.items():
             assert (ALL[name,].help or "").startswith(about), name
@@ -46,7 +46,7 @@ def test_the_list_of_commands_says_what_their_own_help_says() -> None:
 
 @pytest.mark.parametrize("path", ALL, ids=" ".join)
 def test_every_command_has_help_with_an_example(path: tuple[str, ...], run: Run) -> None:
-    """Help is read by people who do not know yet what to type."""
+    """The help of every command contains an example."""
     result = run(*path, "--help")
     assert ExitCode.OK == result.exit_code
     command = ALL[path]
@@ -67,7 +67,7 @@ def test_every_command_with_output_supports_json(path: tuple[str, ...]) -> None:
 
 
 def test_help_imports_neither_grpc_nor_the_server() -> None:
-    """Nobody waits for what is not used."""
+    """`--help` imports neither gRPC nor the server, so it starts fast."""
     script = (
         "import sys\n"
         "from raftcache.cli import main\n"
@@ -81,30 +81,30 @@ def test_help_imports_neither_grpc_nor_the_server() -> None:
 
 
 def test_the_version_is_the_release(run: Run) -> None:
-    """`raftcache --version` in one line, with the build."""
+    """`raftcache --version` prints the release and the build on one line."""
     assert f"raftcache, version {VERSION} ({BUILD})" == run("--version").output.strip()
 
 
 def test_a_misspelt_command_is_named_with_the_near_one(run: Run) -> None:
-    """Exit code 2, and what was meant."""
+    """A misspelt command exits with code 2 and suggests the nearest one."""
     result = run("statsu")
     assert (ExitCode.USAGE, True) == (result.exit_code, "Did you mean status?" in result.stderr)
 
 
 @pytest.mark.parametrize(("word", "meant"), [("set", "put"), ("delete", "del"), ("LS", "scan"), ("repl", "shell")])
 def test_a_command_of_other_stores_is_named_with_ours(word: str, meant: str, run: Run) -> None:
-    """Similar letters would suggest `get` to who types `set`."""
+    """A command of another store gets our equivalent, since spelling alone would suggest `get` for `set`."""
     assert f"Did you mean {meant}?" in run(word, "k", "v").stderr
 
 
-def test_what_other_stores_say_means_a_command_that_there_is() -> None:
-    """And hides none."""
+def test_hints_for_commands_of_other_stores_name_real_commands() -> None:
+    """Each hint for another store's command names a command that exists, and shadows none."""
     assert set(SYNONYMS.values()) <= {path[0] for path in ALL}
     assert not set(SYNONYMS) & {path[0] for path in ALL}
 
 
 def test_options_for_all_commands_may_stand_first(run: Run, admin: FakeAdmin) -> None:
-    """Before the command, and between its words."""
+    """Shared options may come before the command or between its words."""
     for arguments in (
         ("--endpoint", admin.address, "-o", "json", "shard", "list"),
         (f"--endpoints={admin.address}", "shard", "-o", "json", "list"),
@@ -115,7 +115,7 @@ def test_options_for_all_commands_may_stand_first(run: Run, admin: FakeAdmin) ->
 
 
 def test_the_options_that_may_stand_first_are_those_that_commands_share() -> None:
-    """Each with a value, or the next word would be taken for it."""
+    """The options that may come first are the shared ones, and each takes a value."""
     shared = [
         parameter
         for parameter in ALL["get",].params
@@ -127,7 +127,7 @@ def test_the_options_that_may_stand_first_are_those_that_commands_share() -> Non
 
 @pytest.mark.parametrize("argument", ["\udcff\udcfe", "a\udc80"])
 def test_an_argument_that_is_no_text_is_refused_with_another_way(argument: str, run: Run) -> None:
-    """The shell hands any bytes over; stored as something else they would be lost."""
+    """An argument that is not UTF-8 is refused with a hint at how to pass binary data."""
     result = run("get", argument)
     assert ExitCode.USAGE == result.exit_code
     assert "argument 2 is not UTF-8 text: '" in result.stderr
@@ -135,7 +135,7 @@ def test_an_argument_that_is_no_text_is_refused_with_another_way(argument: str, 
 
 
 def test_ctrl_c_ends_with_the_shells_code(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """130, as for every program that SIGINT ends."""
+    """Ctrl-C exits with code 130, like every program that SIGINT ends."""
 
     def interrupted(*_: object) -> Any:
         raise KeyboardInterrupt
@@ -147,7 +147,7 @@ def test_ctrl_c_ends_with_the_shells_code(run: Run, monkeypatch: pytest.MonkeyPa
 @pytest.mark.slow
 @pytest.mark.parametrize("arguments", [["--version"], ["config", "sample"], ["config", "show", "-o", "json"]])
 def test_unwritable_output_is_a_failure_in_one_line(arguments: list[str]) -> None:
-    """A full disk behind `>`: exit code 1 and the reason, no traceback."""
+    """Output to a full disk exits with code 1 and the reason, without a traceback."""
     with open("/dev/full", "w") as full:
         command = [sys.executable, "-m", "raftcache.cli", *arguments]
         done = subprocess.run(command, stdout=full, stderr=subprocess.PIPE, text=True, check=False)
@@ -156,8 +156,8 @@ def test_unwritable_output_is_a_failure_in_one_line(arguments: list[str]) -> Non
     assert 1 == done.stderr.count("\n"), done.stderr
 
 
-def test_what_nobody_reads_to_its_end_ends_without_a_word() -> None:
-    """As in `raftcache config sample | head -1`."""
+def test_a_closed_pipe_ends_the_command_silently() -> None:
+    """A command whose reader exits early, as in `raftcache config sample | head -1`, prints no error."""
     line = f"{sys.executable} -m raftcache.cli config sample | head -1"
     done = subprocess.run(["sh", "-c", line], capture_output=True, text=True, check=True)
     assert (1, "") == (done.stdout.count("\n"), done.stderr)
@@ -189,7 +189,7 @@ print(*sys.modules)
 
 
 def test_a_command_for_keys_or_status_imports_what_it_needs() -> None:
-    """It costs as much CPU as it imports. Nor does it need Unix: it runs wherever the client does."""
+    """Commands for keys and status import only what they need, and nothing that is specific to Unix."""
     done = subprocess.run([sys.executable, "-c", ONE_COMMAND], capture_output=True, text=True, check=False)
     assert 0 == done.returncode, done.stderr
     imported = done.stdout.split()
@@ -203,14 +203,14 @@ def test_a_command_for_keys_or_status_imports_what_it_needs() -> None:
 
 
 def test_the_documented_exit_codes_are_those_there_are() -> None:
-    """docs/using/command-line.md is what people write scripts by."""
+    """The exit codes in docs/using/command-line.md are exactly those of the code."""
     text = (TOP / "docs" / "using" / "command-line.md").read_text()
     rows = re.findall(r"^\| (\d+) \|", text.partition("## Exit codes")[2].partition("\n## ")[0], re.MULTILINE)
     assert [str(int(code)) for code in ExitCode] == rows
 
 
 def test_every_command_is_documented() -> None:
-    """With the words that one types."""
+    """The documentation mentions every command as it is typed."""
     text = (TOP / "docs" / "using" / "command-line.md").read_text()
     assert [] == [" ".join(path) for path in ALL if f"raftcache {' '.join(path)}" not in text]
 
@@ -226,7 +226,7 @@ def test_every_error_has_an_exit_code_and_an_unknown_outcome_its_own() -> None:
 
 
 def test_options_that_name_the_cluster_do_not_change_a_commands_own() -> None:
-    """The decorator hands on what it does not know."""
+    """The decorator that adds the cluster options passes a command's own options through unchanged."""
 
     @click.command()
     @click.option("--mine")

@@ -16,7 +16,7 @@ from tests.framework.cli.shell import Run
 
 
 def test_a_file_of_commands_runs_to_its_end(run: Run, admin: FakeAdmin) -> None:
-    """Whatever becomes of one of them; the options of the shell hold for all. The last failure is the exit code."""
+    """A file of commands runs past failures, with the shell's options, and exits with the code of the last failure."""
     lines = """
         status
         # a comment
@@ -58,7 +58,7 @@ def typed(monkeypatch: pytest.MonkeyPatch) -> list[str | BaseException]:
 def test_ctrl_c_clears_the_line_and_ctrl_d_or_exit_ends_the_shell(
     typed: list[str | BaseException], state_home: Path
 ) -> None:
-    """What was typed is remembered for the next time, and for nobody else."""
+    """Ctrl-C clears the line, Ctrl-D and `exit` end the shell, and the history is saved for its owner only."""
     typed += ["status", KeyboardInterrupt(), "get k"]
     assert ["status", "get k"] == list(shell._read_lines([]))
     typed += ["exit", "never seen"]
@@ -81,7 +81,7 @@ class _Keys:
 
 
 def test_commands_options_and_keys_are_completed(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As click does it for other shells, and quoted for the line."""
+    """The shell completes commands, options and keys as click does, and quotes the completions."""
     del run
     monkeypatch.setattr(connect, "open_client", lambda target: _Keys())
     given = ["--endpoints", "127.0.0.1:9"]
@@ -101,7 +101,7 @@ def test_commands_options_and_keys_are_completed(run: Run, monkeypatch: pytest.M
 
 
 def test_without_a_cluster_keys_are_not_completed(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """No word about it in the middle of a line."""
+    """Without a cluster, key completion offers nothing and prints no error."""
     del run
     monkeypatch.setattr("raftcache.cli.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
     assert [] == shell.completions("get ", "a", [])

@@ -47,7 +47,7 @@ async def test_what_is_written_is_read(rc: Any, name: str) -> None:
 
 
 async def test_conditions_guard_a_write(rc: Any, name: str) -> None:
-    """Each kind of condition, held and not held; what is stored comes with the error."""
+    """Each kind of condition guards a write, and the error of a failed condition carries the stored entry."""
     with pytest.raises(ConditionFailed) as raised:
         await rc.put(name, b"v", if_exists=True)
     assert raised.value.current is None
@@ -65,7 +65,7 @@ async def test_conditions_guard_a_write(rc: Any, name: str) -> None:
 
 
 async def test_compare_and_swap_returns_a_result_and_does_not_raise(rc: Any, name: str) -> None:
-    """A lost race is a response."""
+    """A compare-and-swap that loses a race returns a result and does not raise."""
     assert await rc.cas(name, None, b"1")
     result = await rc.cas(name, b"0", b"2")
     assert not result
@@ -74,7 +74,7 @@ async def test_compare_and_swap_returns_a_result_and_does_not_raise(rc: Any, nam
 
 
 async def test_numbers_are_counted(rc: Any, name: str) -> None:
-    """From `initial`, by `delta`, and not past what is no number."""
+    """An increment starts at `initial`, adds `delta`, and refuses a value that is not a number."""
     assert [1, 6, -4] == [await rc.incr(name), await rc.incr(name, 5), await rc.incr(name, -10)]
     assert 105 == await rc.incr(name + "x", 5, initial=100)
     assert b"-4" == (await rc.get(name)).value
@@ -86,7 +86,7 @@ async def test_numbers_are_counted(rc: Any, name: str) -> None:
 
 
 async def test_transactions_take_one_branch(rc: Any, name: str) -> None:
-    """With results of each operation of it, at one revision."""
+    """A transaction returns a result for each operation of the branch that ran, all at one revision."""
     a, b = f"{{{name}}}a", f"{{{name}}}b"
     result = await rc.txn([when.absent(a)], [ops.put(a, b"1"), ops.incr(b), ops.get(a)], [ops.get(b)])
     assert result
@@ -100,7 +100,7 @@ async def test_transactions_take_one_branch(rc: Any, name: str) -> None:
 
 
 async def test_bad_requests_are_told_apart(rc: Any) -> None:
-    """By class, without an effect, with the limit's name."""
+    """Each bad request raises its own error class, names the limit, and has no effect."""
     with pytest.raises(KeyTooLong) as raised:
         await rc.put("k" * 5000, b"v")
     assert raised.value.metadata["limit"]
@@ -109,7 +109,7 @@ async def test_bad_requests_are_told_apart(rc: Any) -> None:
 
 
 async def test_scans_go_through_all_shards_in_key_order(rc: Any, name: str) -> None:
-    """Over several pages; by prefix or range; keys alone, or with values."""
+    """Scans return keys in order over several pages, by prefix or range, with or without values."""
     count = 2_300
     keys = sorted(f"{name}/{i}" for i in range(count))
     assert all(not isinstance(one, Exception) for one in await rc.batch([ops.put(key, key.encode()) for key in keys]))
@@ -125,7 +125,7 @@ async def test_scans_go_through_all_shards_in_key_order(rc: Any, name: str) -> N
 
 
 async def test_a_batch_goes_to_all_shards_at_once(rc: Any, name: str) -> None:
-    """Results and errors in order."""
+    """A batch over all shards returns its results and errors in order."""
     keys = [f"{name}{i}" for i in range(200)]
     shard_map = await rc.shard_map()
     assert SHARDS == len({shard_map.shard_of(key).shard for key in keys})
@@ -150,7 +150,7 @@ async def test_a_batch_goes_to_all_shards_at_once(rc: Any, name: str) -> None:
 
 
 async def test_stale_reads_tell_their_age(rc: Any, name: str) -> None:
-    """They may be old, and come from any replica; the leader's own are not."""
+    """A stale read may come from any replica and reports its age; a read at the leader is not old."""
     await rc.put(name, b"v")
     ages = []
     for _ in range(20):
@@ -161,7 +161,7 @@ async def test_stale_reads_tell_their_age(rc: Any, name: str) -> None:
 
 
 async def test_the_cluster_tells_its_layout(rc: Any, cluster: Cluster) -> None:
-    """Shards with their slots, leaders and replicas; nodes with their addresses; and that one of them is there."""
+    """The client reports shards with slots, leaders and replicas, and nodes with addresses, and can ping the cluster."""
     shard_map = await rc.shard_map()
     assert SHARDS == len(shard_map.shards)
     assert 16384 == sum(hi - lo for shard in shard_map.shards for lo, hi in shard.ranges)
@@ -189,7 +189,7 @@ def test_a_client_may_go_through_one_endpoint(
 
 
 def test_threads_share_a_client(client: Client, name: str) -> None:
-    """One client for the program; every increment counts once."""
+    """Threads share one client, and every increment counts once."""
 
     def work(_: int) -> None:
         for _ in range(25):
@@ -203,7 +203,7 @@ def test_threads_share_a_client(client: Client, name: str) -> None:
 
 
 async def test_tasks_share_a_client(cluster: Cluster, name: str, transport: Transport) -> None:
-    """More writes at once than a session's window allows."""
+    """Tasks share one client, also with more concurrent writes than the session window allows."""
     async with (
         AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc,
         asyncio.TaskGroup() as group,
@@ -217,7 +217,7 @@ async def test_tasks_share_a_client(cluster: Cluster, name: str, transport: Tran
 
 
 async def test_a_cancelled_task_leaves_the_client_usable(cluster: Cluster, name: str, transport: Transport) -> None:
-    """Its number is given back, and others go on."""
+    """A cancelled task releases its sequence number, and other calls go on."""
     async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         await rc.put(name, b"v")
         async with asyncio.TaskGroup() as group:
@@ -233,7 +233,7 @@ async def test_a_cancelled_task_leaves_the_client_usable(cluster: Cluster, name:
 
 
 async def test_a_closed_client_says_so(rc: Any, name: str) -> None:
-    """Every method, and closing again is fine."""
+    """Every method of a closed client raises, and closing it again does nothing."""
     scan = rc.scan(prefix=name)
     await rc.put(name, b"v")
     await rc.close()
@@ -247,7 +247,7 @@ async def test_a_closed_client_says_so(rc: Any, name: str) -> None:
 
 
 def test_closing_the_client_closes_its_sessions(cluster: Cluster, name: str, transport: Transport) -> None:
-    """Sessions are few; who comes and goes must not leave them behind."""
+    """A client closes its sessions when it is closed, because a shard has only a limited number."""
     rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
     rc.put(name, b"v")
     sessions = rc._driver.core.sessions
@@ -264,7 +264,7 @@ def test_closing_the_client_closes_its_sessions(cluster: Cluster, name: str, tra
 
 
 def test_a_client_closed_under_its_calls_ends_them(cluster: Cluster, name: str, transport: Transport) -> None:
-    """Reads are told that it is closed, writes that nobody knows."""
+    """When a client is closed, reads in flight fail with the client closed and writes in flight are ambiguous."""
     rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
     started = threading.Barrier(9)
 
@@ -289,7 +289,7 @@ def test_a_client_closed_under_its_calls_ends_them(cluster: Cluster, name: str, 
 async def test_an_async_client_closed_under_its_calls_ends_them(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:
-    """As with threads; and no task is cancelled that nobody cancelled."""
+    """Closing an async client ends its calls with errors, and cancels none of the callers' tasks."""
     rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
 
     async def work(number: int) -> None:
@@ -306,7 +306,7 @@ async def test_an_async_client_closed_under_its_calls_ends_them(
 
 
 def test_a_deadline_that_cannot_be_kept_is_told(cluster: Cluster, name: str, transport: Transport) -> None:
-    """A read had no effect; of a write nobody knows, unless nothing was sent."""
+    """At its deadline a read fails definitely, and a write is ambiguous unless it was never sent."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         rc.put(name, b"v")
         with pytest.raises(DeadlineExceeded):
@@ -323,6 +323,6 @@ def test_a_deadline_that_cannot_be_kept_is_told(cluster: Cluster, name: str, tra
 
 
 def test_an_async_client_serves_one_loop_after_another(cluster: Cluster, name: str, transport: Transport) -> None:
-    """As a global of a program that calls `asyncio.run` more than once."""
+    """One async client works in a program that calls `asyncio.run` more than once."""
     rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
     assert [1, 2] == [asyncio.run(rc.incr(name)) for _ in range(2)]

@@ -24,8 +24,8 @@ def hours(seconds: float | None) -> int:
     return -2 if seconds is None else -1 if seconds == math.inf else round(seconds / HOUR)
 
 
-async def test_each_way_to_give_a_ttl(rc: Any) -> None:
-    """Alone, as a batch of plain puts, and in a transaction, whose results are those of its own operations."""
+async def test_a_ttl_can_be_given_in_every_kind_of_write(rc: Any) -> None:
+    """A TTL works in a single put, in a batch of plain puts, and in a transaction, which returns only its own results."""
     a, b, c = (f"{{{tag}}}{name}" for tag in [uuid.uuid4()] for name in "abc")
     await rc.put(a, b"1", ttl=datetime.now(UTC) + timedelta(hours=2))
     await rc.cas(b, None, b"1", ttl=timedelta(hours=3), sliding=True)
@@ -71,7 +71,7 @@ async def test_rate_limit_tells_when_to_come_again(rc: Any) -> None:
     ids=str,
 )
 def test_bad_ttl_is_refused_before_it_is_sent(options: dict[str, Any]) -> None:
-    """By the argument's name."""
+    """A bad TTL raises an error that names the argument, and nothing is sent."""
     with pytest.raises(InvalidRequest, match="ttl"):
         ops.put("k", b"v", **options)
 
@@ -96,7 +96,7 @@ def same_commands(key: str, seconds: int) -> list[tuple[str, Operation[Any]]]:
 
 @pytest.mark.slow
 def test_redis_gives_the_same_results(cluster: Cluster, redis_cli: list[str]) -> None:
-    """300 random commands on one key, and its TTL after each."""
+    """300 random commands on one key give the same results and TTLs as in Redis."""
     dice, key = random.Random(15), str(uuid.uuid4())
     script = [dice.choice(same_commands(key, dice.randint(1, 9) * HOUR)) for _ in range(300)]
     typed = "".join(f"{command}\nTTL {key}\n" for command, _ in script)

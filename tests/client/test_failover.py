@@ -1,4 +1,4 @@
-"""The promise of sessions, against kill -9: every increment that was acknowledged counts once, and none counts twice."""
+"""Sessions under kill -9: every acknowledged increment counts exactly once."""
 
 import asyncio
 import subprocess
@@ -188,18 +188,18 @@ def test_increments_of_threads_count_once_when_the_leader_is_killed(storm: Storm
 
 
 def test_increments_of_tasks_count_once_when_the_leader_is_killed(storm: Storm) -> None:
-    """As with threads; single ones and batches."""
+    """Single and batched increments of asyncio tasks are applied once although the leader is killed."""
     assert (storm.tasks.done, 0) == (storm.tasks.stored, storm.tasks.ambiguous)
 
 
-def test_without_sessions_doubt_is_told(storm: Storm) -> None:
-    """What is stored lies between what was acknowledged and that plus what was ambiguous: no lie in either direction."""
+def test_without_sessions_unknown_outcomes_are_reported(storm: Storm) -> None:
+    """The stored count is at least the acknowledged increments, and at most those plus the ambiguous ones."""
     tally = storm.without_sessions
     assert tally.done <= tally.stored <= tally.done + tally.ambiguous
 
 
 def test_a_pipeline_whose_node_is_killed_is_ambiguous_where_it_must_be(storm: Storm) -> None:
-    """What was acknowledged counts, what was not may; what was refused does not."""
+    """Acknowledged increments are applied, ambiguous ones may be, and refused ones are not."""
     tally = storm.pipeline
     assert tally.done > 0
     assert tally.ambiguous > 0, "nothing was under way"
@@ -207,7 +207,7 @@ def test_a_pipeline_whose_node_is_killed_is_ambiguous_where_it_must_be(storm: St
 
 
 def test_the_same_client_works_on_with_the_node_that_came_back(storm: Storm) -> None:
-    """Also where it is the only endpoint."""
+    """A client reconnects to a restarted node, also if that is its only endpoint."""
     for node in storm.cluster.nodes:
         with storm.client(node.address, routing="gateway") as rc:
             assert storm.threads.stored == rc.incr(storm.threads.key, 0)
@@ -221,7 +221,7 @@ def name() -> str:
 
 @pytest.mark.slow
 def test_a_program_may_fork(cluster: Cluster, name: str, transport: Transport) -> None:
-    """With a client of its own in use before, and in children and grandchildren; both clients."""
+    """Both clients work in children and grandchildren of a process that used them before it forked."""
     program = [sys.executable, "-m", "tests.framework.client.fork_main", cluster.endpoints, name, transport]
     run = subprocess.run(program, cwd=TOP, capture_output=True, text=True, check=False, timeout=TIMEOUT_SECONDS)
     assert 0 == run.returncode, run.stdout + run.stderr
@@ -232,7 +232,7 @@ def test_a_program_may_fork(cluster: Cluster, name: str, transport: Transport) -
 @pytest.mark.slow
 @pytest.mark.parametrize("program", ["counter.py", "pipeline_async.py"])
 def test_the_examples_run(cluster: Cluster, program: str) -> None:
-    """What people copy works."""
+    """The example programs run without an error."""
     path = Path("examples") / "python" / program
     run = subprocess.run(
         [sys.executable, str(path), cluster.endpoints],

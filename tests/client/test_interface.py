@@ -1,4 +1,4 @@
-"""The names, signatures and arguments that programs rely on; what an import costs; what shows and what does not."""
+"""The client's public interface: names, signatures, argument checks, what an import loads, and what repr shows."""
 
 import ast
 import asyncio
@@ -57,7 +57,7 @@ def test_both_clients_have_the_same_methods_with_the_same_signatures(of_threads:
 
 
 def test_everything_but_what_begins_something_is_awaited() -> None:
-    """`scan` returns an iterator and `pipeline` a context manager, at once."""
+    """All async methods are coroutines, except those like `scan` and `pipeline` that return an iterator or a context."""
     at_once = {name for name, method in public_methods(AsyncClient).items() if not inspect.iscoroutinefunction(method)}
     assert {"__init__", "__repr__", "election", "from_env", "lease", "lock", "pipeline", "scan", "watch"} == at_once
 
@@ -92,7 +92,7 @@ print(json.dumps({"early": early, "outcome": outcome, "tops": sorted(tops)}))
 
 @pytest.mark.slow
 def test_the_client_works_with_grpcio_and_protobuf_alone() -> None:
-    """Whoever installs it without extras has nothing else; and importing the package itself costs nothing."""
+    """The client needs no package beyond grpcio and protobuf, and importing `raftcache` alone loads nothing heavy."""
     run = subprocess.run(
         [sys.executable, "-W", "error", "-c", CLIENT_ONLY], capture_output=True, text=True, check=False, timeout=60
     )
@@ -107,7 +107,7 @@ def test_the_client_works_with_grpcio_and_protobuf_alone() -> None:
 
 
 def test_the_stub_says_what_the_package_exports() -> None:
-    """`__init__.py` imports by name; type checkers read `__init__.pyi`."""
+    """`__init__.pyi`, which type checkers read, lists the names that `__init__.py` imports lazily."""
     stub = ast.parse(Path(raftcache.__file__).with_suffix(".pyi").read_text())
     imported = {
         alias.asname or alias.name for node in stub.body if isinstance(node, ast.ImportFrom) for alias in node.names
@@ -137,21 +137,21 @@ def test_the_stub_says_what_the_package_exports() -> None:
     ],
 )
 def test_endpoints_are_written_in_many_ways(given: Any, expected: tuple[str, ...]) -> None:
-    """A string, a URL, a list; with or without ports; each once."""
+    """Endpoints may be a string, a URL or a list, with or without ports, and duplicates are dropped."""
     assert expected == parse_endpoints(given)
 
 
 @pytest.mark.parametrize(
     "given", ["", [], "a:b", "a:0", "a:70000", "::1", ":7400", "raftcache://", None, 7400, b"a:1", [("a", 1)]]
 )
-def test_an_endpoint_that_is_none_is_refused_at_once(given: Any) -> None:
-    """Not at the first call."""
+def test_an_invalid_endpoint_is_refused_at_once(given: Any) -> None:
+    """An invalid endpoint raises in the constructor, not at the first call."""
     with pytest.raises(ConfigError):
         Client(given)
 
 
 def test_url_is_refused_with_what_to_write() -> None:
-    """As people do who come from HTTP."""
+    """An HTTP URL is refused with a message that says what to write instead."""
     with pytest.raises(ConfigError, match="leave the part before :// out"):
         Client("http://127.0.0.1:7400")
 
@@ -159,8 +159,8 @@ def test_url_is_refused_with_what_to_write() -> None:
 @pytest.mark.parametrize(
     "options", [{"routing": "best"}, {"tls": "ca.pem"}, {"consistency": "eventual"}, {"timeout": 0}, {"timeout": -1.0}]
 )
-def test_settings_that_are_none_are_refused_at_once(options: dict[str, Any]) -> None:
-    """With the names of those that are."""
+def test_invalid_settings_are_refused_at_once(options: dict[str, Any]) -> None:
+    """An invalid setting raises in the constructor, with a message that names the valid ones."""
     for cls in (Client, AsyncClient):
         with pytest.raises(ConfigError):
             cls("a:1", **options)
@@ -169,7 +169,7 @@ def test_settings_that_are_none_are_refused_at_once(options: dict[str, Any]) -> 
 
 
 def test_a_client_can_be_made_from_the_environment() -> None:
-    """Endpoints, timeout, transport and TLS."""
+    """Endpoints, timeout, transport and TLS can come from environment variables."""
     environ = {
         "RAFTCACHE_ENDPOINTS": "a:1,b:2",
         "RAFTCACHE_TIMEOUT": "1.5",
@@ -199,7 +199,7 @@ def test_a_client_can_be_made_from_the_environment() -> None:
 
 
 def test_a_client_keeps_its_cluster_in_another_process_and_on_another_loop() -> None:
-    """Everything else is begun anew there. What it belongs to was settled at first contact."""
+    """In another process or event loop a client starts afresh, but keeps the cluster id that it learnt at first contact."""
     client = Client("a:1")
     client._driver.core.routes.cluster = "7"
     client._driver.process_id = -1  # as after a fork
@@ -216,7 +216,7 @@ def test_a_client_keeps_its_cluster_in_another_process_and_on_another_loop() -> 
 
 
 def test_nothing_secret_shows() -> None:
-    """A client shows where it goes, and not by which key."""
+    """A client's repr shows its endpoints and not its private key."""
     client = Client(["a:1", "b:2"], tls=Tls("ca.pem", "me.pem", "secret.key"))
     assert "<Client a:1,b:2, direct, tls>" == repr(client)
     assert "<AsyncClient a:1, gateway>" == repr(AsyncClient("a:1", routing="gateway"))
@@ -229,7 +229,7 @@ ODD_SECONDS = ("5", math.inf, -math.inf, math.nan, 1e300, 10**400, timedelta(sec
 
 @pytest.mark.parametrize("timeout", ODD_SECONDS)
 def test_an_odd_timeout_is_refused_at_once_wherever_it_is_given(timeout: Any) -> None:
-    """By its name, and before anybody is asked: nobody listens at the endpoint."""
+    """An invalid timeout raises an error that names the argument, before any connection is tried."""
     for cls in (Client, AsyncClient):
         with pytest.raises(ConfigError, match="timeout"):
             cls("127.0.0.1:1", timeout=timeout)
@@ -271,14 +271,14 @@ def test_an_odd_timeout_is_refused_at_once_wherever_it_is_given(timeout: Any) ->
         ("operations", lambda rc: rc.batch(ops.get("k"))),
     ],
 )
-def test_what_a_call_cannot_use_is_refused_by_name(name: str, call: Callable[[Any], object]) -> None:
-    """Not by an error of a library further down, nor by a response that misleads."""
+def test_an_unusable_argument_is_refused_by_name(name: str, call: Callable[[Any], object]) -> None:
+    """An unusable argument raises an error that names it, not an error of a library or a misleading response."""
     with Client("127.0.0.1:1") as rc, pytest.raises((InvalidRequest, TypeError), match=rf"^{name} must be a"):
         call(rc)
 
 
 def test_numbers_of_other_libraries_are_numbers() -> None:
-    """What Python takes for a whole number, and any iterable for a list."""
+    """Any object that Python accepts as an integer works as a number, and any iterable works as a list."""
 
     class Three:
         def __index__(self) -> int:
@@ -289,7 +289,7 @@ def test_numbers_of_other_libraries_are_numbers() -> None:
 
 
 def test_keys_may_be_text_and_values_may_not() -> None:
-    """UTF-8 for keys is a rule; for values it would be a guess."""
+    """A key may be text, which is encoded as UTF-8, but a value must be bytes."""
     assert "schlüssel".encode() == encode_key("schlüssel") == encode_key(bytearray("schlüssel".encode()))  # type: ignore[arg-type]
     assert b"\0\xff" == encode_value(memoryview(b"\0\xff"))  # type: ignore[arg-type]
     for bad in (5, None):
@@ -307,13 +307,13 @@ def test_keys_may_be_text_and_values_may_not() -> None:
     ("prefix", "end"), [(b"a", b"b"), (b"a\xff", b"b"), (b"\xff\xff", b""), (b"", b""), (b"a\xfe", b"a\xff")]
 )
 def test_a_prefix_ends_where_its_keys_end(prefix: bytes, end: bytes) -> None:
-    """Also where the last byte cannot be raised."""
+    """The end of a prefix's range is right, also if its last byte is 0xff."""
     assert end == prefix_end(prefix)
     assert (prefix, end) == range_bounds(prefix, None, None)
 
 
 def test_a_range_is_given_in_one_way() -> None:
-    """A prefix, or two bounds, either of which may be open."""
+    """A range is either a prefix or two bounds, each of which may be open."""
     assert (b"a", b"") == range_bounds(None, "a", None)
     assert (b"", b"z") == range_bounds(None, None, b"z")
     with pytest.raises(TypeError):
@@ -321,7 +321,7 @@ def test_a_range_is_given_in_one_way() -> None:
 
 
 def test_conditions_are_written_as_comparisons() -> None:
-    """Each form, and what it is on the wire."""
+    """Each form of comparison becomes the right protobuf condition."""
     written = [
         when.exists("k"),
         when.absent("k"),
@@ -347,7 +347,7 @@ def test_conditions_are_written_as_comparisons() -> None:
 
 
 def test_results_are_frozen_and_small() -> None:
-    """They are passed around and kept."""
+    """Results are immutable and compact, because programs pass them around and keep them."""
     for name in ("Entry", "PutResult", "DeleteResult", "CasResult", "TxnResult", "ShardMap", "Pong"):
         cls = getattr(raftcache, name)
         assert cls.__dataclass_params__.frozen, name

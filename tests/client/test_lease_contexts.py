@@ -91,7 +91,7 @@ async def test_tasks_that_share_an_object_take_turns(rc: AsyncClient, name: str,
 
 
 def test_a_coroutine_function_is_decorated_before_its_loop_runs(cluster: Cluster, name: str) -> None:
-    """Decorators run at import time."""
+    """A coroutine function can be decorated at import time, before any event loop runs."""
     rc = AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS)
     holder = rc.lock(name, value="me")(rc.lock_holder)
 
@@ -168,7 +168,7 @@ def test_a_thread_does_not_wait_for_its_own_lock(client: Client, name: str, kind
 
 
 async def test_a_task_does_not_wait_for_its_own_lock(rc: AsyncClient, name: str) -> None:
-    """A decorated function calls itself."""
+    """A decorated coroutine function that calls itself is refused and does not deadlock."""
 
     @exclusive(rc, "lock", name)
     async def job() -> None:
@@ -180,7 +180,7 @@ async def test_a_task_does_not_wait_for_its_own_lock(rc: AsyncClient, name: str)
 
 
 async def test_a_decorated_leader_learns_that_it_was_deposed(rc: AsyncClient, name: str) -> None:
-    """It has no `lost` to look at, so its call raises."""
+    """A decorated function that has lost its leadership raises, because it cannot check `lost`."""
     clock = rc._current_driver().core.clock
 
     class Later:

@@ -59,14 +59,14 @@ def test_keys_end_with_the_block_of_their_lease(client: Client, name: str) -> No
 
 @pytest.mark.parametrize("ttl", [0, -1, 1e30])
 def test_a_lease_needs_a_ttl_in_range(client: Client, name: str, ttl: float) -> None:
-    """So does a lock."""
+    """Leases and locks refuse a TTL that is out of range."""
     for ask in (client.grant_lease, client.lease, client.lock):
         with pytest.raises(InvalidRequest, match="ttl"):
             ask(name, ttl=ttl)
 
 
 def test_a_watcher_sees_the_keys_of_a_lease_and_nothing_of_its_lock(client: Client, name: str) -> None:
-    """They go at one revision."""
+    """A watcher sees the keys of a lease deleted at one revision, and no event for its lock."""
     with client.watch(prefix=name) as watch:
         with client.lock(name, ttl=LONG) as lock:
             client.txn(then=[ops.put(name + each, b"", lease=lock) for each in "ab"], guard=lock.guard)
@@ -76,7 +76,7 @@ def test_a_watcher_sees_the_keys_of_a_lease_and_nothing_of_its_lock(client: Clie
 
 
 def test_threads_take_turns(client: Client, name: str) -> None:
-    """No update is lost, and tokens rise."""
+    """Threads that share a lock lose no update, and the fencing tokens rise."""
     tokens = []
 
     def add(_: int) -> None:
@@ -91,7 +91,7 @@ def test_threads_take_turns(client: Client, name: str) -> None:
 
 
 def test_an_old_holder_is_fenced_in_any_slot(client: Client, name: str) -> None:
-    """From the new holder's first guarded call on, be it a read."""
+    """An old holder is fenced from the new holder's first guarded call on, even if that is a read."""
     key = uuid.uuid4().hex
     with client.lock(name, ttl=LONG) as old:
         client.put(key, b"old", guard=old.guard)
@@ -108,7 +108,7 @@ def test_an_old_holder_is_fenced_in_any_slot(client: Client, name: str) -> None:
 
 @pytest.mark.parametrize("wait", [0, 0.05])
 def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster, client: Client, name: str, wait: float) -> None:
-    """And learns who holds the lock."""
+    """A waiter that times out leaves the queue and learns who holds the lock."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as other, other.lock(name, ttl=LONG, value="first"):
         with pytest.raises(LockHeld) as refused, client.lock(name, ttl=LONG, wait=wait):
             pytest.fail("two holders")
@@ -117,7 +117,7 @@ def test_a_waiter_that_gives_up_leaves_the_queue(cluster: Cluster, client: Clien
 
 
 async def test_a_block_that_lost_its_lock_raises(rc: AsyncClient, name: str) -> None:
-    """The next renewal finds a revoked lease."""
+    """A block raises if a renewal has found its lease revoked."""
 
     async def work() -> None:
         async with rc.lock(name, ttl=2) as lock:
@@ -129,7 +129,7 @@ async def test_a_block_that_lost_its_lock_raises(rc: AsyncClient, name: str) -> 
 
 
 async def test_an_observer_follows_an_election(rc: AsyncClient, name: str) -> None:
-    """The next candidate leads when the first resigns. One that is cancelled resigns, too."""
+    """The next candidate leads when the first resigns or is cancelled, and an observer sees each leader."""
     election = rc.election(name)
     leaders = election.observe()
 
@@ -157,8 +157,8 @@ def typed(cluster: Cluster, *words: str) -> Result:
     )
 
 
-def test_the_commands_of_a_lease(cluster: Cluster, name: str) -> None:
-    """A lease that is gone is exit code 3."""
+def test_the_lease_commands_work(cluster: Cluster, name: str) -> None:
+    """The `raftcache lease` commands work, and exit with code 3 for a lease that does not exist."""
     lease = typed(cluster, "lease", "grant", name, "--ttl", "10m").output.strip()
     assert ExitCode.OK == typed(cluster, "put", name, "v", "--lease", lease).exit_code
     assert name == json.loads(typed(cluster, "lease", "show", lease, "-o", "json").output)["keys"][0]["text"]
@@ -168,7 +168,7 @@ def test_the_commands_of_a_lease(cluster: Cluster, name: str) -> None:
 
 
 def test_a_program_runs_under_a_lock(cluster: Cluster, client: Client, name: str) -> None:
-    """Its exit code comes through, and the lock is free afterwards."""
+    """The command returns the program's exit code and releases the lock."""
     assert (
         42 == typed(cluster, "lock", name, "--", "sh", "-c", '[ "$RAFTCACHE_LOCK_TOKEN" -gt 0 ] && exit 42').exit_code
     )
@@ -182,7 +182,7 @@ def test_a_program_runs_under_a_lock(cluster: Cluster, client: Client, name: str
 
 
 def test_a_program_is_killed_when_its_lock_is_lost(cluster: Cluster, name: str) -> None:
-    """Also one that ignores SIGTERM."""
+    """A program is killed when its lock is lost, even if it ignores SIGTERM."""
     program = (
         "import raftcache, signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); "
         f"rc = raftcache.Client({cluster.endpoints!r}, timeout=60); "
@@ -213,7 +213,7 @@ def test_signals_strand_neither_a_claim_nor_a_program(cluster: Cluster, client: 
 async def test_a_task_that_is_cancelled_while_it_claims_leaves_the_lock_free(
     rc: AsyncClient, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The cluster has granted it, and the response is on its way."""
+    """A task that is cancelled after the cluster has granted the lock, but before the response arrives, releases it."""
     transport = rc._current_driver().transport
     call = transport.call
 

@@ -29,7 +29,7 @@ def leaders_stay(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 def test_operations_on_a_key_take_effect_in_order(client: Client, name: str) -> None:
-    """However many are under way, over all shards at once."""
+    """Operations on one key take effect in order, however many are in flight over all shards."""
     with client.pipeline(window=200) as pipeline:
         futures = [pipeline.incr(f"{name}{number % 20}") for number in range(2_000)]
         reads = [pipeline.get(f"{name}{number}") for number in range(20)]
@@ -44,7 +44,7 @@ def test_operations_on_a_key_take_effect_in_order(client: Client, name: str) -> 
 async def test_operations_on_a_key_take_effect_in_order_with_asyncio(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:
-    """As with threads."""
+    """Operations on one key take effect in order in an asyncio pipeline."""
     async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         async with rc.pipeline(window=200) as pipeline:
             futures = [await pipeline.incr(f"{name}{number % 20}") for number in range(2_000)]
@@ -56,7 +56,7 @@ async def test_operations_on_a_key_take_effect_in_order_with_asyncio(
 
 
 def test_every_operation_has_its_own_outcome(client: Client, name: str) -> None:
-    """Results as the client's methods have them; errors in the future."""
+    """Each operation's future has the result that the client's method would return, or its error."""
     key = f"{{{name}}}"
     with client.pipeline() as pipeline:
         absent = pipeline.get(key)
@@ -81,7 +81,7 @@ def test_every_operation_has_its_own_outcome(client: Client, name: str) -> None:
 async def test_every_operation_has_its_own_outcome_with_asyncio(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:
-    """As with threads."""
+    """Each operation of an asyncio pipeline has its own result or error."""
     key = f"{{{name}}}"
     async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         async with rc.pipeline() as pipeline:
@@ -99,7 +99,7 @@ async def test_every_operation_has_its_own_outcome_with_asyncio(
 
 
 def test_threads_share_a_pipeline(client: Client, name: str) -> None:
-    """And wait for one another's responses where the window is full."""
+    """Threads share one pipeline, and block while its window is full."""
     with client.pipeline(window=10) as pipeline:
         threads = [threading.Thread(target=lambda: [pipeline.incr(name) for _ in range(100)]) for _ in range(4)]
         for thread in threads:
@@ -110,7 +110,7 @@ def test_threads_share_a_pipeline(client: Client, name: str) -> None:
 
 
 def test_an_exception_leaves_without_waiting(client: Client, name: str) -> None:
-    """It comes out as it is; what has no response is ambiguous or was never sent."""
+    """An exception in the block propagates at once, and open operations end as ambiguous or as never sent."""
     with pytest.raises(ZeroDivisionError):
         with client.pipeline() as pipeline:
             futures = [pipeline.incr(name) for _ in range(50)]
@@ -122,7 +122,7 @@ def test_an_exception_leaves_without_waiting(client: Client, name: str) -> None:
 async def test_an_exception_leaves_without_waiting_with_asyncio(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:
-    """As with threads: it is not wrapped in a group."""
+    """An exception in an asyncio pipeline's block propagates at once and is not wrapped in an exception group."""
     async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         with pytest.raises(ZeroDivisionError):
             async with rc.pipeline() as pipeline:
@@ -135,7 +135,7 @@ async def test_an_exception_leaves_without_waiting_with_asyncio(
 def test_a_client_closed_under_a_pipeline_leaves_it_ambiguous(
     cluster: Cluster, name: str, transport: Transport
 ) -> None:
-    """The stream is cut: a definite error would be a guess."""
+    """Closing the client aborts the stream, so writes in flight end as ambiguous."""
     rc = Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport)
     with rc.pipeline() as pipeline:
         futures = [pipeline.incr(name) for _ in range(500)]
@@ -148,7 +148,7 @@ def test_a_client_closed_under_a_pipeline_leaves_it_ambiguous(
 
 
 async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str, transport: Transport) -> None:
-    """No task is left behind."""
+    """Cancelling the block of a pipeline leaves no task behind."""
 
     async def work(rc: AsyncClient, begun: asyncio.Event) -> None:
         async with rc.pipeline() as pipeline:
@@ -166,10 +166,10 @@ async def test_a_cancelled_body_ends_its_pipeline(cluster: Cluster, name: str, t
         assert [] == [one.get_name() for one in asyncio.all_tasks() if one.get_name().startswith("raftcache-pipeline")]
 
 
-async def test_what_is_meant_for_another_cluster_is_not_taken(
+async def test_requests_for_another_cluster_are_refused(
     cluster: Cluster, name: str, transport: Transport, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Single requests and pipelines say which one they mean, by both clients and either transport."""
+    """Single requests and pipelines carry the cluster id, with both clients and both transports."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         rc.put(name, b"before")
         routes = rc._current_driver().core.routes

@@ -22,7 +22,7 @@ from tests.framework.processes.ports import free_port
 
 
 async def test_a_prefix_is_deleted_with_progress(rc: Any) -> None:
-    """Its neighbours stay, and an empty prefix does not mean every key."""
+    """A prefix delete leaves neighbouring keys alone, and an empty prefix does not mean every key."""
     await rc.batch([ops.put(key, b"") for key in ["doomed", "doomed;", *(f"doomed:{n}" for n in range(40))]])
     told: list[int] = []
     assert await rc.delete_range(prefix="doomed:", progress=told.append) == told[-1] > told[0]
@@ -33,7 +33,7 @@ async def test_a_prefix_is_deleted_with_progress(rc: Any) -> None:
 
 
 def test_a_range_delete_that_stops_halfway_says_so(cluster: Cluster) -> None:
-    """It has had an effect, so its error is not definite. Another one deletes the rest."""
+    """A range delete that stops halfway raises an indefinite error, and a second one deletes the rest."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client:
         client.batch([ops.put(f"half:{n}", b"") for n in range(40)])
         with pytest.raises(AmbiguousResult, match="repeat it"):
@@ -46,7 +46,7 @@ def test_a_range_delete_that_stops_halfway_says_so(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 def test_a_range_delete_outlasts_a_leader_and_is_watched(cluster: Cluster) -> None:
-    """Each key is told as deleted once, a lease loses its key, and a key that is created meanwhile stays."""
+    """Each key gets one delete event, a lease loses its key, and a key that is created meanwhile stays."""
     keys, victim = sorted(b"swept:%d" % n for n in range(40)), cluster.leader_of(SHARDS)
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client:
         client.batch([ops.put(key, b"") for key in keys])
@@ -129,6 +129,6 @@ def test_ranges_end_where_those_of_etcd_do(cluster: Cluster, tmp_path: Path) -> 
 
 @pytest.mark.parametrize("words", [[], ["--prefix="], ["--from=a", "--to="], ["--prefix=a", "--all"]])
 def test_the_command_guesses_no_range(words: list[str]) -> None:
-    """A script's unset variable deletes nothing."""
+    """The command deletes nothing for an empty argument, such as a script's unset variable."""
     result = CliRunner().invoke(delete_range, [*words, "--endpoints=127.0.0.1:1"])
     assert (2, True) == (result.exit_code, "none of them may be empty" in result.output)

@@ -23,7 +23,7 @@ def name() -> str:
 
 
 def test_events_tell_what_happened(client: Client, name: str) -> None:
-    """Put, delete and expiry, with the value before and after."""
+    """Events report puts, deletes and expiries, with the value before and after."""
     with client.watch(name, previous=True) as watch:
         assert watch.get(timeout=0.001) is None
         client.put(name, b"1")
@@ -34,7 +34,7 @@ def test_events_tell_what_happened(client: Client, name: str) -> None:
 
 
 def test_progress_marks_do_not_queue_before_events(client: Client, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A program may poll less often than they come."""
+    """Progress marks do not pile up before events when a program polls less often than they arrive."""
     monkeypatch.setattr("raftcache.client.watch.PROGRESS_MS", 1)
     monkeypatch.setattr(
         "raftcache.client.transport.grpcio_transport.SimpleQueue", queue.Queue
@@ -59,7 +59,7 @@ def unread(stream: Any) -> list[bytes]:
 
 
 async def test_a_wait_that_is_cancelled_loses_nothing(cluster: Cluster, transport: Transport, name: str) -> None:
-    """Programs put timeouts around their waits."""
+    """Cancelling a wait for the next event, as a timeout does, loses no event."""
     keys = {f"{name}{number}".encode() for number in range(10)}
     async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         async with rc.watch(prefix=name) as watch, asyncio.TaskGroup() as tasks:
@@ -72,7 +72,7 @@ async def test_a_wait_that_is_cancelled_loses_nothing(cluster: Cluster, transpor
 
 
 def test_the_position_is_exact_after_each_revision(client: Client, name: str) -> None:
-    """Also in the middle of a response; half a transaction comes again."""
+    """The resume position is exact in the middle of a response, and a half-read transaction is delivered again."""
     a, b, c, d = (f"{{{name}}}{letter}" for letter in "abcd")
     with client.watch(prefix=f"{{{name}}}") as watch:
         position = watch.position
@@ -86,7 +86,7 @@ def test_the_position_is_exact_after_each_revision(client: Client, name: str) ->
 
 
 def test_fragments_are_put_together(client: Client, name: str) -> None:
-    """One revision may be larger than a response."""
+    """A revision that is larger than one response is reassembled from its fragments."""
     with client.watch(prefix=f"{{{name}}}") as watch:
         client.txn([], then=[ops.put(f"{{{name}}}{number}", bytes(600_000), ttl=1) for number in range(3)])
         assert [600_000] * 3 == [len(event.value or b"") for event in islice(watch, 3)]
@@ -94,7 +94,7 @@ def test_fragments_are_put_together(client: Client, name: str) -> None:
 
 @pytest.mark.slow
 def test_another_thread_ends_the_loop(cluster: Cluster, client: Client, name: str) -> None:
-    """That is how a program stops the thread that watches; the node forgets the watcher."""
+    """Closing a watch from another thread ends its loop, and the node drops the watcher."""
     with ThreadPoolExecutor() as threads, client.watch(name) as watch:
         position = watch._after
         loop = threads.submit(list, watch)
@@ -104,7 +104,7 @@ def test_another_thread_ends_the_loop(cluster: Cluster, client: Client, name: st
 
 
 def test_mistakes_are_named(client: Client) -> None:
-    """They are raised at once, and never retried."""
+    """A bad watch request raises at once and is never retried."""
     with pytest.raises(InvalidRequest, match="position is damaged"), client.watch(position="x"):
         pass
     with pytest.raises(InvalidRequest, match="kinds"):
@@ -116,7 +116,7 @@ def test_mistakes_are_named(client: Client) -> None:
 
 
 def test_a_watch_outlives_its_node(cluster: Cluster, name: str) -> None:
-    """After kill -9 it goes on elsewhere with the writes that were made meanwhile, each once."""
+    """After kill -9 of its node a watch resumes on another, and delivers each write made meanwhile once."""
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc, rc.watch(name) as watch:
         rc.incr(name)
         assert b"1" == next(watch).value

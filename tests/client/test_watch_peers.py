@@ -54,15 +54,15 @@ def ours(cluster: Cluster) -> Told:
 
 
 @pytest.mark.slow
-def test_the_grpcio_server_tells_the_same(ours: Told, tmp_path: Path) -> None:
-    """Handlers know neither gRPC server."""
+def test_the_grpcio_server_sends_the_same_events(ours: Told, tmp_path: Path) -> None:
+    """Both gRPC servers send the same events for the same writes."""
     with running(tmp_path, nodes=1, shards=1, settings={"grpc.server": "grpcio"}) as cluster:
         assert ours == told_by(cluster)
 
 
 @pytest.mark.skipif(not etcd_installed(), reason="etcd is not installed: watches are not compared with it")
-def test_etcd_tells_the_same(ours: Told, tmp_path: Path) -> None:
-    """Bounds, the order within a transaction, versions, previous values, and no event for a delete of nothing."""
+def test_etcd_sends_the_same_events(ours: Told, tmp_path: Path) -> None:
+    """etcd agrees on bounds, order within a transaction, versions, previous values and deletes of absent keys."""
     told: Told = []
     with etcd_cluster(tmp_path / "etcd") as etcd, grpc.insecure_channel(etcd.leader()) as channel:
         create = field(1, field(1, LO) + field(2, HI) + b"\x30\x01")  # key, range_end, prev_kv

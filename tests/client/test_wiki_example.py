@@ -56,7 +56,7 @@ def log_in(wiki: str, user: str) -> str:
 
 @pytest.mark.slow
 def test_a_session_holds_in_every_copy_until_logout(wikis: list[str]) -> None:
-    """And nobody edits without one."""
+    """A login is valid in both processes until logout, and editing requires one."""
     cookie = log_in(wikis[0], "ada")
     assert [401, 401, 200] == [ask(wikis[1], "/pages/a", "x", each).status for each in ("", "session=guess", cookie)]
     ask(wikis[1], "/logout", "", cookie)
@@ -64,7 +64,7 @@ def test_a_session_holds_in_every_copy_until_logout(wikis: list[str]) -> None:
 
 
 def test_a_page_is_rendered_once_for_each_edit(wikis: list[str]) -> None:
-    """Its footer has the microsecond of the rendering, so equal pages are one rendering."""
+    """A page is rendered once per edit, as the timestamp in its footer shows."""
     cookie = log_in(wikis[0], "grace")
     assert 404 == ask(wikis[1], "/pages/b").status
     for text, shown in [("first", "first"), ("<b>", "&lt;b&gt;")]:
@@ -75,7 +75,7 @@ def test_a_page_is_rendered_once_for_each_edit(wikis: list[str]) -> None:
 
 
 def test_concurrent_edits_are_limited_and_none_is_lost(wikis: list[str]) -> None:
-    """Ten pass the rate limit, of both copies together, and the lock keeps all ten."""
+    """Ten edits pass the rate limit that both processes share, and the lock keeps all ten."""
     cookie = log_in(wikis[0], "edsger")
     with ThreadPoolExecutor(6) as pool:
         edits = list(pool.map(lambda number: ask(wikis[number % 2], "/pages/c", str(number), cookie), range(12)))
@@ -86,7 +86,7 @@ def test_concurrent_edits_are_limited_and_none_is_lost(wikis: list[str]) -> None
 
 
 def test_an_edit_in_one_copy_is_streamed_by_the_other(wikis: list[str]) -> None:
-    """The watch has begun when the headers arrive."""
+    """An edit in one process reaches the event stream of the other, whose watch is open once the headers arrive."""
     with closing(HTTPConnection(wikis[0])) as connection:
         connection.request("GET", "/changes")
         with connection.getresponse() as events:

@@ -51,7 +51,7 @@ def test_command_line_wins_over_environment_over_file_over_default(write: Write)
 
 
 def test_every_kind_of_setting_can_come_from_the_environment() -> None:
-    """Containers set no files: text stands for numbers, flags and ratios too."""
+    """Environment variables can set numbers, flags and ratios as well as text."""
     config = load(
         environ={
             "RAFTCACHE_NODE__NAME": "n1",
@@ -128,7 +128,7 @@ def test_a_wrong_value_is_refused_with_what_is_allowed(path: str, value: object,
 
 
 def test_a_file_that_is_missing_or_no_toml_is_refused_by_name(write: Write, tmp_path: Path) -> None:
-    """The first thing that goes wrong in production is the path."""
+    """A settings file that is missing or is not TOML is refused with its path."""
     missing = tmp_path / "missing.toml"
     assert f"{missing}: cannot be read: No such file or directory" == refusal(path=missing)
     assert "is not TOML: " in refusal(path=write("[raft\n"))

@@ -55,11 +55,11 @@ def test_a_duration_finer_than_its_setting_is_refused() -> None:
 
 @given(st.integers(0, 2**50))
 def test_a_formatted_size_is_read_back_as_itself(size: int) -> None:
-    """`config show` loses nothing."""
+    """A size that `config show` prints is parsed back to the same value."""
     assert size == parse_size(format_size(size))
 
 
 @given(st.integers(0, 10**9), st.sampled_from(["ms", "us"]))
 def test_a_formatted_duration_is_read_back_as_itself(duration: int, unit: str) -> None:
-    """`config show` loses nothing."""
+    """A duration that `config show` prints is parsed back to the same value."""
     assert duration == parse_duration(format_duration(duration, unit=unit), unit=unit)

@@ -28,14 +28,14 @@ def test_what_is_shown_loads_as_the_same_settings(tmp_path: Path) -> None:
 
 
 def test_the_difference_to_the_defaults_is_what_was_set() -> None:
-    """No more and no less; nothing at all for the defaults."""
+    """The difference to the defaults lists exactly the settings that were changed."""
     document = tomllib.loads(diff(load(flags=FLAGS)))
     assert set(FLAGS) == {f"{section}.{key}" for section, table in document.items() for key in table}
     assert "" == diff(Config())
 
 
 def test_the_default_dump_has_every_setting() -> None:
-    """As many keys as the sections have fields."""
+    """The dump of the defaults has one key for each field of each section."""
     document = tomllib.loads(default())
     assert list(document) == list(Config.__dataclass_fields__)
     for section, table in document.items():
@@ -43,7 +43,7 @@ def test_the_default_dump_has_every_setting() -> None:
 
 
 def test_every_setting_is_read_by_somebody() -> None:
-    """A setting that does nothing would be a lie. Looked for by name, which is crude and has found some."""
+    """The name of every setting occurs in the code, so no setting is without effect."""
     package = Path(__file__).parents[2] / "raftcache"
     code = "\n".join(path.read_text() for path in package.rglob("*.py") if path.parent.name != "config")
     code += (package / "config/processes.py").read_text()
@@ -57,7 +57,7 @@ def test_the_sample_file_that_ships_is_the_generated_one() -> None:
 
 
 def test_the_sample_file_says_the_defaults(tmp_path: Path) -> None:
-    """As it is, it changes nothing; with every setting uncommented it changes nothing either."""
+    """The sample file loads as the defaults, both as it is and with every setting uncommented."""
     assert Config() == load(path=SAMPLE)
     lines = [
         line.removeprefix("#") if line.startswith("#") and line[1:2] != " " else line for line in sample().splitlines()

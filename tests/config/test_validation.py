@@ -14,7 +14,7 @@ ELSEWHERE = ("10.0.0.1:7500", "[2001:db8::1]:7500", "localhost.example:7500")
 
 
 def test_the_defaults_break_no_rule() -> None:
-    """All of them together."""
+    """The default settings pass all rules together."""
     assert [] == list(violations(Config()))
 
 
@@ -55,7 +55,7 @@ def test_the_defaults_break_no_rule() -> None:
     ],
 )
 def test_settings_that_contradict_each_other_are_refused(flags: dict[str, object], path: str) -> None:
-    """What is allowed in must fit into everything that it passes through; the message names the setting to change."""
+    """Limits that contradict each other are refused, with a message that names the setting to change."""
     with pytest.raises(ConfigError) as caught:
         load(flags=flags)
     assert path == caught.value.metadata["path"]
@@ -76,12 +76,12 @@ def test_a_port_beyond_loopback_needs_tls_or_the_word_insecure(port: str, certif
 
 
 def test_free_ports_may_be_asked_for_on_all_three_listeners() -> None:
-    """Port 0 is not a port taken twice."""
+    """Port 0 on several listeners does not count as a port conflict."""
     load(flags={f"listen.{name}": "127.0.0.1:0" for name in ("client", "peer", "admin")})
 
 
 def test_limits_agree_with_the_state_machines() -> None:
-    """The same names, defaults and ceilings, though neither layer may import the other."""
+    """The settings and the state machine, which may not import each other, have the same limits, defaults and ceilings."""
     ours = Config().limits
     highest = {}
     for item in fields(KvLimits):
@@ -109,6 +109,6 @@ def test_the_engine_has_the_same_defaults() -> None:
 
 
 def test_advertised_addresses_default_to_the_listeners() -> None:
-    """One machine needs no second setting."""
+    """Advertised addresses default to the listeners' addresses, so one machine needs no second setting."""
     listen = Config().listen
     assert listen.client == listen.advertised_client

@@ -222,14 +222,14 @@ def test_every_template_is_a_valid_command() -> None:
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", TEMPLATES)
 def test_a_command_is_done_in_short_steps_and_little_memory(servers: RedisServers, name: str) -> None:
-    """It gets its worst arguments: alone, pipelined, in MULTI and in a script."""
+    """Each command stays within the bounds with its worst arguments: alone, pipelined, in MULTI and in a script."""
     assert {} == too_costly(servers, loads_of(name, SIZES))
 
 
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_commands_together_are_done_in_short_steps_and_little_memory(servers: RedisServers) -> None:
-    """Their cost is a product, such as that of patterns and events."""
+    """Commands whose costs multiply, such as patterns and events, stay within the bounds together."""
     assert {} == too_costly(servers, combined_loads(SIZES))
 
 

@@ -83,14 +83,14 @@ def test_every_admin_path_has_loads() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("method", rpcs.METHODS)
 def test_rpc_is_bounded(served: Served, method: str) -> None:
-    """Each load of the RPC is answered within the bounds."""
+    """Each load of the RPC gets its response within the bounds."""
     assert_bounded(served[0], rpcs.loads_of(served[1], method))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", rpcs.ADMIN_PATHS)
 def test_admin_path_is_bounded(served: Served, path: str) -> None:
-    """Pipelined requests for the path are answered within the bounds."""
+    """Pipelined requests for the path get their responses within the bounds."""
     assert_bounded(served[0], rpcs.admin_loads(served[1], path))
 
 
@@ -103,5 +103,5 @@ def test_replay_is_bounded(served: Served) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("method", ["KvService/Put", "KvService/Watch"])
 def test_rpc_is_bounded_behind_grpcio(served_by_grpcio: Served, method: str) -> None:
-    """The gRPC servers differ in how they take unary calls and queue the answers of streams; the rest is the same code."""
+    """The bounds also hold behind grpcio, which takes unary calls and queues stream responses differently."""
     assert_bounded(served_by_grpcio[0], rpcs.SPECIAL[method](served_by_grpcio[1]))

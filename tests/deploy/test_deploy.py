@@ -1,4 +1,4 @@
-"""The files in deploy/: linted by those who know them, and held to the code that they start."""
+"""The files in deploy/ pass their linters and agree with the code that they start."""
 
 import os
 import re
@@ -26,12 +26,12 @@ def compose() -> dict[str, dict[str, dict[str, object]]]:
 
 
 def test_the_dockerfile_satisfies_hadolint() -> None:
-    """Without an exception."""
+    """The Dockerfile passes hadolint without any ignored rule."""
     run(BIN / "hadolint", "--config", DEPLOY / ".hadolint.yaml", DEPLOY / "Dockerfile")
 
 
 def test_yaml_satisfies_yamllint() -> None:
-    """Warnings count."""
+    """The YAML files pass yamllint without warnings."""
     run(
         BIN / "yamllint",
         "--strict",
@@ -54,7 +54,7 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
 
 
 def test_the_unit_speaks_of_readiness_exactly_if_the_server_does() -> None:
-    """`Type=notify` without a READY=1 would never start; a READY=1 to a unit that does not wait for it helps nobody."""
+    """The unit has `Type=notify` exactly if the server sends READY=1."""
     servers = [path for path in (TOP / "raftcache" / "server").rglob("*.py") if path.name != "systemd.py"]
     told = any(re.search(r"import systemd|system\.systemd|systemd\.notify", path.read_text()) for path in servers)
     assert told == ("Type=notify" in UNIT.read_text()), "set Type=notify and WatchdogSec= in deploy/raftcache.service"
@@ -111,7 +111,7 @@ def test_pods_see_a_renewed_secret() -> None:
 
 
 def test_wrong_settings_are_not_tried_again(tmp_path: Path) -> None:
-    """The status that `serve` ends with then is the one that the unit does not restart after; the others it does."""
+    """systemd restarts `serve` after every failure except the exit status for invalid settings."""
     settings = tmp_path / "raftcache.toml"
     settings.write_text("[limits]\nno_such_setting = 1\n")
     served = subprocess.run(
@@ -124,7 +124,7 @@ def test_wrong_settings_are_not_tried_again(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["n1", "n2", "n3"])
 def test_each_node_of_the_compose_file_has_settings_that_load(name: str) -> None:
-    """With the addresses that the others look for."""
+    """Each node of the Compose file has valid settings, with the addresses that the other nodes use."""
     service = compose()["services"][name]
     environment = service["environment"]
     assert isinstance(environment, dict)
@@ -134,7 +134,7 @@ def test_each_node_of_the_compose_file_has_settings_that_load(name: str) -> None
 
 
 def test_the_compose_file_publishes_ports_on_loopback_only() -> None:
-    """There is no TLS in it."""
+    """The Compose file publishes ports only on loopback, because it has no TLS."""
     for service in compose()["services"].values():
         ports = service.get("ports", [])
         assert isinstance(ports, list)
@@ -142,7 +142,7 @@ def test_the_compose_file_publishes_ports_on_loopback_only() -> None:
 
 
 def test_the_cluster_is_made_of_the_nodes_that_are_started() -> None:
-    """All three, by their peer addresses."""
+    """The Compose file initialises the cluster with the peer addresses of all three nodes."""
     services = compose()["services"]
     command = services["init"]["command"]
     assert isinstance(command, list)
@@ -152,7 +152,7 @@ def test_the_cluster_is_made_of_the_nodes_that_are_started() -> None:
 
 
 def test_the_image_sets_what_the_tests_here_take_for_granted() -> None:
-    """The data directory, a user that is not root, a signal that drains."""
+    """The image sets the data directory, a user that is not root, and a stop signal that drains the node."""
     text = (DEPLOY / "Dockerfile").read_text()
     for name, value in IMAGE.items():
         assert f"{name}={value}" in text
@@ -161,7 +161,7 @@ def test_the_image_sets_what_the_tests_here_take_for_granted() -> None:
 
 
 def test_every_file_for_the_image_exists_and_is_sent_to_the_builder() -> None:
-    """COPY of something that the ignore file holds back fails only on somebody else's machine."""
+    """Every file that the Dockerfile copies exists and is not excluded by the ignore file."""
     dockerfile, ignore = (DEPLOY / "Dockerfile").read_text(), (DEPLOY / "Dockerfile.dockerignore").read_text()
     for line in re.findall(r"^COPY (?!--from)(.+) \S+$", dockerfile, flags=re.MULTILINE):
         for source in line.split():
@@ -170,7 +170,7 @@ def test_every_file_for_the_image_exists_and_is_sent_to_the_builder() -> None:
 
 
 def test_ci_runs_what_a_person_runs() -> None:
-    """One executable script that calls `make check`, and fails when that fails."""
+    """CI is one executable script that calls `make check` and fails when that fails."""
     script = TOP / ".ci" / "run"
     assert os.access(script, os.X_OK)
     text = script.read_text()

@@ -1,4 +1,4 @@
-"""The manifests for Kubernetes: held to its schemas, to each other, and to the program that they start."""
+"""The Kubernetes manifests agree with the schemas, with each other, and with the program that they start."""
 
 import re
 import shlex
@@ -38,7 +38,7 @@ def test_the_objects_fit_each_other() -> None:
 
 @pytest.mark.long
 def test_the_manifests_satisfy_the_schemas(tmp_path: Path) -> None:
-    """A misspelt field does not."""
+    """The manifests pass the Kubernetes schemas, and a misspelt field does not."""
     validate = [BIN / "kubernetes-validate", "--strict"]
     assert 5 == run(*validate, *FILES).count("passed for resource")
     canary = tmp_path / "canary.yaml"
@@ -48,7 +48,7 @@ def test_the_manifests_satisfy_the_schemas(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_containers_become_a_cluster(tmp_path: Path) -> None:
-    """With loopback addresses for pods: live and not ready without a quorum, ready after the Job, which may run twice."""
+    """On loopback addresses, pods are live but not ready without a quorum, and ready after the Job, which may run twice."""
     (server,) = spec("StatefulSet")["template"]["spec"]["containers"]
     (job,) = spec("Job", "raftcache-init")["template"]["spec"]["containers"]
     attempts = spec("Job", "raftcache-init")["backoffLimit"]

@@ -46,7 +46,7 @@ ORDINARY: Series = {
     "_peer_connected peer=7": "1x20 0x40",
     "_peer_send_failures_total peer=7": "0x20 9x40",
     "_certificate_expiry_timestamp_seconds port=peer": f"{15 * 86400}x60",
-    "_ops_stalled": "0x20 1 1 0x40",
+    "_jobs_stalled": "0x20 1 1 0x40",
     **durations("_wal_fsync_duration_seconds", slow_percent=0),
     **durations("_eventloop_lag_seconds", slow_percent=0),
 }
@@ -71,7 +71,7 @@ TROUBLES: list[tuple[str, Series]] = [
     ("DamageFound", {"_events_total event=replicas_differ": "0x30 1x30"}),
     ("DamageFound", {"_events_total event=log_damaged": "_x30 1x30", "process_start_time_seconds": "_x30 1800x30"}),
     ("CertificateExpires", {"_certificate_expiry_timestamp_seconds port=client": f"{13 * 86400}x60"}),
-    ("ChangeStuck", {"_ops_stalled": "1x60"}),
+    ("ChangeStuck", {"_jobs_stalled": "1x60"}),
 ]
 
 
@@ -109,26 +109,26 @@ def queries() -> list[str]:
 
 
 def test_every_alert_has_a_trouble_that_fires_it() -> None:
-    """Whoever adds an alert adds its case."""
+    """Every alert has a test case that fires it."""
     assert {alert.name for alert in ALERTS} == {name for name, _ in TROUBLES}
 
 
 def test_the_dashboard_shows_every_metric_and_no_other() -> None:
-    """A histogram by its buckets."""
+    """The dashboard uses every metric and no other, and shows histograms by their buckets."""
     expected = {each.name + "_bucket" * bool(each.buckets) for each in METRICS}
     assert expected == set(re.findall(r"raftcache_\w+", " ".join(queries())))
 
 
 @pytest.mark.long
 def test_each_trouble_fires_its_alert_and_no_other(tmp_path: Path) -> None:
-    """And an ordinary hour fires none."""
+    """Each trouble fires exactly its own alert, and an ordinary hour fires none."""
     cases = [fired(ORDINARY), *(fired(ORDINARY | series, name) for name, series in TROUBLES)]
     assert "" == complaints(tmp_path, cases)
 
 
 @pytest.mark.long
 def test_a_false_alarm_is_noticed(tmp_path: Path) -> None:
-    """The canary of the test above."""
+    """This is the canary for the alert tests: an alert that fires unexpectedly is detected."""
     assert "RaftcacheNodeDown" in complaints(tmp_path, [fired({"up": "0x10 1x50"})])
 
 

@@ -1,4 +1,4 @@
-"""What is compiled instead of the sources is the same: every class that is spelled out takes and keeps what it did."""
+"""The source rewriting for the compiled build changes nothing: each spelled-out class behaves like its dataclass."""
 
 import ast
 import dataclasses
@@ -55,7 +55,7 @@ PAIRS = [pair for path in FILES for pair in spelled_classes(path)]
 
 
 def test_the_messages_of_the_hot_path_are_among_them() -> None:
-    """Were the rule to miss them, the build would be slow and nothing would say so."""
+    """The messages of the hot path are spelled out, since missing them would silently slow the build."""
     names = {ours.__qualname__ for ours, _ in PAIRS}
     assert {
         "Request",
@@ -84,7 +84,7 @@ def is_comparable(value: object) -> bool:
 
 @pytest.mark.parametrize(("ours", "theirs"), PAIRS, ids=lambda value: value.__qualname__)
 def test_a_class_takes_and_keeps_the_same(ours: type, theirs: type) -> None:
-    """Parameters, their order and defaults; every field; comparison and repr."""
+    """A spelled-out class has the same parameters, defaults, fields, comparison and repr as its dataclass."""
     parameters = inspect.signature(ours).parameters
     assert list(parameters) == list(inspect.signature(theirs).parameters)
     values: dict[str, object] = {name: f"the {name}" for name in parameters}
@@ -127,8 +127,8 @@ FROZEN = "from dataclasses import dataclass, field\n@dataclass(slots=True, froze
         FROZEN.replace("@dataclass(slots=True, frozen=True)\n", ""),
     ],
 )
-def test_where_it_would_not_be_the_same_nothing_is_changed(source: str) -> None:
-    """Frozen, with more said about a field, with more to do, with a base, by keyword, or no dataclass at all."""
+def test_classes_that_would_differ_are_left_unchanged(source: str) -> None:
+    """Plain classes stay as they are, as do dataclasses that are frozen, keyword-only, derived or otherwise customised."""
     assert source == spelling.spell_out(source)
 
 

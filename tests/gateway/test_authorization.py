@@ -1,4 +1,4 @@
-"""What the authorization hook is asked, and that nothing gets past it."""
+"""Every operation passes the authorization hook, with the right method, keys and access."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -79,19 +79,19 @@ WRITES: list[tuple[str, Message, str]] = [
 
 
 @pytest.mark.parametrize(("method", "request_", "accesses"), READS)
-def test_a_read_is_asked_for_as_a_read(
+def test_a_read_is_authorized_as_a_read(
     caller: Caller, hook: ReadsOnly, method: str, request_: Message, accesses: str
 ) -> None:
-    """Who may only read gets what only reads."""
+    """A caller with read access may run every operation that only reads."""
     assert not isinstance(caller.answer(method, request_), ErrorStatus)
     assert [(method, accesses)] == hook.asked
 
 
 @pytest.mark.parametrize(("method", "request_", "accesses"), WRITES)
-def test_a_write_is_asked_for_as_a_write(
+def test_a_write_is_authorized_as_a_write(
     caller: Caller, hook: ReadsOnly, method: str, request_: Message, accesses: str
 ) -> None:
-    """It is refused before the node sees it, and what it would return counts as read."""
+    """A forbidden write is refused before it reaches the node, and the data that it would return counts as a read."""
     assert "PERMISSION_DENIED" == caller.refused(method, request_)
     assert [(method, accesses)] == hook.asked
     assert [] == caller.node.submitted
@@ -103,14 +103,14 @@ ITEMS = [kv_pb2.Operation(**{FIELDS[method]: request}) for method, request, _ in
 REASONS = ["PERMISSION_DENIED" if "w:" in accesses else "" for _, _, accesses in BATCHED]
 
 
-def test_each_operation_of_a_batch_is_asked_for(caller: Caller, hook: ReadsOnly) -> None:
-    """Under the method that it is as a call of its own."""
+def test_each_operation_of_a_batch_is_authorized(caller: Caller, hook: ReadsOnly) -> None:
+    """Each operation of a batch is authorized under the method that it would have as a single call."""
     assert REASONS == [result.error.reason for result in caller.batch(*ITEMS)]
     assert [(method, accesses) for method, _, accesses in BATCHED] == hook.asked
 
 
-def test_each_operation_of_a_pipeline_is_asked_for(hook: ReadsOnly) -> None:
-    """As in a batch."""
+def test_each_operation_of_a_pipeline_is_authorized(hook: ReadsOnly) -> None:
+    """Each operation of a pipeline is authorized as in a batch."""
     node = MemoryNode()
     client = Client(node, gateway=replace(node.gateway(), authorizer=hook))
     client.request(1, *ITEMS)
@@ -119,8 +119,8 @@ def test_each_operation_of_a_pipeline_is_asked_for(hook: ReadsOnly) -> None:
 
 
 @pytest.mark.parametrize("stamped", [False, True])
-def test_plain_puts_are_asked_for_before_they_go_together(caller: Caller, hook: ReadsOnly, stamped: bool) -> None:
-    """The short way of batches of puts is no way around."""
+def test_plain_puts_are_authorized_before_they_are_merged(caller: Caller, hook: ReadsOnly, stamped: bool) -> None:
+    """The fast path for batches of puts does not bypass authorization."""
     puts = [put_item(b"k%d" % number, b"v") for number in range(3)]
     if stamped:
         for number, item in enumerate(puts, 1):

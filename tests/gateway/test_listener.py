@@ -1,4 +1,4 @@
-"""What every front gets from `clients`, shown with a protocol of its own: each line comes back in capitals."""
+"""The limits, TLS and shutdown that all listeners share, shown with a toy protocol that echoes lines in capitals."""
 
 import asyncio
 import contextlib
@@ -64,7 +64,7 @@ async def bench() -> AsyncIterator[ServerHarness]:
 
 
 async def test_another_protocol_shares_the_limit_of_connections(bench: ServerHarness) -> None:
-    """The third client is one too many, though it is the second at its port; it is told so in its protocol."""
+    """The third client exceeds the shared limit although it is the second at its port, and is refused in its own protocol."""
     lines = ClientListener(bench.clients, LineConnection)
     _, port = await lines.start("127.0.0.1", 0, None)
     await put(bench, b"k")
@@ -81,7 +81,7 @@ async def test_another_protocol_shares_the_limit_of_connections(bench: ServerHar
 
 
 async def test_another_protocol_shares_the_limit_of_bytes(bench: ServerHarness) -> None:
-    """Who holds most is closed, whatever it speaks."""
+    """The connection that buffers the most bytes is closed, whatever its protocol."""
     lines = ClientListener(bench.clients, LineConnection)
     _, port = await lines.start("127.0.0.1", 0, None)
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
@@ -95,7 +95,7 @@ async def test_another_protocol_shares_the_limit_of_bytes(bench: ServerHarness) 
 
 
 async def test_another_protocol_gets_tls_and_a_clean_end(bench: ServerHarness) -> None:
-    """With the certificates of all ports; what was asked before the end is answered."""
+    """The listener uses the shared certificates, and responds to what it has received before it stops."""
     authority = Authority()
     server = authority.issue("node.test")
     lines = ClientListener(bench.clients, LineConnection)
@@ -110,7 +110,7 @@ async def test_another_protocol_gets_tls_and_a_clean_end(bench: ServerHarness) -
 
 
 async def test_end_waits_for_the_last_client(bench: ServerHarness) -> None:
-    """Also where all clients had gone once before."""
+    """Shutdown waits for the last client, also if the number of clients was zero earlier."""
 
     class Slow(LineConnection):
         def close_gracefully(self, now_ns: int) -> None:

@@ -1,12 +1,12 @@
-"""What a node knows of the layout, as clients are told it."""
+"""The routing table that a node gives to clients."""
 
 from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata, ShardMetadata, initial_metadata
 from raftcache.gateway.routes import MetadataRoutes
 from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId, ShardId
 
 
-def test_the_table_is_made_anew_when_something_changes_and_only_then() -> None:
-    """After a change of leaders every client asks for it, and with 1,000 shards making it takes 10 ms."""
+def test_the_table_is_rebuilt_only_when_something_changes() -> None:
+    """The table is cached, since every client fetches it after a leader change and 1,000 shards take 10 ms to list."""
     nodes = [NodeMetadata(NodeId(number), f"n{number}", "", f"host{number}:1", "") for number in (1, 2, 3)]
     directory = initial_metadata(ClusterId(7), nodes, 4)
     leaders = dict.fromkeys(directory.shards, NodeId(1))
@@ -26,7 +26,7 @@ def test_the_table_is_made_anew_when_something_changes_and_only_then() -> None:
 
 
 def test_clients_may_name_the_shards_that_own_slots() -> None:
-    """Not the catalog, nor one that is only being born."""
+    """Clients may name neither the catalog nor a shard that is still being created."""
     entry = NodeMetadata(NodeId(1), "n1", "", "", "")
     directory = initial_metadata(ClusterId(7), [entry], 2).with_shard(ShardMetadata(ShardId(3), (), ()))
     routes = MetadataRoutes(lambda: directory, directory.slot_table, lambda shard: None, NodeId(1))

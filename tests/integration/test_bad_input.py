@@ -104,7 +104,7 @@ BAD = {
 
 @pytest.mark.parametrize("name", BAD)
 def test_bad_request_is_refused_with_reason_and_words(kv: kv_pb2_grpc.KvServiceStub, name: str) -> None:
-    """INVALID_ARGUMENT, definite, not to be retried, and a sentence that names the limit or the field."""
+    """A bad request gets a definite, non-retryable INVALID_ARGUMENT with a message that names the limit or field."""
     method, request, reason, words = BAD[name]
     refusal = refused(lambda: getattr(kv, method)(request, timeout=60))
     assert (grpc.StatusCode.INVALID_ARGUMENT, reason) == (refusal.code, refusal.reason), refusal
@@ -126,7 +126,7 @@ def test_bad_request_is_refused_with_reason_and_words(kv: kv_pb2_grpc.KvServiceS
 def test_shard_that_is_not_there_is_not_waited_for(
     kv: kv_pb2_grpc.KvServiceStub, method: str, request_: Message
 ) -> None:
-    """The map of the caller must be another one: WRONG_SHARD, definite, and where to look."""
+    """A request for an unknown shard gets a definite WRONG_SHARD at once, with a hint at where to look."""
     refusal = refused(lambda: getattr(kv, method)(request_, timeout=60))
     assert (grpc.StatusCode.ABORTED, "WRONG_SHARD") == (refusal.code, refusal.reason), refusal
     assert "99" == refusal.facts["shard"]
@@ -144,7 +144,7 @@ def test_limit_travels_as_facts_for_programs(kv: kv_pb2_grpc.KvServiceStub, name
 
 
 def test_largest_key_and_value_are_taken(kv: kv_pb2_grpc.KvServiceStub) -> None:
-    """At the limit is within it; an empty value is a value."""
+    """A key and a value exactly at the limit are accepted, and so is an empty value."""
     key, value = b"k" * 400, bytes(MIB)
     assert kv.Put(kv_pb2.PutRequest(key=key, value=value), timeout=60).succeeded
     assert value == kv.Get(kv_pb2.GetRequest(key=key), timeout=60).entry.value
@@ -155,22 +155,22 @@ def test_largest_key_and_value_are_taken(kv: kv_pb2_grpc.KvServiceStub) -> None:
 
 
 def test_message_far_beyond_the_limit_is_refused_unread(kv: kv_pb2_grpc.KvServiceStub) -> None:
-    """And told the limit of a value, not that of a message."""
+    """A message far beyond the limit is refused unread, and the error names the limit of a value."""
     request = kv_pb2.PutRequest(key=b"k", value=bytes(8 * MIB))
     refusal = refused(lambda: kv.Put(request, timeout=60))
     assert (grpc.StatusCode.INVALID_ARGUMENT, "VALUE_TOO_LARGE") == (refusal.code, refusal.reason)
     assert str(MIB) == refusal.facts["limit"]
 
 
-def test_what_is_no_message_is_refused(cluster: Cluster, node: Node) -> None:
-    """Bytes that are no protobuf message of the method: INVALID_REQUEST, and the node goes on."""
+def test_malformed_message_is_refused(cluster: Cluster, node: Node) -> None:
+    """Bytes that do not parse get INVALID_REQUEST, and the node goes on."""
     call = cluster.channel(node.address).unary_unary("/raftcache.v1.KvService/Put")
     refusal = refused(lambda: call(b"\xff\xff\xff", timeout=60))
     assert (grpc.StatusCode.INVALID_ARGUMENT, "INVALID_REQUEST") == (refusal.code, refusal.reason)
 
 
 def test_unknown_field_of_a_newer_client_is_ignored(kv: kv_pb2_grpc.KvServiceStub) -> None:
-    """As protobuf has it: a field that this release does not know changes nothing."""
+    """A field that this release does not know is ignored, as protobuf prescribes."""
     request = kv_pb2.GetRequest.FromString(kv_pb2.GetRequest(key=b"k").SerializeToString() + b"\xc2\x3e\x01x")
     assert kv.Get(request, timeout=60).header.index > 0
 
@@ -193,10 +193,10 @@ def test_unknown_field_of_a_newer_client_is_ignored(kv: kv_pb2_grpc.KvServiceStu
     ],
     ids=["unknown action", "change in no shard", "leader of no shard", "address that is none"],
 )
-def test_bad_order_of_an_operator_is_refused_with_words(
+def test_bad_admin_request_is_refused_with_a_message(
     cluster: Cluster, node: Node, method: str, request_: Message, words: tuple[str, ...]
 ) -> None:
-    """The same for what operators ask: INVALID_REQUEST, and what to mend."""
+    """A bad admin request gets INVALID_REQUEST and a message that says what to correct."""
     refusal = refused(lambda: getattr(cluster.admin(node), method)(request_, timeout=60))
     assert (grpc.StatusCode.INVALID_ARGUMENT, "INVALID_REQUEST") == (refusal.code, refusal.reason), refusal
     for word in words:
@@ -204,7 +204,7 @@ def test_bad_order_of_an_operator_is_refused_with_words(
 
 
 def test_bad_operation_in_a_batch_fails_alone(kv: kv_pb2_grpc.KvServiceStub) -> None:
-    """Its neighbours succeed; its own place holds the error, with the same facts."""
+    """A bad operation gets the same error as a single call would, and the rest of its batch succeeds."""
     request = kv_pb2.BatchRequest(
         operations=[put(b"batch/1"), put(b""), put(b"batch/3", bytes(MIB + 1)), get(b"batch/1")]
     )
@@ -218,7 +218,7 @@ def test_bad_operation_in_a_batch_fails_alone(kv: kv_pb2_grpc.KvServiceStub) -> 
 
 
 def test_bad_batch_on_a_stream_fails_alone(kv: kv_pb2_grpc.KvServiceStub) -> None:
-    """A refused batch is answered under its id, and the stream goes on."""
+    """A refused batch gets an error under its id, and the stream goes on."""
     requests = [
         kv_pb2.PipelineRequest(request_id=1, operations=[put(b"stream")]),
         kv_pb2.PipelineRequest(request_id=2, operations=[get(b"stream")] * 1001),
@@ -240,7 +240,7 @@ def test_number_is_expected_where_something_else_is_stored(kv: kv_pb2_grpc.KvSer
 
 
 def test_unknown_session_is_refused(kv: kv_pb2_grpc.KvServiceStub) -> None:
-    """A stamp of a session that the shard does not know: SESSION_EXPIRED, and nothing is written."""
+    """A write with the stamp of an unknown session gets SESSION_EXPIRED and is not applied."""
     stamp = types_pb2.SessionStamp(session=987654321, sequence=1, first_unacked=1)
     refusal = refused(lambda: kv.Put(kv_pb2.PutRequest(key=b"stamped", value=b"v", stamp=stamp), timeout=60))
     assert (grpc.StatusCode.FAILED_PRECONDITION, "SESSION_EXPIRED") == (refusal.code, refusal.reason)
@@ -248,7 +248,7 @@ def test_unknown_session_is_refused(kv: kv_pb2_grpc.KvServiceStub) -> None:
 
 
 def test_requests_beyond_the_limit_in_flight_are_told_to_come_later(kv: kv_pb2_grpc.KvServiceStub, node: Node) -> None:
-    """The first so many are served; what finds no room is OVERLOADED, definite, with the setting and its limit in words."""
+    """Requests beyond the in-flight limit get a definite OVERLOADED that names the setting and its value."""
     operations = [put(b"flood/%d" % number) for number in range(3 * IN_FLIGHT_MAX)]
     for operation in operations:
         # Plain puts are one request for all of them.

@@ -32,7 +32,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.mark.slow
 def test_clean_stop_of_each_node_in_turn_fails_no_request(cluster: Cluster) -> None:
-    """SIGTERM under load: the shards it leads have another leader before it ends, with status 0, and nobody notices."""
+    """On SIGTERM under load a node transfers its leaderships and exits with status 0, and no request fails."""
     led = []
     with PutClient(cluster) as client, PlainPuts(cluster) as plain:
         for node in cluster.nodes:
@@ -120,7 +120,7 @@ def go_on(writers: Writers, counting: Counting, nodejs: NodejsLoad | None) -> No
 
 @pytest.mark.slow
 def test_killed_leaders_and_killed_cluster_lose_nothing(cluster: Cluster, storm: Storm) -> None:
-    """kill -9 of whoever leads, then of all three at once, under load: every acknowledged write is there afterwards."""
+    """Every acknowledged write survives kill -9 of the leaders, and then of all three nodes at once, under load."""
     assert len(storm.writers.acknowledged) > 200
     assert [] == lost(cluster, storm.writers.acknowledged)
 

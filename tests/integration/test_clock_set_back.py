@@ -1,7 +1,7 @@
-"""Somebody sets a machine's clock: the production node on simulated disks, where time is the test's to move.
+"""Shard time when a machine's clock is set, tested with the production node on simulated disks and clocks.
 
-Shard time decides what has expired, so it goes through the log and never falls; what a wall clock says counts once, when a
-shard begins.
+Shard time decides what has expired, so it goes through the log and never falls. The wall clock counts only once, when a
+shard is created.
 """
 
 from dataclasses import replace
@@ -73,7 +73,7 @@ class Shard:
 
 @pytest.mark.parametrize("jump_ms", [-DAY_MS, -1, DAY_MS], ids=["a day back", "a moment back", "a day ahead"])
 def test_shard_time_runs_on_when_the_leaders_clock_is_set(jump_ms: int) -> None:
-    """In mid-term it goes on by the leader's monotonic clock, whichever way the wall clock jumps."""
+    """Within a term, shard time follows the leader's monotonic clock, whichever way the wall clock jumps."""
     shard = Shard(nodes=1)
     before_ms = shard.time_ms()
     number, _ = shard.leader()
@@ -88,7 +88,7 @@ def test_shard_time_runs_on_when_the_leaders_clock_is_set(jump_ms: int) -> None:
 
 
 def test_shard_time_does_not_fall_when_a_node_restarts_with_its_clock_set_back() -> None:
-    """A new term continues from the state machine's time, not from the wall."""
+    """A new term continues from the state machine's time, not from the wall clock."""
     shard = Shard(nodes=1)
     before_ms = shard.time_ms()
     node = shard.world.nodes[NodeId(1)]

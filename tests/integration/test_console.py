@@ -1,4 +1,4 @@
-"""The console in a real Chromium. Pictures of it go to build/screenshots."""
+"""The console in a real Chromium. Screenshots go to build/screenshots."""
 
 import json
 import math
@@ -46,7 +46,7 @@ def field_names(value: object) -> set[str]:
 
 
 def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, tmp_path: Path) -> None:
-    """Load, a hostile key, a change, other host names, a lost node, a lost quorum, and the loss of the node that serves it."""
+    """The console shows load, a hostile key, a change, other host names, and the loss of a node, the quorum and its server."""
     with running(tmp_path, shards=3, settings={"console.hosts": "cache.test"}) as cluster:
         first, second, third = cluster.nodes
         drain = ["node", "drain", third.name, "--reason", HOSTILE, "--endpoints", first.address]
@@ -154,7 +154,7 @@ def test_a_thousand_shards_fit_the_page(browser: Browser, tmp_path: Path, width:
 
 
 def test_a_page_that_takes_names_for_markup_is_noticed(browser: Browser, tmp_path: Path) -> None:
-    """The canary of the tests above."""
+    """This is the canary for the console tests: a page that renders names as markup is detected."""
     with served(tmp_path, {"load": large_cluster()["load"]}) as url:
         script = tmp_path / "cache" / "console.js"
         careless = 'Object.assign(html("code"), { innerHTML: key })'
@@ -165,7 +165,7 @@ def test_a_page_that_takes_names_for_markup_is_noticed(browser: Browser, tmp_pat
 
 
 def test_the_wheel_has_the_page(tmp_path: Path) -> None:
-    """All of its files."""
+    """The wheel contains all files of the console."""
     subprocess.run([sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path], cwd=TOP, check=True)
     with zipfile.ZipFile(next(tmp_path.glob("*.whl"))) as wheel:
         assert {str(path.relative_to(TOP)) for path in CONSOLE.glob("*.*")} <= set(wheel.namelist())

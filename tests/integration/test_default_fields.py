@@ -1,6 +1,6 @@
-"""Every RPC of the protocol, called with fields left at their defaults: a node answers or refuses, and never reports a bug.
+"""Every RPC, called with fields left at their defaults, gets a response or a refusal and never causes a bug report.
 
-The requests are generated from the protocol's descriptors, so new RPCs and fields are covered as they come.
+The requests are generated from the protocol's descriptors, so new RPCs and fields are covered automatically.
 """
 
 from collections.abc import Iterator

@@ -84,7 +84,7 @@ def test_demo_kills_nodes_and_loses_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_demo_notices_one_key_removed_behind_its_back(tmp_path: Path) -> None:
-    """The canary: exactly that key is reported as lost, the exit status says so, and the nodes' data is kept to look at."""
+    """This is the canary: the demo reports exactly the removed key as lost, fails, and keeps the nodes' data."""
     done = run_demo(tmp_path, "--sabotage")
     assert 1 == done.returncode, done.stdout + done.stderr
     assert 1 == number(done.stdout, "lost")
@@ -96,7 +96,7 @@ def test_demo_notices_one_key_removed_behind_its_back(tmp_path: Path) -> None:
 
 
 def test_verification_tells_lost_from_changed_from_unread(ledger: ModuleType) -> None:
-    """Each way of being wrong has its own list, and any of them is not good."""
+    """Verification lists lost, changed and unread keys separately, and each of them is a failure."""
     book = ledger.Ledger()
     for key in (b"right", b"gone", b"other", b"silent"):
         book.acknowledge(key, b"sent " + key)
@@ -111,7 +111,7 @@ def test_verification_tells_lost_from_changed_from_unread(ledger: ModuleType) ->
 
 @pytest.mark.parametrize("kind", ["lost", "changed", "unread"])
 def test_any_one_wrong_key_is_not_good(ledger: ModuleType, kind: str) -> None:
-    """One is enough."""
+    """A single wrong key of any kind fails the verification."""
     verdict = ledger.Verdict(verified=1_000_000)
     assert verdict.good
     getattr(verdict, kind).append(b"k")
@@ -119,7 +119,7 @@ def test_any_one_wrong_key_is_not_good(ledger: ModuleType, kind: str) -> None:
 
 
 def test_unknown_write_may_be_there_or_not_but_not_as_something_else(ledger: ModuleType) -> None:
-    """An unknown outcome excuses absence, and nothing more."""
+    """A write with an unknown outcome may be present or absent, but may not have another value."""
     book = ledger.Ledger()
     for key in (b"there", b"absent", b"mangled"):
         book.fail(key, b"sent", RaftCacheError("lost on its way"))
@@ -154,7 +154,7 @@ def test_reads_that_fail_at_first_are_repeated(ledger: ModuleType) -> None:
 
 
 def test_longest_silence_is_that_of_the_worst_shard(ledger: ModuleType) -> None:
-    """Counted from the last acknowledgement before the kill, or up to the end where none comes any more."""
+    """The longest silence runs from the last acknowledgement before the kill to the next one, or to the end of the run."""
     book = ledger.Ledger()
     book.acknowledged_at = {1: [0.9, 1.5, 1.6, 9.0], 2: [0.5, 3.5, 3.6, 3.9], 3: [1.0, 1.1]}
     assert 3.0 == book.longest_silence(1.0, 4.0)
@@ -186,7 +186,7 @@ def test_exit_status_says_whether_anything_was_wrong(
 
 
 def test_demo_that_cannot_start_fails(demo: ModuleType, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """No cluster, no proof: the exit status is not 0."""
+    """The demo exits with an error if its cluster cannot start."""
 
     def run(*_: object) -> object:
         raise demo.Failed("no ports")

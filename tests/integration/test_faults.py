@@ -47,8 +47,8 @@ def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 @pytest.mark.slow
-def test_paused_minority_stops_nobody_and_comes_back_level(cluster: Cluster) -> None:
-    """A node that is stopped (SIGSTOP) for longer than an election costs its shards a new leader, and nothing else."""
+def test_paused_minority_stops_nobody_and_catches_up(cluster: Cluster) -> None:
+    """Pausing a node with SIGSTOP beyond the election timeout only gives its shards new leaders."""
     with Writers(cluster) as writers:
         writers.progress(50)
         paused = cluster.leader_of(1)
@@ -75,7 +75,7 @@ def _leads_elsewhere(cluster: Cluster, asked: Node, paused: Node, *, shard: int)
 
 @pytest.mark.slow
 def test_follower_that_was_down_for_long_catches_up_by_snapshot(cluster: Cluster) -> None:
-    """The log it needs is compacted meanwhile: it gets a snapshot, is level again, and restarts from it by itself."""
+    """A follower whose entries were compacted gets a snapshot, catches up, and can restart from that snapshot."""
     leader = cluster.leader_of(1)
     follower, third = (node for node in cluster.nodes if node is not leader)
     acknowledged: dict[bytes, bytes] = {}
@@ -114,7 +114,7 @@ def fill(cluster: Cluster, node: Node, *, count: int, value_bytes: int) -> dict[
 
 @pytest.mark.slow
 def test_stale_read_says_how_old_it_is(cluster: Cluster) -> None:
-    """Any node with a replica answers a stale read from what it has, with its applied index and its age."""
+    """Any replica serves a stale read from its own state, with its applied index and its age."""
     leader = cluster.leader_of(1)
     cluster.kv(leader).Put(kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=60)
     follower = next(node for node in cluster.nodes if node is not leader)
@@ -145,9 +145,9 @@ def test_stale_read_says_how_old_it_is(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 def test_wiped_node_does_not_come_back_under_its_old_name(three: Cluster) -> None:
-    """An empty directory is a new node: it has a new id, holds nothing, and the cluster does not take it for the old one.
+    """A node on an empty directory has a new id, and the cluster does not take it for the old one.
 
-    The last test of the three nodes, one of which is none of them any more.
+    This must be the last test on the three shared nodes, because it replaces one of them.
     """
     node = three.nodes[2]
     before = three.node_id(node)

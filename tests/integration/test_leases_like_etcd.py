@@ -1,4 +1,4 @@
-"""The same random commands on leases, sent to etcd and to a shard: answers, keys and versions must be equal."""
+"""The same random lease commands go to etcd and to a shard; responses, keys and versions must be equal."""
 
 import json
 import random
@@ -17,7 +17,7 @@ from tests.framework.statemachine.leases import KEYS, LeasingShard, reason_of
 
 @pytest.mark.skipif(not etcd_installed(), reason="etcd is not installed: leases are NOT compared with it")
 def test_leases_behave_as_in_etcd(tmp_path: Path) -> None:
-    """etcd takes our ids. No time passes: it counts whole seconds, by its own clock."""
+    """Both systems use our lease ids, and no time passes, because etcd counts whole seconds on its own clock."""
     dice, shard, leases = random.Random(1), LeasingShard(), []
     with etcd_cluster(tmp_path / "etcd") as members, closing(HTTPConnection(members.leader())) as connection:
 

@@ -1,7 +1,7 @@
-"""64 shards on three nodes: neither silence nor the largest values cost one of them its leader.
+"""64 shards on three nodes keep their leaders, both when idle and under the largest values.
 
-The only leaders that change are those that go home: the directory names a preferred replica for each shard, and whoever
-leads in its place hands over, in one term. Anything else is an election because somebody was not heard in time.
+The only allowed change is a leader transfer, within one term, to the preferred replica that the cluster metadata names.
+Any other change is an election after a timeout.
 """
 
 import concurrent.futures

@@ -18,7 +18,7 @@ CLIENTS, PUTS = 300, 900
 
 @pytest.mark.long
 def test_flooded_nodes_stay_below_their_limit_and_recover(tmp_path: Path) -> None:
-    """More than the limit is in flight at once, and one follower stands still. Memory is sampled from outside."""
+    """Memory, sampled from outside, stays below the limit although more is in flight and one follower is paused."""
     with running(tmp_path, shards=4, settings={"limits.memory_bytes_max": LIMIT}) as cluster:
         stubs, peak = [cluster.kv(node) for node in cluster.nodes[:2]], 0
 

@@ -79,7 +79,7 @@ def test_healthy_node_is_ready_in_every_way(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 def test_loaded_leader_makes_many_commands_durable_at_once(cluster: Cluster) -> None:
-    """Some streams with many commands outstanding: at least 20 of them share an fsync, with nothing held back for it."""
+    """With many commands outstanding on several streams, at least 20 share an fsync, without any added delay."""
     leader = cluster.leader_of(1)
     before = [leader.metric(f"raftcache_wal_fsync_commands_{part}") for part in ("sum", "count")]
     asyncio.run(_load(leader.address))
@@ -118,7 +118,7 @@ async def _stream(address: str, prefix: bytes) -> None:
 
 @pytest.mark.slow
 def test_node_that_belongs_to_no_cluster_is_alive_and_not_ready(cluster: Cluster) -> None:
-    """It says what to do, in /readyz and to whoever sends it a request."""
+    """A node without a cluster says what to do, in /readyz and in its response to any request."""
     node = cluster.add_node()
     try:
         node.start()
@@ -140,8 +140,8 @@ def test_node_that_belongs_to_no_cluster_is_alive_and_not_ready(cluster: Cluster
 
 
 @pytest.mark.slow
-def test_node_whose_words_nobody_reads_serves_and_ends(tmp_path: Path) -> None:
-    """Its standard streams lead into a pipe that is full from the start. It neither waits nor hangs."""
+def test_node_whose_output_nobody_reads_serves_and_stops(tmp_path: Path) -> None:
+    """A node serves and stops normally although its standard streams lead into a pipe that is full from the start."""
     [node] = Cluster(tmp_path, nodes=1).nodes
     node.directory.mkdir()
     os.mkfifo(node.log)

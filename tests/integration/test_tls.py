@@ -1,6 +1,6 @@
-"""A cluster with mutual TLS on client and peer ports, its certificates made by `raftcache certs`.
+"""A cluster with mutual TLS on its client and peer ports, with certificates from `raftcache certs`.
 
-Who shows no certificate of the cluster's authority gets nowhere, whichever port is tried and whoever is asked.
+Every port of every node refuses a caller that has no certificate of the cluster's authority.
 """
 
 import json
@@ -84,7 +84,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory, ours: Path) -> Iterator[Cl
 
 
 def test_client_with_a_certificate_is_served_by_every_node(cluster: Cluster, ours: Path) -> None:
-    """Put and get with our own client; the nodes forward to each other over TLS."""
+    """Put and get work through every node, and the nodes forward to each other over TLS."""
     tls = raftcache.Tls(str(ours / "ca.crt"), str(ours / "client-app.crt"), str(ours / "client-app.key"))
     for number, node in enumerate(cluster.nodes):
         with raftcache.Client(node.address, routing="gateway", tls=tls) as client:
@@ -176,8 +176,8 @@ def test_client_does_not_take_a_stranger_for_the_cluster(cluster: Cluster, their
 
 @pytest.mark.slow
 @pytest.mark.parametrize("certified", [True, False], ids=["another authority", "no TLS"])
-def test_node_of_strangers_is_not_taken_in(cluster: Cluster, theirs: Path, certified: bool) -> None:
-    """Nor does it hear anything: the handshake ends before a word about the cluster is said."""
+def test_node_of_another_authority_cannot_join(cluster: Cluster, theirs: Path, certified: bool) -> None:
+    """The handshake with a node of another authority fails before any cluster information is sent."""
     stranger = cluster.add_node()
     try:
         stranger.settings = settings_of(theirs) if certified else {}
@@ -203,7 +203,7 @@ def cluster_of(node: Node) -> int:
 def test_member_with_a_wrong_certificate_is_shut_out_until_it_has_the_right_one(
     cluster: Cluster, ours: Path, theirs: Path
 ) -> None:
-    """Its identity alone does not help it: TLS comes first. The others go on; with its certificate back it catches up."""
+    """A member with a wrong certificate is shut out while the others go on, and catches up once it has the right one."""
     other, _, member = cluster.nodes
     member.kill()
     right = member.settings
@@ -219,7 +219,7 @@ def test_member_with_a_wrong_certificate_is_shut_out_until_it_has_the_right_one(
 
 
 def test_signals_for_reading_files_again_do_that_and_nothing_else(cluster: Cluster, ours: Path) -> None:
-    """SIGHUP has renewed certificates read at once, SIGUSR1 and SIGUSR2 pass; the node serves on, and a probe sees the end."""
+    """SIGHUP reloads renewed certificates at once, SIGUSR1 and SIGUSR2 are harmless, and a probe sees the expiry date."""
     node = cluster.nodes[0]
     host, port = node.address.split(":")
     before = ssl.get_server_certificate((host, int(port)), timeout=60)
@@ -247,7 +247,7 @@ def test_signals_for_reading_files_again_do_that_and_nothing_else(cluster: Clust
 def test_node_with_unusable_certificates_refuses_to_start(
     tmp_path: Path, settings: dict[str, object], words: tuple[str, ...]
 ) -> None:
-    """The file or the setting is named, and what makes it."""
+    """The error names the unusable file or setting, and the command that creates certificates."""
     [node] = Cluster(tmp_path, nodes=1, settings=settings).nodes
     try:
         node.start(wait=False)

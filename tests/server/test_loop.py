@@ -1,4 +1,4 @@
-"""What runs beside the event loop, and how long the end waits for it."""
+"""The threads beside the event loop, and how long a shutdown waits for them."""
 
 import asyncio
 import threading
@@ -13,7 +13,7 @@ PATIENCE_SECONDS = 60
 
 
 async def test_a_sync_does_not_wait_for_the_segment_made_ahead() -> None:
-    """Filling one with zeros takes a dozen syncs; here it ends only when the sync has."""
+    """A sync does not wait for the preallocation of the next segment, which takes a dozen syncs of its own."""
     errors: list[BaseException] = []
     scheduler = LoopScheduler(asyncio.get_running_loop(), errors.append)
     synced, filled = threading.Event(), asyncio.Event()
@@ -29,8 +29,8 @@ async def test_a_sync_does_not_wait_for_the_segment_made_ahead() -> None:
     assert [] == errors
 
 
-async def test_a_disk_that_hangs_does_not_hold_up_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`wait` tells that it gave up; in a node that ends the process."""
+async def test_a_disk_that_hangs_does_not_hold_up_the_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`wait` reports that it gave up on a hung disk, upon which a node exits."""
     monkeypatch.setattr(loop, "HANG_SECONDS_MAX", 0.01)
     errors: list[BaseException] = []
     scheduler = LoopScheduler(asyncio.get_running_loop(), errors.append)

@@ -54,21 +54,21 @@ def handler(
 
 
 def test_unknown_node_has_no_address() -> None:
-    """Nobody is dialed by guess."""
+    """A node that is not in the address book is never dialed."""
     made, _ = handler()
     assert None is made.address_of(NodeId(7))
 
 
 def test_listed_address_serves_until_the_node_says_another() -> None:
-    """What it says itself is newer, as a rule."""
+    """The listed address is used until the node itself reports another, which is usually newer."""
     made, _ = handler()
     assert ("10.0.0.9", 7401) == made.address_of(TWO)
     made.on_connected(TWO, MOVED)
     assert MOVED == made.address_of(TWO)
 
 
-def test_node_that_moved_while_nobody_could_hear_it_is_found_by_the_directory() -> None:
-    """What was heard leads nowhere: both addresses are dialed in turns until the node is met, and then only the good one."""
+def test_node_that_moved_unnoticed_is_found_by_the_cluster_metadata() -> None:
+    """The remembered and the listed address are dialed alternately until one works, and then only that one."""
     made, network = handler()
     made.on_connected(TWO, MOVED)
     dialed = [made.address_of(TWO) for _ in range(4)]
@@ -78,7 +78,7 @@ def test_node_that_moved_while_nobody_could_hear_it_is_found_by_the_directory() 
 
 
 def test_ipv6_addresses_come_back_as_they_were() -> None:
-    """From a greeting into the book, from the book to a dial, over a restart."""
+    """An IPv6 address survives the handshake, the address book, a restart and the next dial."""
     disk = SimulatedDisk(Random(1))
     made, _ = handler(disk, listed="[fd00::9]:7401")
     assert ("fd00::9", 7401) == made.address_of(TWO)
@@ -90,7 +90,7 @@ def test_ipv6_addresses_come_back_as_they_were() -> None:
 
 
 def test_newest_incarnation_of_a_node_survives_a_restart() -> None:
-    """Pitfall 37: a peer that was restored from an older copy is known for what it is, even by a node that restarted since."""
+    """A peer that was restored from an older copy is recognised, even by a node that has restarted since."""
     disk = SimulatedDisk(Random(1))
     made, _ = handler(disk)
     made.book.incarnations[TWO] = 12
@@ -126,7 +126,7 @@ def test_nodes_that_left_are_forgotten_but_not_their_incarnations() -> None:
 
 
 def test_full_disk_costs_no_more_than_the_hint() -> None:
-    """The book is not kept, the connection is."""
+    """On a full disk the address book is not saved, but the connection stays."""
     disk = SimulatedDisk(Random(1))
     made, _ = handler(disk)
     disk.capacity_bytes = disk.used_bytes()
@@ -151,7 +151,7 @@ def test_node_that_is_not_built_yet_responds_and_takes_no_snapshot() -> None:
 
 
 def test_last_boot_id_of_a_peer_survives_a_restart() -> None:
-    """Else a copy would pass for the node once all others have restarted."""
+    """A peer's last boot id is saved, or a stale copy would be accepted once all other nodes had restarted."""
     disk = SimulatedDisk(Random(1))
     made, _ = handler(disk)
     made.book.last_seen[TWO] = (77, 5, 6)
@@ -172,7 +172,7 @@ def advanced(disk: SimulatedDisk, clock: ManualClock) -> NodePeerHandler:
 
 
 def test_progress_of_another_disk_survives_a_kill_at_once() -> None:
-    """No time has to pass and nothing is synced, so no copy is young enough to be let in."""
+    """A peer's progress survives a kill without any delay or sync, so even a very recent copy is refused."""
     disk = SimulatedDisk(Random(1))
     advanced(disk, ManualClock())
     disk.kill()
@@ -243,7 +243,7 @@ def test_damaged_progress_accuses_nobody(lost: str, known: dict[NodeId, tuple[in
 
 
 def test_node_on_a_copy_ends_and_does_not_start_again() -> None:
-    """What a peer found out is durable before the process ends."""
+    """A node that a peer identifies as a stale copy records that durably, exits, and does not start again."""
     disk, ended = SimulatedDisk(Random(1)), []
 
     def fatal(reason: str) -> NoReturn:
@@ -262,7 +262,7 @@ def test_node_on_a_copy_ends_and_does_not_start_again() -> None:
 
 
 def test_node_that_works_with_a_majority_is_not_ended_by_a_newcomer() -> None:
-    """A copy that ran elsewhere takes a dead node's place: it has met copies of the others, and takes these for old ones."""
+    """A node in contact with a majority is not stopped by a copy that ran elsewhere and takes it for stale."""
     disk, clock, ended = SimulatedDisk(Random(1)), ManualClock(), []
 
     def fatal(reason: str) -> NoReturn:
@@ -291,7 +291,7 @@ def test_node_that_works_with_a_majority_is_not_ended_by_a_newcomer() -> None:
 
 
 def test_address_at_which_a_node_was_found_is_dialed_next() -> None:
-    """All may have moved at once, so that an operator has to say where one is. Of a node that is connected we know better."""
+    """An address that an operator gives for a node is dialed next, unless that node is connected."""
     made, network = handler()
     made.on_connected(TWO, ("10.0.0.3", 7401))
     made.on_address_learned(TWO, MOVED)
@@ -302,7 +302,7 @@ def test_address_at_which_a_node_was_found_is_dialed_next() -> None:
 
 
 def test_known_node_at_a_new_address_waits_where_all_are_starting() -> None:
-    """It may be a copy of one that is about to start where it always was. Not for long, nor where this node has moved as well."""
+    """While all nodes start, a node at a new address waits briefly, as it may be a copy, unless this node has moved too."""
     clock = ManualClock()
     made, _ = handler(clock=clock)
     assert made.node is not None

@@ -57,7 +57,7 @@ def test_pauses_double_up_to_a_limit_until_a_node_is_steady() -> None:
 
 @pytest.mark.long
 def test_a_stalled_node_is_ended() -> None:
-    """It would keep its share of the host's connections waiting."""
+    """A stalled node is killed, because it would keep its share of the host's connections waiting."""
     with subprocess.Popen([sys.executable, "-c", STALLS], stdin=subprocess.PIPE) as node:
         assert -signal.SIGALRM == node.wait()
 
@@ -98,7 +98,7 @@ def pages_of(node_port: int) -> SupervisorPages:
 
 
 def test_a_redirect_keeps_the_callers_name_for_the_host() -> None:
-    """The advertised one may mean nothing there."""
+    """A redirect keeps the host name that the caller used, since the advertised one may not resolve there."""
     answer = pages_of(7412)(HttpRequest(b"GET", b"/", b"", "", keep_alive=False, host="db:7402"))
     assert (("Location", "http://db:7412/"),) == answer.headers
 
@@ -124,12 +124,12 @@ def test_a_node_that_hangs_at_its_start_does_not_hold_the_host_back(tmp_path: Pa
 
 
 def test_a_host_whose_nodes_end_before_they_listen_has_failed(tmp_path: Path) -> None:
-    """Whatever their exit code."""
+    """A host fails if its nodes exit before they listen, whatever their exit code."""
     assert "failed" == supervise(tmp_path, "exit 0").stdout
 
 
 def test_a_node_that_ignores_the_stop_is_killed(tmp_path: Path) -> None:
-    """And the host does not call that a clean stop."""
+    """A node that ignores the stop signal is killed, and the host does not report a clean stop."""
     assert "failed" == supervise(tmp_path, f"trap '' TERM; {SERVES}", prelude="supervisor.STOP_SECONDS = 0").stdout
 
 

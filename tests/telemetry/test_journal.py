@@ -42,7 +42,7 @@ def test_a_burst_is_aggregated_without_losing_count_shards_or_reasons() -> None:
 
 
 def test_a_burst_of_different_reasons_is_bounded_too() -> None:
-    """Strangers choose why they are refused."""
+    """A burst of events stays bounded even if outsiders give each a different reason."""
     journal = new_journal()
     for number in range(200):
         journal.record("client_refused", {"reason": number})
@@ -78,7 +78,7 @@ def test_frequent_events_never_displace_a_rare_one(tmp_path: Path, monkeypatch: 
     ],
 )
 def test_filters_select(wanted: EventFilter, times: list[int]) -> None:
-    """Chatter and debugging are never there."""
+    """Filters select events, and routine and debug events never reach the journal."""
     journal = new_journal()
     for name in ("node_started", "disk_low", "leader_changed", "checkpoint_taken"):
         journal.record(name, {})
@@ -88,7 +88,7 @@ def test_filters_select(wanted: EventFilter, times: list[int]) -> None:
 
 @pytest.mark.parametrize("key", [b"secret", b"it's secret", b"'\"secret\\", b"\xff\nsecret", b"secret" * 200])
 def test_keys_in_error_messages_are_hidden(key: bytes) -> None:
-    """However they are quoted, nested or cut off."""
+    """Keys in error messages are hidden, however they are quoted, nested or truncated."""
     journal, text = new_journal(), f"the record under {key!r}"
     journal.record("state_lost", {"reason": f"{text} is damaged", "a": repr(OSError(text)), "b": text[:-1], "c": [key]})
     (event,) = events(journal)
@@ -98,14 +98,14 @@ def test_keys_in_error_messages_are_hidden(key: bytes) -> None:
 
 @pytest.mark.parametrize("name", ["'/mnt/b'", "b's disk", '"b"', "'node-b'"])
 def test_a_name_that_ends_in_b_uncovers_no_key(name: str) -> None:
-    """It looks like the start of a key, which the real key's first quote would end."""
+    """A name that ends in "b" before a quote is not mistaken for a bytes literal, which would expose the real key."""
     for key in (b"secret", b"it's secret"):
         assert "secret" not in redact_keys(f"{name}: {key!r} is damaged")
     assert "'node-b' is down" == redact_keys("'node-b' is down")
 
 
-def test_what_is_no_event_is_refused() -> None:
-    """Kept, it would make every later list fail."""
+def test_an_invalid_event_is_refused() -> None:
+    """An invalid event is refused, since storing it would make every later listing fail."""
     line = JournalEvent("a", 1, EventLevel.INFO, "x", 1, "n", 1, [5], {}).encode()
     new_journal().merge([line])
     for bad in ("", "1 a []", "1 a {}", f"-{line}", f"{line}\n", line.replace("[5]", "[-5]"), line.replace("20", "21")):
@@ -114,7 +114,7 @@ def test_what_is_no_event_is_refused() -> None:
 
 
 def test_damage_costs_only_its_own_lines(tmp_path: Path) -> None:
-    """A changed digit and a torn end; what is appended later is read again."""
+    """A changed digit or a torn tail loses only those lines, and later appends are readable."""
     journal, path = new_journal(), tmp_path / EVENTS_FILE
     file = JournalFile(OsDisk(), str(tmp_path), journal)
     for shard in range(3):
@@ -140,5 +140,5 @@ def test_a_full_disk_gets_its_events_later(tmp_path: Path, monkeypatch: pytest.M
 
 
 def test_troubles_begin_and_end_with_events_that_exist() -> None:
-    """A misspelt one would leave a time unknown, or wrong."""
+    """The events that begin and end each kind of trouble exist in the table of events."""
     assert {"leader_lost"} == {name for each in PROBLEM_EVENTS for name in (*each.begins, *each.ends)} - set(EVENTS)

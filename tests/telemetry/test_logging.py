@@ -46,7 +46,7 @@ class Terminal(io.BytesIO):
 
 
 def test_an_event_is_one_json_object_with_time_level_and_name_first() -> None:
-    """In that order, then what was bound, then the fields."""
+    """A log line has time, level and name first, then the bound fields, then the event's own fields."""
     log = Log()
     log.logging.event("snapshot_sent", shard=3, ok=True, seconds=0.5)
     (line,) = log.lines()
@@ -79,7 +79,7 @@ def test_floats_that_json_has_no_words_for_are_text() -> None:
 
 
 def test_a_field_cannot_take_the_place_of_time_level_or_name() -> None:
-    """Such a field is kept under another name."""
+    """A field that is called like the time, level or name is logged under another key."""
     log = Log()
     log.logging.event("replica_opened", level="x", ts="y")
     (line,) = log.lines()
@@ -87,7 +87,7 @@ def test_a_field_cannot_take_the_place_of_time_level_or_name() -> None:
 
 
 def test_one_event_is_one_line_on_a_terminal_too() -> None:
-    """Whatever a field contains; `auto` chooses columns for a terminal and JSON elsewhere."""
+    """An event is one line whatever its fields contain, and `auto` chooses columns on a terminal and JSON elsewhere."""
     log = Log(format="auto", stream=Terminal())
     log.logging.event("library_log", message="two\nlines", traceback="a\nb")
     assert 1 == log.text().count("\n")
@@ -108,7 +108,7 @@ def test_less_severe_events_than_the_level_are_not_written() -> None:
 
 
 def test_repeats_are_suppressed_and_counted() -> None:
-    """A few per window, then the number of those left out with the next one after it."""
+    """Only a few repeats are written per window, and the next line after it counts the suppressed ones."""
     log = Log()
     for _ in range(REPEATS_MAX + 7):
         log.logging.event("peer_refused", peer="77")
@@ -123,7 +123,7 @@ def test_repeats_are_suppressed_and_counted() -> None:
 
 
 def test_suppressed_repeats_are_written_at_the_end() -> None:
-    """So that a storm just before the end is not lost."""
+    """Counts of suppressed repeats are written at shutdown, so a late burst is not lost."""
     log = Log()
     for _ in range(REPEATS_MAX + 3):
         log.logging.event("peer_refused", peer="77")
@@ -132,7 +132,7 @@ def test_suppressed_repeats_are_written_at_the_end() -> None:
 
 
 def test_the_memory_of_repeats_is_bounded() -> None:
-    """However many different things repeat."""
+    """The record of repeats stays bounded however many different events repeat."""
     log = Log()
     for number in range(3 * REPEATING_KEYS_MAX):
         log.logging.event("peer_refused", peer=str(number))
@@ -178,7 +178,7 @@ def test_a_stream_that_fails_does_not_stop_the_node() -> None:
 
 
 def test_a_log_that_nobody_reads_costs_lines_and_no_time() -> None:
-    """The writer of a line never waits for its reader. What was dropped is counted, and told when somebody reads again."""
+    """Logging never blocks on its reader; dropped lines are counted and reported when reading resumes."""
     taking = threading.Event()
 
     class Stuck(io.BytesIO):
@@ -200,8 +200,8 @@ def test_a_log_that_nobody_reads_costs_lines_and_no_time() -> None:
     assert "lost" not in log.lines()[-1], "each lost line is told once"
 
 
-def test_libraries_words_and_pythons_warnings_come_out_here() -> None:
-    """With the logger's name, the message and, for an error, the traceback; and only while routed."""
+def test_library_logs_and_python_warnings_reach_the_log() -> None:
+    """While routed, library records are logged with the logger's name, the message and any traceback."""
     log = Log(level="info")
     with log.logging.capture_stdlib_logging():
         logging.getLogger("some.library").warning("no %s", "luck")

@@ -20,7 +20,7 @@ class Observed:
 
 
 async def test_a_late_timer_is_observed_as_lag_and_a_long_one_as_a_stall() -> None:
-    """The clock decides, so that the test does not depend on how busy the machine is."""
+    """On a fake clock, a late timer is recorded as lag and a very late one as a stall."""
     clock = ManualClock()
     observed = Observed()
     stalls: list[int] = []

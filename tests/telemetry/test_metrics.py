@@ -51,7 +51,7 @@ NODE = NodeSample(
 
 
 def test_everything_in_the_table_is_exported_and_nothing_else() -> None:
-    """The table is the documentation; it cannot lie."""
+    """The exported metrics are exactly those of the documented table."""
     registry = registered(Node(NODE))
     _, body = render(registry)
     exported = {family.name for family in text_string_to_metric_families(body.decode())}
@@ -71,7 +71,7 @@ def test_the_node_is_asked_once_per_scrape_and_not_before() -> None:
 
 
 def test_a_sample_becomes_series() -> None:
-    """Per shard, per peer and as sums over the node."""
+    """A sample becomes series per shard, per peer and summed over the node."""
     registry = registered(Node(NODE))
     value = registry.get_sample_value
     assert 1 == value("raftcache_raft_is_leader", {"shard": "0"})
@@ -91,7 +91,7 @@ def test_a_sample_becomes_series() -> None:
 
 
 def test_a_node_with_very_many_shards_exports_only_sums() -> None:
-    """Series are what a Prometheus pays for; the sums stay right."""
+    """A node with very many shards exports no per-shard series, and its sums stay right."""
     registry = registered(Node(NODE), shard_metrics_max=2)
     assert registry.get_sample_value("raftcache_raft_term", {"shard": "0"}) is None
     assert 1 == registry.get_sample_value("raftcache_node_leaders")
@@ -129,7 +129,7 @@ def test_pushed_metrics_are_seen() -> None:
 
 
 def test_the_registry_knows_what_is_tallied() -> None:
-    """It finds one family by its name, and refuses the name to others, as it does with the library's own metrics."""
+    """The registry finds a tallied family by name and refuses a duplicate, as for the library's own metrics."""
     registry = new_registry(process=False)
     metrics = Metrics(registry)
     metrics.loop_lag.observe(1.0)
@@ -194,7 +194,7 @@ def test_an_fsync_and_an_outage_fall_into_different_buckets() -> None:
 
 
 def test_openmetrics_is_given_to_who_asks_for_it() -> None:
-    """Prometheus does, curl does not; both get a content type that fits."""
+    """OpenMetrics is served only to clients that ask for it, and each format has its content type."""
     registry = registered(Node(NODE))
     content_type, body = render(registry, "application/openmetrics-text; version=1.0.0")
     assert content_type.startswith("application/openmetrics-text")

@@ -25,7 +25,7 @@ def test_names_have_the_agreed_form() -> None:
 
 
 def test_few_metrics_carry_a_shard() -> None:
-    """Every shard of every node is a series of each: the number may shrink."""
+    """Few metrics have a shard label, because each adds a series for every shard of every node."""
     assert 14 >= sum("shard" in metric.labels for metric in names.METRICS)
 
 
@@ -47,8 +47,8 @@ def test_every_event_in_the_code_is_in_the_table() -> None:
     assert [] == unknown
 
 
-def test_every_event_in_the_table_is_spoken_of_somewhere() -> None:
-    """Nobody should wait for an event that never comes."""
+def test_every_event_in_the_table_is_used_in_the_code() -> None:
+    """Every event in the table occurs in the code, so nobody waits for an event that never comes."""
     source = "\n".join(path.read_text() for path in PACKAGE.rglob("*.py") if path.name != "names.py")
     assert [] == [name for name in names.EVENTS if f'"{name}"' not in source]
 
@@ -59,7 +59,7 @@ UNFED: dict[str, str] = {}
 
 @pytest.mark.interpreted
 def test_every_metric_that_is_pushed_is_fed_by_somebody() -> None:
-    """A series that is always zero says that all is well."""
+    """Every pushed metric is updated somewhere, since a series that stays zero would look healthy."""
     offered = {name for name in (*Metrics.__slots__, *vars(Metrics)) if not name.startswith("_")}
     offered -= {"registry", "describe", "collect"}  # The registry's.
     sources = [path for path in PACKAGE.rglob("*.py") if path.name != "metrics.py"]

@@ -1,4 +1,4 @@
-"""Traces: nothing when off, the right tree when on."""
+"""Tracing does nothing when it is off, and records the right tree of spans when it is on."""
 
 import builtins
 import io
@@ -27,7 +27,7 @@ class Unread(io.StringIO):
 
 
 def test_off_is_one_object_that_does_nothing() -> None:
-    """No allocation per span, no state, no trace to go on with."""
+    """With tracing off, every span is one shared object without state or trace context."""
     tracer = make_tracer("off", sample_ratio=1.0)
     assert tracer is NO_TRACER
     assert not tracer.active
@@ -41,7 +41,7 @@ def test_off_is_one_object_that_does_nothing() -> None:
 
 
 def test_off_imports_nothing_of_opentelemetry() -> None:
-    """Neither time nor memory is spent by those who do not trace."""
+    """With tracing off, OpenTelemetry is not imported."""
     program = (
         "import sys, raftcache.telemetry.tracing as t; t.make_tracer('off', sample_ratio=1.0).start('apply'); "
         "print([name for name in sys.modules if name.startswith('opentelemetry')])"
@@ -77,7 +77,7 @@ def test_spans_have_parents_links_attributes_and_errors() -> None:
 
 
 def test_a_trace_goes_on_in_the_next_node() -> None:
-    """`traceparent` carries it; what cannot be read starts a new one."""
+    """`traceparent` continues a trace on the next node, and an unreadable one starts a new trace."""
     tracer, exporter = recorded()
     here = tracer.start(names.SPAN_GATEWAY)
     there = tracer.start(names.SPAN_PROPOSE, traceparent=here.traceparent())
@@ -102,7 +102,7 @@ def test_the_callers_decision_wins_over_the_ratio() -> None:
 
 
 def test_an_exception_marks_its_span_by_class_alone() -> None:
-    """Its message may quote what a user sent."""
+    """A span records only the class of an exception, since its message may quote user data."""
     tracer, exporter = recorded()
     with pytest.raises(ValueError, match="secret"), tracer.start(names.SPAN_APPLY):
         raise ValueError("secret")
@@ -130,7 +130,7 @@ def test_the_console_prints_to_standard_error(capsys: pytest.CaptureFixture[str]
 
 
 def test_a_console_that_nobody_reads_holds_up_neither_spans_nor_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As with the log: others wait, the node does not."""
+    """A console exporter whose output nobody reads blocks neither spans nor the shutdown."""
     reading = threading.Event()
     monkeypatch.setattr(tracing, "CLOSE_SECONDS", 0.01)
     monkeypatch.setattr("sys.stderr", Unread(reading))
@@ -142,7 +142,7 @@ def test_a_console_that_nobody_reads_holds_up_neither_spans_nor_the_end(monkeypa
 
 
 def test_a_missing_extra_is_named_with_the_command_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not an ImportError in the middle of the night."""
+    """A missing extra is reported with its install command and not as an ImportError."""
     real = builtins.__import__
 
     def refuse(name: str, *arguments: object, **more: object) -> object:

@@ -35,34 +35,34 @@ def restored(archive: BackupArchive) -> list[SavedKey]:
     ]
 
 
-def test_the_newest_backup_is_meant(run: Run, tmp_path: Path) -> None:
-    """By time, not by name."""
+def test_the_newest_backup_is_chosen(run: Run, tmp_path: Path) -> None:
+    """The default backup is the newest by time, not the last by name."""
     for name, now_ms in {"a": 1, "b": 3, "c": 2}.items():
         saved(tmp_path, name, now_ms=now_ms)
     assert f"verified {tmp_path}/b:" in run("backup", "verify", str(tmp_path)).stdout
 
 
 def test_backups_of_two_clusters_need_a_name(run: Run, tmp_path: Path) -> None:
-    """A timer may have saved the new, empty cluster."""
+    """Among backups of two clusters the user must name one, since a timer may have saved the new, empty cluster."""
     saved(tmp_path, "full")
     saved(tmp_path, "empty", cluster=2)
     assert "name one" in run("backup", "verify", str(tmp_path)).stderr
 
 
 def test_a_key_keeps_its_version_and_sliding_ttl(tmp_path: Path) -> None:
-    """From the record to the request."""
+    """The version and the sliding TTL of a saved record reach the restore request."""
     archive = saved(tmp_path, "one", Put(b"k", b"v", ttl_ms=500, ttl_kind=TtlKind.SLIDING))
     assert [SavedKey(b"k", b"v", 2, 500, 500)] == restored(archive)
 
 
 def test_a_block_of_small_keys_fills_several_requests(tmp_path: Path) -> None:
-    """Each key is in one of them."""
+    """A block of small keys is split into several requests, and each key is in exactly one."""
     archive = saved(tmp_path, "one", *[Put(b"%d" % number, b"") for number in range(REQUEST_KEYS_MAX)])
     assert REQUEST_KEYS_MAX + 1 == len(restored(archive))
 
 
 def test_the_newest_list_of_namespaces_counts(tmp_path: Path) -> None:
-    """One shard has not heard of a namespace in which another has keys."""
+    """The newest list of namespaces is used when one shard does not yet know a namespace in which another has keys."""
     manifest = saved(tmp_path, "one").manifest()
     (old,) = manifest.shards.values()
     listed = [Namespace(), Namespace(number=FIRST_NAMED_NAMESPACE, name="new")]
@@ -71,7 +71,7 @@ def test_the_newest_list_of_namespaces_counts(tmp_path: Path) -> None:
 
 
 def test_an_import_of_several_batches_has_every_line() -> None:
-    """Once, and in order."""
+    """An import of several batches writes each line once and in order."""
     file = BytesIO(b'{"key": "k", "value": ""}\n' * (BATCH_LINES + 1))
     assert list(range(1, BATCH_LINES + 2)) == [
         number for batch in _read_batches(file, lambda _: False) for number in batch

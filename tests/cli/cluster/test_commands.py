@@ -28,7 +28,7 @@ DEAD = "127.0.0.1:9"
 
 
 def test_status_of_a_healthy_cluster_ends_with_zero(run: Run, admin: FakeAdmin) -> None:
-    """And shows nodes, shards and how many may fail."""
+    """The status of a healthy cluster exits with 0 and shows nodes, shards and the number of tolerated failures."""
     result = run("status", "--endpoint", admin.address)
     assert ExitCode.OK == result.exit_code
     assert f"cluster {CLUSTER}: healthy; tolerates 1 node failure; feature level 1" in result.stdout
@@ -87,7 +87,7 @@ def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, ad
 
 
 def test_status_in_json_has_a_schema_and_no_number_that_jq_would_round(run: Run, admin: FakeAdmin) -> None:
-    """Ids, terms, indexes and counts are text."""
+    """The JSON status names its schema, and gives ids, terms, indexes and counts as strings."""
     document = json.loads(run("status", "-o", "json", "--endpoint", admin.address).stdout)
     assert ("raftcache.status/v1", str(CLUSTER), True) == (document["schema"], document["cluster"], document["healthy"])
     shard = document["shards"][1]
@@ -109,7 +109,7 @@ def test_status_in_json_has_a_schema_and_no_number_that_jq_would_round(run: Run,
 
 
 def test_a_large_cluster_shows_the_shards_that_need_attention(run: Run, admin: FakeAdmin) -> None:
-    """A screen is enough at 3 am; all of them are in `shard list`."""
+    """The status of a large cluster lists only the shards that need attention; `shard list` has all."""
     (cluster,) = admin.clusters
     for number in range(2, 100):
         cluster.shards.add().CopyFrom(cluster.shards[1])
@@ -123,7 +123,7 @@ def test_a_large_cluster_shows_the_shards_that_need_attention(run: Run, admin: F
 
 
 def test_what_many_shards_have_in_common_is_said_once(run: Run, admin: FakeAdmin) -> None:
-    """A thousand lines about one disk would hide the line that says which. In JSON each shard has its own."""
+    """A problem that many shards share is printed once, while the JSON lists it for each shard."""
     problems = [*(f"shard {shard} refuses writes: the disk is full on n1" for shard in range(1024)), "node n1: no room"]
     admin.clusters[0].problems.extend(problems)
     admin.clusters[0].findings.extend(admin_pb2.Finding(severity="problem", text=text) for text in problems)
@@ -140,7 +140,7 @@ def test_the_next_endpoint_is_tried_if_one_does_not_respond(run: Run, admin: Fak
 
 
 def test_if_no_node_responds_each_is_named_with_its_reason(run: Run) -> None:
-    """Who is told one reason only begins to search at the wrong end."""
+    """If no endpoint responds, the error lists each with its own reason."""
     addresses = (DEAD, "127.0.0.1:8")
     result = run("status", "--endpoints", ",".join(addresses))
     assert ExitCode.UNAVAILABLE == result.exit_code
@@ -148,13 +148,13 @@ def test_if_no_node_responds_each_is_named_with_its_reason(run: Run) -> None:
 
 
 def test_a_change_goes_to_the_cluster_whose_status_was_read(run: Run, admin: FakeAdmin) -> None:
-    """Its id goes along, so that a node of another one refuses."""
+    """A change carries the cluster id from the status, so that a node of another cluster refuses it."""
     run("node", "remove", "n3", "--endpoint", admin.address)
     assert ["", str(CLUSTER)] == admin.meant
 
 
 def test_status_watched_sees_a_cluster_come_back(run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It does not end with the first failure; Ctrl-C ends it."""
+    """A watched status continues through failures until Ctrl-C."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet")
     naps = []
 
@@ -185,10 +185,10 @@ def test_status_watched_sees_a_cluster_come_back(run: Run, admin: FakeAdmin, mon
     ],
     ids=lambda value: value.reason if isinstance(value, RaftCacheError) else None,
 )
-def test_what_a_node_refuses_becomes_an_exit_code_and_its_own_words(
+def test_a_refusal_becomes_an_exit_code_and_the_nodes_message(
     error: RaftCacheError, code: ExitCode, run: Run, admin: FakeAdmin
 ) -> None:
-    """Of a change; what may have been done is never called a failure."""
+    """A refused change prints the node's message, and a change with an unknown outcome is never called a failure."""
     admin.error = error
     result = run("leader", "transfer", "1", "--endpoint", admin.address)
     assert (code, "") == (result.exit_code, result.stdout)
@@ -196,7 +196,7 @@ def test_what_a_node_refuses_becomes_an_exit_code_and_its_own_words(
 
 
 def test_a_change_that_times_out_has_an_unknown_outcome(run: Run, admin: FakeAdmin) -> None:
-    """It may be under way."""
+    """A change that times out is reported with an unknown outcome, since it may still be running."""
     admin.held = threading.Event()
     result = run("leader", "transfer", "1", "--endpoint", admin.address, "--timeout", "500ms")
     admin.held.set()
@@ -205,7 +205,7 @@ def test_a_change_that_times_out_has_an_unknown_outcome(run: Run, admin: FakeAdm
 
 
 def test_nodes_are_named_by_name_or_id(run: Run, admin: FakeAdmin) -> None:
-    """Both lead to the same request."""
+    """A node's name and its id lead to the same request."""
     for node in ("n2", str(B)):
         assert ExitCode.OK == run("leader", "transfer", "1", "--to", node, "--endpoint", admin.address).exit_code
     assert [admin_pb2.TransferLeaderRequest(shard=1, target_node=B)] * 2 == admin.changes
@@ -220,10 +220,10 @@ def test_nodes_are_named_by_name_or_id(run: Run, admin: FakeAdmin) -> None:
         (("shard", "replicas", "add", "1", "twin"), ExitCode.USAGE, "by its id"),
     ],
 )
-def test_what_does_not_exist_is_said_before_anything_is_asked(
+def test_an_unknown_name_is_refused_before_any_change(
     arguments: tuple[str, ...], code: ExitCode, words: str, run: Run, admin: FakeAdmin
 ) -> None:
-    """With what there is instead. A name that two nodes have is none."""
+    """An unknown or ambiguous name is refused with a list of what exists."""
     for node in (1, 2):
         admin.clusters[0].nodes.add(node=node, name="twin")
     result = run(*arguments, "--endpoint", admin.address)
@@ -235,7 +235,7 @@ def test_what_does_not_exist_is_said_before_anything_is_asked(
 
 
 def test_init_asks_one_node_with_all_peers(run: Run, admin: FakeAdmin) -> None:
-    """As words or as a list; the cluster's id is shown, once every shard has a leader."""
+    """Peers may be separate arguments or one list, and the cluster id is printed once every shard has a leader."""
     peers = ["a:1", "b:1", "c:1"]
     for arguments in (("--peers", "a:1,b:1,c:1"), ("a:1", "b:1", "c:1")):
         admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
@@ -259,7 +259,7 @@ def test_init_for_a_restore_says_whether_the_cluster_is_closed(run: Run, admin: 
 
 
 def test_init_counts_the_node_that_it_asked(run: Run, admin: FakeAdmin) -> None:
-    """It is a member though only the others were named: two nodes would stand no failure, three do."""
+    """The node that receives `init` counts as a member although only the others were named."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
     said = run("init", "--endpoint", admin.address, "--peers", "b:1,c:1", "--shards", "1").stdout
     assert f"made cluster {CLUSTER} of 3 nodes and 1 shard;" in said
@@ -289,8 +289,8 @@ def test_init_says_where_a_shard_stays_without_a_leader(run: Run, admin: FakeAdm
     assert "not every shard has a leader yet" in result.stderr
 
 
-def test_init_takes_as_many_shards_as_a_directory_does(run: Run, admin: FakeAdmin) -> None:
-    """The number that the nodes would refuse is refused before they are asked, with the numbers that are possible."""
+def test_init_accepts_the_shard_counts_that_the_metadata_accepts(run: Run, admin: FakeAdmin) -> None:
+    """A shard count that the nodes would refuse is refused locally, with the allowed range."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
     refused = run("init", "--endpoint", admin.address, "--peers", "a:1", "--shards", str(SHARDS_MAX + 1))
     assert ExitCode.USAGE == refused.exit_code
@@ -304,7 +304,7 @@ def test_init_takes_as_many_shards_as_a_directory_does(run: Run, admin: FakeAdmi
 
 
 def test_init_retries_after_a_lost_response(run: Run, admin: FakeAdmin) -> None:
-    """Three times in all."""
+    """After a lost response `init` retries, with three attempts in all."""
     admin.cluster_error = Unavailable("this node does not belong to a cluster yet: run `raftcache init`")
     admin.error = OutcomeUnknown("a node was silent")
     result = run("init", "--endpoint", admin.address, "a:1")
@@ -323,7 +323,7 @@ def test_init_goes_on_where_only_a_part_of_a_host_has_joined(run: Run, admin: Fa
 
 
 def test_init_of_a_cluster_that_is_there_changes_nothing(run: Run, admin: FakeAdmin) -> None:
-    """The same nodes: fine. Other nodes: refused, with the command that is meant."""
+    """Repeating `init` with the same nodes succeeds, and with other nodes it is refused with the command to use."""
     peers = ",".join(node.peer_address for node in small_cluster().nodes)
     result = run("init", "--endpoint", admin.address, "--peers", peers, "-o", "json")
     assert {"schema": "raftcache.init/v1", "cluster": str(CLUSTER), "made": False} == json.loads(result.stdout)
@@ -343,8 +343,8 @@ def test_join_prints_what_the_cluster_did(run: Run, admin: FakeAdmin) -> None:
     assert "is a member already\n" == run("node", "join", "127.0.0.1:7431", "--endpoint", admin.address).stdout
 
 
-def test_nodes_are_listed_taken_in_and_let_go(run: Run, admin: FakeAdmin) -> None:
-    """Ids are text in JSON."""
+def test_nodes_are_listed_joined_and_removed(run: Run, admin: FakeAdmin) -> None:
+    """The `node` commands list, join and remove nodes, and print ids as strings in JSON."""
     listed = json.loads(run("node", "list", "-o", "json", "--endpoint", admin.address).stdout)["nodes"]
     assert [str(A), str(B), str(C)] == [node["node"] for node in listed]
     joined = run("node", "join", "127.0.0.1:7431", "-o", "json", "--endpoint", admin.address)
@@ -359,8 +359,8 @@ def test_nodes_are_listed_taken_in_and_let_go(run: Run, admin: FakeAdmin) -> Non
 # --- Replicas -----------------------------------------------------------------------------------------------------
 
 
-def test_a_key_is_located_with_who_holds_it(run: Run, admin: FakeAdmin) -> None:
-    """Binary keys too."""
+def test_a_key_is_located_with_its_replicas(run: Run, admin: FakeAdmin) -> None:
+    """Locating a key, also a binary one, shows the nodes that hold it."""
     result = run("shard", "locate", "--key-b64", "AP8=", "-o", "json", "--endpoint", admin.address)
     document = json.loads(result.stdout)
     assert ({"b64": "AP8="}, 2780, 1, "n1", ["n1", "n2", "n3"]) == (
@@ -385,7 +385,7 @@ def test_a_key_is_located_with_who_holds_it(run: Run, admin: FakeAdmin) -> None:
 def test_each_change_of_a_replica_is_asked_for_as_named(
     action: str, nodes: tuple[str, ...], request_: dict[str, int], run: Run, admin: FakeAdmin
 ) -> None:
-    """A dry run is one."""
+    """Each replica command sends its own action, and a dry run is sent as a dry run."""
     result = run("shard", "replicas", action, "1", *nodes, "--dry-run", "--wait", "--endpoint", admin.address)
     assert (ExitCode.OK, "will change\n") == (result.exit_code, result.stdout)
     number = admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action.upper()}")
@@ -393,10 +393,10 @@ def test_each_change_of_a_replica_is_asked_for_as_named(
 
 
 def test_a_call_that_the_node_lacks_points_to_its_release(run: Run, admin: FakeAdmin) -> None:
-    """The command line is upgraded before the nodes."""
+    """A call that an older node does not implement fails with a hint at that node's release."""
     assert "release may be too old" in run("jobs", "list", "--endpoint", admin.address).stderr
 
 
 def test_the_example_of_a_peer_address_has_the_peer_port(run: Run) -> None:
-    """Who follows the advice must not arrive at the client port."""
+    """The hint's example address has the peer port, not the client port."""
     assert '"127.0.0.1:7401"' in run("node", "join", "n4", "--endpoint", DEAD).stderr

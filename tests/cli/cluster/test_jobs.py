@@ -1,4 +1,4 @@
-"""`raftcache jobs` and the `node` commands that file jobs, against nodes in this process."""
+"""`raftcache jobs` and the `node` commands that submit jobs, against nodes in this process."""
 
 import json
 import sys
@@ -37,7 +37,7 @@ def nodes(run: Run, monkeypatch: pytest.MonkeyPatch) -> InProcessCluster:
 
 
 def test_a_host_is_decommissioned_through_one_of_its_own_nodes(run: Run, nodes: InProcessCluster) -> None:
-    """That node tells the end although it has left the cluster."""
+    """A decommissioned node reports the end of its own job although it has left the cluster."""
     assert "replicas to move: 2 (dry run" in run("node", "decommission", "h", "--dry-run", "--wait").stdout
     result = run("node", "decommission", "h", "--wait")
     assert (ExitCode.OK, "job 2: decommission n2, n5; replicas to move: 2\ndone\n") == (result.exit_code, result.stdout)
@@ -46,7 +46,7 @@ def test_a_host_is_decommissioned_through_one_of_its_own_nodes(run: Run, nodes: 
 
 
 def test_a_command_with_a_job_id_succeeds_again_when_its_node_is_gone(run: Run, nodes: InProcessCluster) -> None:
-    """Without one, an unknown name is a typing error."""
+    """With a job id, a repeated command succeeds after its node has left; without one, the unknown name is an error."""
     for _ in range(2):
         result = run("node", "decommission", "n4", "--job-id", "t-7", "--reason", "old", "--wait", "-o", "json")
         assert ["2"] == json.loads(result.stdout)["jobs"]
@@ -73,7 +73,7 @@ def test_a_stuck_job_is_shown_and_cancelled(run: Run, nodes: InProcessCluster) -
 def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
     run: Run, nodes: InProcessCluster, host: str, names: list[str]
 ) -> None:
-    """By then its empty node has left, and its label may stand for the fresh nodes too."""
+    """A replacement can be repeated after its empty node has left, when its label may also match the fresh nodes."""
     fresh = [nodes.add() for _ in names]
     for each, name in zip(fresh, names, strict=True):
         each.crash()
@@ -93,7 +93,7 @@ def test_a_host_is_replaced_by_any_host_and_the_command_may_be_repeated(
 
 
 def test_a_terminal_gets_a_bar(run: Run, nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On one line."""
+    """On a terminal, a job's progress is a bar on one line."""
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda stream: stream is sys.stderr)
     run("cluster", "set", "jobs.moves-max", "1")
     told = run("node", "replace", "n3", nodes[4].address, "--force", "--wait").stderr

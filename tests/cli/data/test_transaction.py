@@ -26,8 +26,8 @@ WHOLE = {
 }
 
 
-def test_everything_that_there_is_can_be_said() -> None:
-    """Text and bytes, numbers as numbers and as text."""
+def test_every_part_of_a_transaction_can_be_written() -> None:
+    """A JSON transaction may hold text and bytes, and numbers both as numbers and as strings."""
     conditions, then, otherwise = parse(json.dumps(WHOLE).encode())
     assert [
         when.absent("k"),
@@ -68,7 +68,7 @@ def test_everything_that_there_is_can_be_said() -> None:
     ],
 )
 def test_a_mistake_is_named_with_its_place(document: Any, problem: str, run: Run) -> None:
-    """Nothing is sent; the exit code is that of a wrong command line."""
+    """A mistake in the JSON is reported with its position and the usage exit code, and nothing is sent."""
     text = document if isinstance(document, str) else json.dumps(document)
     result = run("txn", input=text)
     assert (ExitCode.USAGE, "") == (result.exit_code, result.stdout)

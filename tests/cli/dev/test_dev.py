@@ -1,4 +1,4 @@
-"""A development cluster of real processes, used as a newcomer would: what the README promises, typed."""
+"""A development cluster of real processes, used as the README tells a newcomer to."""
 
 import errno
 import json
@@ -28,8 +28,8 @@ QUICK = ("--set", "raft.tick_ms=20ms")
 BINARY = bytes(range(256)) + b"\n\x00\xff"
 
 
-def test_the_first_minute(cluster: Shell) -> None:
-    """Put, get, status: nothing is said of where the cluster is."""
+def test_put_get_and_status_need_no_endpoints(cluster: Shell) -> None:
+    """Put, get and status find the development cluster without any option."""
     assert b"ok (shard " in cluster.process("put", "greeting", "hello")
     assert b"hello" == cluster.process("get", "greeting")
     assert b"healthy" in cluster.process("status")
@@ -37,7 +37,7 @@ def test_the_first_minute(cluster: Shell) -> None:
 
 
 def test_a_value_goes_through_pipes_byte_by_byte(cluster: Shell, tmp_path: Path) -> None:
-    """In from standard input or a file, out to a pipe; keys of any bytes in base64."""
+    """A value passes unchanged from standard input or a file to a pipe, and binary keys work in base64."""
     cluster.process("put", "blob", stdin=BINARY)
     assert BINARY == cluster.process("get", "blob")
     file = tmp_path / "value"
@@ -49,7 +49,7 @@ def test_a_value_goes_through_pipes_byte_by_byte(cluster: Shell, tmp_path: Path)
 
 
 def test_a_name_that_is_no_text_is_refused_by_the_real_shell_too(cluster: Shell) -> None:
-    """What Python makes of such bytes depends on how it was started."""
+    """A real process refuses an argument that is not UTF-8, however Python decodes it."""
     command = [*map(os.fsencode, cluster.command("get")), b"\xff\xfe"]
     done = subprocess.run(command, capture_output=True, env=cluster.environ, timeout=SECONDS, check=False)
     assert (ExitCode.USAGE, b"", True) == (
@@ -59,8 +59,8 @@ def test_a_name_that_is_no_text_is_refused_by_the_real_shell_too(cluster: Shell)
     )
 
 
-def test_reads_in_json_say_everything(here: Run) -> None:
-    """Text as text, bytes as base64, numbers as text; absence as well."""
+def test_reads_in_json_show_every_field(here: Run) -> None:
+    """JSON output has text as text, bytes as base64 and numbers as strings, and also reports an absent key."""
     here("put", "doc/text", "grüße")
     here("put", "doc/text", "grüße", "--if-version", "1")
     entry = json.loads(here("get", "doc/text", "-o", "json").stdout)
@@ -79,7 +79,7 @@ def test_reads_in_json_say_everything(here: Run) -> None:
 
 
 def test_conditions_refuse_with_what_is_there(here: Run) -> None:
-    """Exit code 6; nothing is changed."""
+    """A failed condition exits with code 6, shows the stored entry and changes nothing."""
     assert ExitCode.OK == here("put", "lock", "me", "--if-absent").exit_code
     refused = here("put", "lock", "you", "--if-absent")
     assert (ExitCode.PRECONDITION, "") == (refused.exit_code, refused.stdout)
@@ -97,7 +97,7 @@ def test_conditions_refuse_with_what_is_there(here: Run) -> None:
 
 
 def test_compare_and_swap_swaps_only_what_is_expected(here: Run) -> None:
-    """By text, by absence, and by files."""
+    """Compare-and-swap takes its expectation as text, as absence or from a file."""
     assert ExitCode.OK == here("cas", "state", "open", "--if-absent").exit_code
     assert ExitCode.PRECONDITION == here("cas", "state", "x", "--if-absent").exit_code
     assert ExitCode.OK == here("cas", "state", "open", "closed").exit_code
@@ -110,7 +110,7 @@ def test_compare_and_swap_swaps_only_what_is_expected(here: Run) -> None:
 
 
 def test_numbers_are_counted_up_and_down(here: Run) -> None:
-    """A negative number is no option."""
+    """An increment counts up and down, and a negative number is not parsed as an option."""
     assert "1\n" == here("incr", "visits").stdout
     assert "-4\n" == here("incr", "visits", "-5").stdout
     assert "110\n" == here("incr", "stock", "10", "--initial", "100").stdout
@@ -122,7 +122,7 @@ def test_numbers_are_counted_up_and_down(here: Run) -> None:
 
 
 def test_a_scan_lists_keys_in_order_and_says_if_there_are_more(here: Run) -> None:
-    """By prefix or range, with a limit; escapes in a table, exact in JSON."""
+    """A scan takes a prefix or a range and a limit, and prints keys escaped in a table and exactly in JSON."""
     for name in ("b", "a", "c\t"):
         here("put", f"scan/{name}", f"value {name}")
     assert "scan/a\tvalue a\nscan/b\tvalue b\nscan/c\\t\tvalue c\\t\n" == here("scan", "scan/").stdout
@@ -140,7 +140,7 @@ def test_a_scan_lists_keys_in_order_and_says_if_there_are_more(here: Run) -> Non
 
 
 def test_a_transaction_runs_one_branch_or_the_other(here: Run) -> None:
-    """Exit code 6 where the conditions did not hold."""
+    """A transaction runs one branch, and exits with code 6 if its conditions fail."""
     transaction = {
         "conditions": [{"key": "{t}.name", "exists": False}],
         "then": [{"put": {"key": "{t}.name", "value": {"b64": "/w=="}}}, {"incr": {"key": "{t}.count"}}],
@@ -174,8 +174,8 @@ def test_the_cluster_is_shown_from_any_node(here: Run, cluster: Shell) -> None:
     assert 2 == len(seen)
 
 
-def test_the_lead_of_a_shard_is_handed_over(here: Run) -> None:
-    """To the one that is named; asked again, it is so already."""
+def test_the_leadership_of_a_shard_is_transferred(here: Run) -> None:
+    """Leadership moves to the named node, and repeating the command reports that it already leads."""
     shard = json.loads(here("shard", "list", "-o", "json").stdout)["shards"][1]
     to = next(replica["name"] for replica in shard["replicas"] if replica["name"] != shard["leader_name"])
     for _ in range(2):
@@ -183,7 +183,7 @@ def test_the_lead_of_a_shard_is_handed_over(here: Run) -> None:
 
 
 def test_a_short_benchmark_reports_and_leaves_nothing(here: Run) -> None:
-    """Keys of its own, gone afterwards."""
+    """The benchmark uses keys of its own and deletes them afterwards."""
     result = here("bench", "--duration", "300ms", "--clients", "4", "--keys", "20", "-o", "json")
     assert ExitCode.OK == result.exit_code, result.stderr
     document = json.loads(result.stdout)
@@ -224,8 +224,8 @@ def test_a_node_is_paused_resumed_and_restarted(cluster: Shell, here: Run) -> No
     wait_until(lambda: here("status").exit_code == ExitCode.OK, "a healthy cluster", SECONDS)
 
 
-def test_what_nodes_say_is_shown_in_the_order_of_time(here: Run) -> None:
-    """For people, or as it was written."""
+def test_node_logs_are_merged_in_the_order_of_time(here: Run) -> None:
+    """The logs of all nodes are shown in time order, formatted or raw."""
     shown = here("dev", "logs", "-n", "1000").stdout.splitlines()
     assert {"n1", "n2", "n3"} == {line.split()[0] for line in shown}
     assert any("node_started" in line for line in shown)
@@ -243,7 +243,7 @@ def test_a_second_cluster_needs_a_name(here: Run) -> None:
 
 
 def test_a_port_in_use_is_named_before_anything_is_started(run: Run) -> None:
-    """With what to do."""
+    """A port in use is reported with a remedy before any node starts."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         result = run("dev", "--base-port", str(port), "--nodes", "1")
@@ -257,7 +257,7 @@ def test_a_port_in_use_is_named_before_anything_is_started(run: Run) -> None:
 
 @pytest.mark.slow
 def test_kept_data_is_started_from_again(shell: Shell, tmp_path: Path) -> None:
-    """Stopped cleanly, started as it was made; another shape is refused."""
+    """A stopped cluster restarts from its kept data with its original shape, and another shape is refused."""
     kept, ready_file = ("--data-dir", str(tmp_path / "data")), tmp_path / "ready.json"
     made = shell.start(
         "kept", *kept, "--random-ports", "--nodes", "1", "--shards", "1", "--ready-file", str(ready_file), *QUICK
@@ -298,9 +298,8 @@ def ended(process: subprocess.Popen[bytes]) -> tuple[int, str]:
 
 @pytest.mark.slow
 def test_a_cluster_in_the_foreground_ends_with_ctrl_c_and_leaves_no_trace(shell: Shell) -> None:
-    """One line of JSON when it is ready, a word when a node dies; then no process and no data is left.
-
-    Not even the node that another command has brought back.
+    """A foreground cluster reports readiness and node deaths, and after Ctrl-C no data or process remains, even a restarted
+    one.
     """
     process, ready = in_the_foreground(shell, "foreground")
     assert ("ready", "raftcache.dev-ready/v1", True) == (ready["event"], ready["schema"], ready["ephemeral"])
@@ -321,7 +320,7 @@ def test_a_cluster_in_the_foreground_ends_with_ctrl_c_and_leaves_no_trace(shell:
 def test_a_cluster_that_was_stopped_from_elsewhere_needs_nobody_to_watch_it(
     state_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The command in the foreground ends by itself."""
+    """The foreground command exits when another command stops its cluster."""
     monkeypatch.setattr(dev, "POLL_SECONDS", 0.01)
     reader, writer = os.pipe()
     dev._supervise(DevCluster("gone", tmp_path, ephemeral=True, shards=1), reader)
@@ -332,7 +331,7 @@ def test_a_cluster_that_was_stopped_from_elsewhere_needs_nobody_to_watch_it(
 
 
 def test_variables_that_lead_elsewhere_are_pointed_out(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """Left from trying a cluster with TLS, they make the commands that are shown fail."""
+    """`dev` warns of leftover environment variables, such as TLS settings, that would make its suggested commands fail."""
     cluster = DevCluster("default", tmp_path, True, 1, nodes=[DevNode("n1", "a:1", "a:2", "a:3", None)])
     for name in dev.TARGET_VARIABLES:
         monkeypatch.delenv(name, raising=False)
@@ -342,7 +341,7 @@ def test_variables_that_lead_elsewhere_are_pointed_out(monkeypatch: pytest.Monke
 
 
 def test_a_closed_terminal_ends_the_cluster(state_home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What is said then cannot be written, and the nodes end all the same."""
+    """Closing the terminal stops the nodes, although nothing can be printed any more."""
     cluster = DevCluster("closed", tmp_path, ephemeral=False, shards=1)
     dev_state.save(cluster)
     reader, writer = os.pipe()
@@ -362,8 +361,8 @@ def test_a_closed_terminal_ends_the_cluster(state_home: Path, tmp_path: Path, mo
 
 
 @pytest.mark.slow
-def test_a_node_that_does_not_start_shows_its_last_words(shell: Shell, tmp_path: Path) -> None:
-    """And nothing of the cluster is left running."""
+def test_a_node_that_does_not_start_shows_its_last_log_lines(shell: Shell, tmp_path: Path) -> None:
+    """If a node fails to start, its last log lines are shown and no node is left running."""
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1" / "data").write_text("this is no directory")
     command = shell.command(
@@ -390,7 +389,7 @@ def _readable(path: Path) -> bool:
 
 @pytest.mark.slow
 def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Run, tmp_path: Path) -> None:
-    """By hand, as in production: certificates, serve, init, and clients that must show who they are."""
+    """The production steps work by hand: create certificates, serve, init, and connect with a client certificate."""
     certs = tmp_path / "certs"
     for arguments in (("ca",), ("node", "n1"), ("client", "me")):
         assert ExitCode.OK == run("certs", *arguments, "--dir", str(certs)).exit_code
@@ -430,7 +429,7 @@ def test_a_node_with_tls_is_served_made_a_cluster_and_used(shell: Shell, run: Ru
 
 @pytest.mark.slow
 def test_a_second_node_on_the_same_data_is_refused(cluster: Shell, run: Run) -> None:
-    """Exit code 1, in words."""
+    """A second node on the same data directory exits with code 1 and a message."""
     (document,) = json.loads(cluster("dev", "ps", "--tag", "default", "-o", "json"))["clusters"]
     command = cluster.command(
         "serve", "--data-dir", f"{document['data_dir']}/n1/data", "--listen-client", "127.0.0.1:0"
@@ -456,7 +455,7 @@ def test_nodes_ignore_a_package_in_the_working_directory(shell: Shell, tmp_path:
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 3])
 def test_the_suggestions_work_in_the_order_shown(tmp_path: Path, count: int) -> None:
-    """Every command that `dev` prints, then its Python program, then the command that ends the cluster."""
+    """Every command that `dev` suggests works in the order shown, including its Python program and the final stop."""
     shell = Shell(tmp_path)
     environ = shell.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 

@@ -58,7 +58,7 @@ def complaints(third: ExaminedNode) -> list[tuple[str, str]]:
     ],
 )
 def test_doctor_finds_each_fault_and_nothing_else(fault: dict[str, Any], check: str, verdict: str) -> None:
-    """One of three nodes has it."""
+    """`doctor` reports a fault on one of three nodes, and nothing else."""
     assert [(check, verdict)] == complaints(ExaminedNode("n3", replace(SOUND, **fault)))
 
 
@@ -69,7 +69,7 @@ def test_a_slow_response_is_not_taken_for_a_wrong_clock(offset_ms: tuple[int, in
 
 
 def test_doctor_checks_a_machine_before_its_node_starts(run: Run, tmp_path: Path) -> None:
-    """It leaves nothing behind, which would make the directory somebody else's."""
+    """`doctor` checks a machine without leaving files, which would make the data directory look foreign."""
 
     def failed(*settings: str) -> list[str]:
         free = [f"listen.{port}=127.0.0.1:0" for port in ("client", "peer", "admin")]
@@ -97,7 +97,7 @@ def test_doctor_knows_the_disk_reserve_of_a_host(run: Run, tmp_path: Path, monke
 
 
 def test_doctor_tries_the_ports_of_every_process(run: Run, tmp_path: Path) -> None:
-    """No setting names those of a host's second node."""
+    """`doctor` also checks the ports of a host's second node, which no setting names."""
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         settings = ("node.processes=2", f"node.data_dir={tmp_path}", f"listen.client=127.0.0.1:{port - 20}")
@@ -105,14 +105,14 @@ def test_doctor_tries_the_ports_of_every_process(run: Run, tmp_path: Path) -> No
 
 
 def test_the_innermost_mount_counts(tmp_path: Path) -> None:
-    """Not one whose name merely begins alike."""
+    """The innermost mount of a path counts, not a mount whose name merely has the same prefix."""
     mounts = tmp_path / "mounts"
     mounts.write_text("a /my\\040data nfs4 rw\nb / ext4 rw\nc /my\\040data/n tmpfs rw\n")
     assert "nfs4" == file_system_of(Path("/my data/n1"), mounts)
 
 
 def test_free_text_in_settings_is_hidden() -> None:
-    """URLs carry passwords."""
+    """Free-text settings are hidden, because URLs may contain passwords."""
     config = Config(
         tls=TlsSection(peer_key="secret"), telemetry=TelemetrySection(otlp_endpoint="https://me:secret@collector")
     )
@@ -120,7 +120,7 @@ def test_free_text_in_settings_is_hidden() -> None:
 
 
 def test_a_bundle_has_every_node_and_no_data(here: Run, tmp_path: Path) -> None:
-    """Only its owner reads it, and it replaces no file."""
+    """A bundle covers every node, holds no user data, is readable only by its owner, and overwrites no file."""
     path = tmp_path / "bundle.zip"
     assert 0 == here("put", "secret-key", "secret-value").exit_code
 
@@ -156,7 +156,7 @@ def test_a_wrong_filter_is_refused(run: Run, option: str, hint: str) -> None:
 
 
 def test_follow_shows_each_event_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also one that comes late, and after an outage."""
+    """Following events prints each one once, including late ones and after an outage."""
     answers = iter([[2, 4], CliError("no node responds"), [1, 2, 3, 4, 5], [4, 5], KeyboardInterrupt()])
 
     def ask(*_: object) -> admin_pb2.ListEventsResponse:
@@ -170,8 +170,8 @@ def test_follow_shows_each_event_once(run: Run, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.long
-def test_the_last_node_tells_the_story(run: Run, tmp_path: Path) -> None:
-    """Two of three nodes are wiped, and the third is killed and started again."""
+def test_the_last_node_keeps_the_event_history(run: Run, tmp_path: Path) -> None:
+    """The event history survives when two of three nodes are wiped and the third is killed and restarted."""
     with running(tmp_path, shards=2, settings={"telemetry.otlp_endpoint": "http://me:secret@a:1"}) as cluster:
         last, *lost = cluster.nodes
 

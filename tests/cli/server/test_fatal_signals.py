@@ -1,4 +1,4 @@
-"""A node that the kernel ends says so, and where it was; and it ends."""
+"""A node that gets a fatal signal logs its stack and exits."""
 
 import os
 import signal
@@ -10,7 +10,7 @@ CRASH = "import ctypes; from raftcache.cli.server import serve; serve._prepare_p
 
 
 def test_a_crash_below_python_leaves_a_stack(tmp_path: Path) -> None:
-    """Behind what the log has already."""
+    """A crash in native code appends a stack trace to the existing log."""
     log = tmp_path / "log"
     log.write_text("earlier\n")
     with log.open("a") as stderr:

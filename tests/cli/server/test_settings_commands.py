@@ -11,7 +11,7 @@ from tests.framework.cli.shell import Run, Shell
 
 
 def test_a_good_file_is_said_to_be_good(run: Run, tmp_path: Path) -> None:
-    """Exit code 0, and no words on standard output."""
+    """A valid file exits with code 0 and prints nothing to standard output."""
     path = tmp_path / "raftcache.toml"
     path.write_text('[limits]\nvalue_bytes_max = "2MiB"\n')
     for arguments in ((str(path),), ("--config", str(path)), ()):
@@ -21,7 +21,7 @@ def test_a_good_file_is_said_to_be_good(run: Run, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("arguments", [("config", "check"), ("config", "show"), ("serve",), ("dev",)], ids=" ".join)
 def test_an_unknown_setting_is_refused_with_the_near_one(arguments: tuple[str, ...], run: Run) -> None:
-    """A check says no (1); the others were given a wrong command line (2). Nothing is started."""
+    """An unknown setting makes the check exit with 1 and other commands with 2, and nothing is started."""
     result = run(*arguments, "--set", "limits.value_byte_max=1")
     assert (ExitCode.FAILURE if "check" in arguments else ExitCode.USAGE) == result.exit_code
     assert "did you mean value_bytes_max?" in result.stderr
@@ -29,7 +29,7 @@ def test_an_unknown_setting_is_refused_with_the_near_one(arguments: tuple[str, .
 
 
 def test_a_bad_file_is_named(run: Run, tmp_path: Path) -> None:
-    """With the place."""
+    """An invalid file is reported with its name and the position of the error."""
     path = tmp_path / "raftcache.toml"
     path.write_text("[limts]\n")
     result = run("config", "check", str(path))
@@ -41,7 +41,7 @@ def test_a_bad_file_is_named(run: Run, tmp_path: Path) -> None:
 
 
 def test_settings_are_shown_as_a_node_reads_them(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All of them, the defaults, or what differs; from every source."""
+    """The settings from all sources can be shown in full, as the defaults, or as the difference."""
     monkeypatch.setenv("RAFTCACHE_RAFT__TICK_MS", "50ms")
     shown = tomllib.loads(run("config", "show").stdout)
     assert ("50ms", "1MiB") == (shown["raft"]["tick_ms"], shown["limits"]["value_bytes_max"])
@@ -55,7 +55,7 @@ def test_settings_are_shown_as_a_node_reads_them(run: Run, monkeypatch: pytest.M
 
 
 def test_the_sample_is_a_file_that_passes_the_check(run: Run, tmp_path: Path) -> None:
-    """What one begins with is right."""
+    """The sample settings file passes `config check`."""
     path = tmp_path / "raftcache.toml"
     path.write_text(run("config", "sample").stdout)
     assert ExitCode.OK == run("config", "check", str(path)).exit_code
@@ -65,7 +65,7 @@ def test_the_sample_is_a_file_that_passes_the_check(run: Run, tmp_path: Path) ->
 def test_certificates_are_read_by_the_check_and_wrong_ones_are_wrong_settings(
     run: Run, shell: Shell, tmp_path: Path, port: str
 ) -> None:
-    """A node that is restarted with what passed must start; and a supervisor need not restart one that cannot."""
+    """The check reads the certificates, and `serve` treats bad ones as bad settings so that it is not restarted."""
     files = ("cert", "key", "ca")
     there = [f"--set=tls.{port}_{what}={tmp_path}/missing.{what}" for what in files]
     result = run("config", "check", *there)
@@ -82,14 +82,14 @@ def test_certificates_are_read_by_the_check_and_wrong_ones_are_wrong_settings(
 
 
 def test_a_node_does_not_listen_beyond_this_machine_by_accident(run: Run, tmp_path: Path) -> None:
-    """Without TLS that needs a word of its own."""
+    """Listening beyond loopback without TLS needs an explicit setting."""
     result = run("serve", "--data-dir", str(tmp_path), "--listen-client", "cache.example.com:7400")
     assert ExitCode.USAGE == result.exit_code
     assert "tls.insecure" in result.stderr
 
 
 def test_certificates_are_made_and_not_overwritten(run: Run, tmp_path: Path) -> None:
-    """An authority, a node, a client; the second time it takes --force."""
+    """`certs` creates an authority, a node and a client certificate, and overwrites them only with --force."""
     directory = str(tmp_path / "certs")
     assert ExitCode.USAGE == run("certs", "node", "n1", "--dir", directory).exit_code
     made = json.loads(run("certs", "ca", "--dir", directory, "-o", "json").stdout)

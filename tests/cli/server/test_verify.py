@@ -70,7 +70,7 @@ def damage_entry(data: Path) -> None:
 
 @pytest.mark.slow
 def test_sound_directory_is_left_as_it_is(run: Run, data: Path) -> None:
-    """Not even LMDB's lock file is touched."""
+    """Verifying an intact directory changes no file, not even LMDB's lock file."""
     found = verified(run, data)
     assert ("sound", []) == (found["verdict"], found["damage"])
     assert [True, True] == [each["live"] == each["reaches"] == each["log_end"] for each in found["replicas"]]
@@ -101,7 +101,7 @@ def test_verdict_says_what_to_do(run: Run, data: Path, patterns: str, verdict: s
 
 @pytest.mark.usefixtures("digests_only")
 def test_lost_entries_are_named(run: Run, data: Path) -> None:
-    """They are lost only once no state has them."""
+    """Entries are reported as lost only if no state has applied them."""
     lines = run("log", "dump", str(data), "--shard", "1").stdout.splitlines()
     first = next(line for line in lines if "key10" in line).split()[1]
     damage_entry(data)
@@ -112,7 +112,7 @@ def test_lost_entries_are_named(run: Run, data: Path) -> None:
 
 
 def test_state_that_kills_its_reader_is_a_finding(run: Run, data: Path) -> None:
-    """With a right digest, so that LMDB gets to map it."""
+    """A state with a valid digest that crashes LMDB's reader is reported as a finding."""
     for marker in data.glob("replicas/*/clean"):
         marker.unlink()
     state = max(data.glob("replicas/*/checkpoints/*/state"))
@@ -133,7 +133,7 @@ def test_state_that_kills_its_reader_is_a_finding(run: Run, data: Path) -> None:
     "seeds", [range(15), pytest.param(range(15, 300), marks=pytest.mark.long)], ids=["few", "many"]
 )
 def test_no_garbage_stops_the_tools(run: Run, original: Path, data: Path, seeds: range) -> None:
-    """Files become noise, other files, directories or pipes, or vanish."""
+    """The tools survive files that are replaced by noise, other files, directories or pipes, or that vanish."""
     sound = sorted(path for path in original.rglob("*") if path.is_file())
     for seed in seeds:
         dice = random.Random(seed)
@@ -174,5 +174,5 @@ def test_dump_goes_on_behind_damage_and_hides_values(run: Run, data: Path) -> No
 
 
 def test_the_folder_above_a_data_directory_points_to_it(run: Run, data: Path) -> None:
-    """As `raftcache dev` lays a node out."""
+    """Given the parent of a data directory, as `raftcache dev` lays it out, the tool points to the data directory."""
     assert f"did you mean {data}?" in run("verify", str(data.parent)).stderr

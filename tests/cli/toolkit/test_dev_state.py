@@ -26,7 +26,7 @@ def cluster(tag: str, directory: Path, *, ephemeral: bool, process: ProcessIdent
 
 
 def test_a_record_comes_back_as_it_was(state_home: Path, tmp_path: Path) -> None:
-    """With its processes; the shape beside the data has none."""
+    """A saved record is read back with its processes, and the shape file beside the data lists none."""
     written = cluster("a", tmp_path, ephemeral=False)
     dev_state.save(written)
     dev_state.save_layout(written)
@@ -38,8 +38,8 @@ def test_a_record_comes_back_as_it_was(state_home: Path, tmp_path: Path) -> None
     assert state_home in (dev_state.state_directory().parents)
 
 
-def test_the_dead_are_told_from_the_living(state_home: Path, tmp_path: Path) -> None:
-    """By start as well as by number."""
+def test_dead_processes_are_told_from_live_ones(state_home: Path, tmp_path: Path) -> None:
+    """A process is identified by its start time as well as its pid."""
     dev_state.save(cluster("dead", tmp_path, ephemeral=False))
     dev_state.save(cluster("alive", tmp_path, ephemeral=False, process=identity_of(os.getpid())))
     assert ["alive"] == [found.tag for found in dev_state.running_clusters()]
@@ -47,7 +47,7 @@ def test_the_dead_are_told_from_the_living(state_home: Path, tmp_path: Path) -> 
 
 
 def test_ephemeral_data_goes_with_the_record_and_other_data_stays(state_home: Path, tmp_path: Path) -> None:
-    """And a directory that does not say that it is ours is never deleted, whatever the record says."""
+    """Ephemeral data is deleted with its record, but never a directory that lacks our marker."""
     for tag, ephemeral in (("ours", True), ("theirs", False), ("forged", True)):
         found = cluster(tag, tmp_path / tag, ephemeral=ephemeral)
         found.directory.mkdir()
@@ -63,7 +63,7 @@ def test_ephemeral_data_goes_with_the_record_and_other_data_stays(state_home: Pa
 
 
 def test_a_record_of_dead_processes_is_cleared_by_the_next_start(run: Run, tmp_path: Path) -> None:
-    """Here the next start ends at a port in use, before it starts anything."""
+    """The next start clears a record of dead processes, even if it then fails on a port in use."""
     stale = cluster("default", tmp_path / "stale", ephemeral=True)
     stale.directory.mkdir()
     dev_state.save_layout(stale)
@@ -78,7 +78,7 @@ def test_a_record_of_dead_processes_is_cleared_by_the_next_start(run: Run, tmp_p
     assert '"clusters": []' in run("dev", "ps", "-o", "json").stdout
 
 
-def test_a_record_that_is_none_is_not_guessed_at(run: Run, state_home: Path) -> None:
+def test_an_unreadable_record_is_not_guessed_at(run: Run, state_home: Path) -> None:
     """The state file may be the only record of running processes, so a person must check it."""
     (state_home / "raftcache" / "dev").mkdir(parents=True)
     (state_home / "raftcache" / "dev" / "default.json").write_text('{"schema": "raftcache.dev-state/v9"}')
@@ -90,13 +90,13 @@ def test_a_record_that_is_none_is_not_guessed_at(run: Run, state_home: Path) -> 
 
 @pytest.mark.parametrize("command", ["stop", "logs", "start", "kill 1", "pause 1", "resume 1", "restart 1"])
 def test_without_a_cluster_commands_say_how_to_get_one(command: str, run: Run) -> None:
-    """Exit code 3."""
+    """Without a development cluster, commands exit with code 3 and say how to start one."""
     result = run("dev", *command.split())
     assert (ExitCode.NOT_FOUND, True) == (result.exit_code, "`raftcache dev` starts one" in result.stderr)
 
 
 def test_a_cluster_that_cannot_be_announced_is_ended(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its nodes would run on, and nobody would know."""
+    """A cluster whose start cannot be announced is stopped, so that no nodes run unnoticed."""
     monkeypatch.setattr("raftcache.cli.dev.cluster.start", lambda cluster: 7)
     result = run("dev", "--detach", "--random-ports", "--ready-file", "/does/not/exist/ready")
     assert ExitCode.OK != result.exit_code
@@ -104,7 +104,7 @@ def test_a_cluster_that_cannot_be_announced_is_ended(run: Run, monkeypatch: pyte
 
 
 def test_a_stop_too_many_leaves_other_clusters_alone(run: Run, tmp_path: Path) -> None:
-    """Its data would go with the only cluster that is left; one with a tag of its own is ended by that tag."""
+    """A repeated stop does not stop the one cluster that remains; a tagged cluster is stopped by its tag."""
     dev_state.save(cluster("two", tmp_path / "two", ephemeral=True))
     result = run("dev", "stop")
     assert (ExitCode.NOT_FOUND, True) == (result.exit_code, "there are: two; --tag says which" in result.stderr)
@@ -131,7 +131,7 @@ def test_a_cluster_is_changed_by_one_command_at_a_time(
 
 
 def test_ports_are_spaced_to_be_remembered_or_random_and_distinct() -> None:
-    """And never beyond what there is."""
+    """Ports are either evenly spaced or random and distinct, and never exceed the valid range."""
     assert [(7400, 7401, 7402), (7410, 7411, 7412)] == ports_from(7400, 2)
     with pytest.raises(CliError):
         ports_from(65_534, 1)
@@ -140,7 +140,7 @@ def test_ports_are_spaced_to_be_remembered_or_random_and_distinct() -> None:
 
 
 def test_a_file_that_cannot_be_written_is_named(tmp_path: Path) -> None:
-    """Its error must not be taken for one of standard output."""
+    """An unwritable state file is named in the error, so it is not mistaken for a failure of standard output."""
     with pytest.raises(CliError, match=r"missing/t\.json cannot be written: No such file"):
         dev_state.write_file(tmp_path / "missing" / "t.json", "{}")
 

@@ -21,26 +21,26 @@ from tests.framework.cli.shell import Run
     ("text", "seconds"), [("500ms", 0.5), ("10s", 10.0), ("2m", 120.0), ("1.5", 1.5), ("1h", 3600.0)]
 )
 def test_a_duration_has_a_unit_or_is_seconds(text: str, seconds: float) -> None:
-    """As in `--timeout 500ms`."""
+    """A duration is a number with a unit, as in `--timeout 500ms`, or a number of seconds."""
     assert seconds == duration(text)
 
 
 @pytest.mark.parametrize("text", ["0", "", "-1s", "10 s", "25h", "2d", "nan", "1e3"])
-def test_what_is_no_duration_is_refused(text: str) -> None:
-    """With the forms that there are."""
+def test_an_invalid_duration_is_refused(text: str) -> None:
+    """An invalid duration is refused with the accepted forms."""
     with pytest.raises(click.BadParameter, match="write 500ms"):
         duration(text)
 
 
-def test_the_environment_says_how_long(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As for the Python client; an option beats it."""
+def test_the_timeout_comes_from_the_environment(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The timeout comes from the same variable as for the Python client, and an option overrides it."""
     monkeypatch.setenv("RAFTCACHE_TIMEOUT", "20ms")
     assert "within 0.02 s" in run("get", "a", "--endpoints", "127.0.0.1:1").stderr
     assert "within 0.03 s" in run("get", "a", "--endpoints", "127.0.0.1:1", "--timeout", "30ms").stderr
 
 
 def test_a_key_is_text_or_base64() -> None:
-    """And one of the two only."""
+    """A key is given as text or as base64, never both."""
     words = ["ä", "value"]
     assert "ä".encode() == take_key(words, None)
     assert ["value"] == words
@@ -51,7 +51,7 @@ def test_a_key_is_text_or_base64() -> None:
 
 
 def test_a_file_without_end_is_refused(run: Run) -> None:
-    """Before it fills the memory: `put KEY < FILE` is typed quickly, and the file may be a disk's image."""
+    """An endless input file is refused before it fills the memory."""
     result = run("put", "a", "--file", "/dev/zero", "--endpoints", "127.0.0.1:1")
     assert (ExitCode.USAGE, True) == (result.exit_code, "/dev/zero has more than 32 MiB" in result.stderr)
     (limit,) = (each for each in fields(LimitsSection) if each.name == "batch_bytes_max")
@@ -65,7 +65,7 @@ def a_cluster(tag: str, tmp_path: Path, address: str) -> DevCluster:
 
 
 def test_a_running_development_cluster_is_found(state_home: Path, tmp_path: Path) -> None:
-    """The one there is, or the one without a tag of its own; else one must say which."""
+    """Commands use the only development cluster, or the untagged one; otherwise the user must choose."""
     assert (("127.0.0.1:7400",), "the default address") == find_endpoints(None)
     dev_state.save(a_cluster("mine", tmp_path, "127.0.0.1:11"))
     assert (("127.0.0.1:11",), "the development cluster 'mine'") == find_endpoints(None)
@@ -113,15 +113,15 @@ def test_a_running_development_cluster_is_found(state_home: Path, tmp_path: Path
     ],
     ids=" ".join,
 )
-def test_a_wrong_command_line_ends_with_two_and_words(arguments: tuple[str, ...], run: Run) -> None:
-    """Nothing is tried, and standard output stays empty."""
+def test_a_wrong_command_line_exits_with_two_and_a_message(arguments: tuple[str, ...], run: Run) -> None:
+    """A wrong command line sends no request and leaves standard output empty."""
     result = run(*arguments)
     assert (ExitCode.USAGE, "") == (result.exit_code, result.stdout)
     assert result.stderr
 
 
 def test_a_value_that_begins_with_a_dash_is_explained(run: Run) -> None:
-    """The usual way is not known to everybody."""
+    """A value that begins with a dash is refused with a hint at how to pass it."""
     assert "write -- before it" in run("put", "offset", "-x").stderr
 
 
@@ -136,7 +136,7 @@ def test_a_value_that_begins_with_a_dash_is_explained(run: Run) -> None:
     ],
 )
 def test_a_habit_from_etcdctl_gets_a_hint(line: str, hint: str, run: Run) -> None:
-    """It is refused with the command that does the same here."""
+    """An etcdctl command line is refused with the equivalent raftcache command."""
     result = run(*line.split())
     assert ExitCode.USAGE == result.exit_code
     assert hint in result.stderr

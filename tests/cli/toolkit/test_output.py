@@ -1,4 +1,4 @@
-"""What is written is what is there: to the byte, or visibly escaped."""
+"""Output is either exact to the byte or visibly escaped."""
 
 import base64
 import io
@@ -14,7 +14,7 @@ from raftcache.cli.toolkit.output import bytes_document, plural, printable, tabl
 
 @given(st.binary(max_size=40))
 def test_bytes_in_json_come_back_as_they_were(data: bytes) -> None:
-    """As text where they are text, in base64 where not."""
+    """Bytes round-trip through JSON, as text if they are text and as base64 otherwise."""
     document = json.loads(json.dumps(bytes_document(data)))
     ((form, text),) = document.items()
     assert data == (base64.b64decode(text) if form == "b64" else text.encode())
@@ -61,7 +61,7 @@ def test_a_terminal_gets_lines_and_a_pipe_gets_bytes(monkeypatch: pytest.MonkeyP
 
 
 def test_columns_line_up_and_numbers_stand_right() -> None:
-    """No boxes, and nothing behind the last column."""
+    """Columns are aligned, numbers to the right, without borders or trailing spaces."""
     assert "A    N\nx   10\nyy   9" == table(("A", "N"), [("x", 10), ("yy", 9)], right=frozenset({1}))
 
 

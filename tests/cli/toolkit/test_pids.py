@@ -1,4 +1,4 @@
-"""Processes are known by more than their number."""
+"""A process is identified by more than its pid."""
 
 import os
 import signal
@@ -29,7 +29,7 @@ def child() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def test_a_process_is_known_while_it_lives(child: subprocess.Popen[bytes]) -> None:
-    """Paused too; not once it has ended, even if nobody has collected it yet."""
+    """A running or paused process counts as alive, and a zombie does not."""
     known = identity_of(child.pid)
     assert known is not None
     assert is_alive(known)
@@ -51,7 +51,7 @@ def test_a_process_is_known_while_it_lives(child: subprocess.Popen[bytes]) -> No
 def test_another_process_with_the_same_number_is_never_signalled(
     child: subprocess.Popen[bytes], pidfd: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As after a reboot, or when numbers have gone round."""
+    """A process that reuses the pid, after a reboot or a wraparound, is never signalled."""
     if not pidfd:
         monkeypatch.delattr(os, "pidfd_open")
     known = identity_of(child.pid)
@@ -66,7 +66,7 @@ def test_another_process_with_the_same_number_is_never_signalled(
 
 
 def test_without_proc_the_process_table_is_asked(child: subprocess.Popen[bytes]) -> None:
-    """On systems that have no /proc."""
+    """On systems without /proc, the process table is used."""
     found, again = pids._read_status_with_ps(child.pid), pids._read_status_with_ps(child.pid)
     assert found is not None
     assert again is not None

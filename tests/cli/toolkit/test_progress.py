@@ -10,7 +10,7 @@ from raftcache.cli.toolkit.progress import TransferProgress
 
 
 def test_a_transfer_waits_for_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
-    """And makes up for only a quarter second of a long pause."""
+    """A transfer keeps to its rate, and after a long pause catches up by only a quarter of a second."""
     times, pauses = iter([0, 0, 1, 100]), []
     clock = SimpleNamespace(monotonic_ns=lambda: next(times) * 10**9)
     monkeypatch.setattr("raftcache.cli.toolkit.progress.SystemClock", lambda: clock)
@@ -22,7 +22,7 @@ def test_a_transfer_waits_for_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_terminal_gets_a_bar(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On standard error."""
+    """On a terminal, a progress bar is drawn on standard error."""
     monkeypatch.setattr(sys, "stderr", terminal := io.StringIO())
     monkeypatch.setattr(terminal, "isatty", lambda: True)
     progress = TransferProgress("saving", 4)
@@ -31,7 +31,7 @@ def test_a_terminal_gets_a_bar(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_first_error_stops_the_other_threads() -> None:
-    """Nobody waits an hour to be told of it."""
+    """The first error stops the other threads, so it is reported at once."""
     progress = TransferProgress("", 1)
     with pytest.raises(ZeroDivisionError):
         progress.run([lambda: progress.pause(3600), lambda: 1 / 0], threads=2)

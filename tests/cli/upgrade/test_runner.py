@@ -57,7 +57,7 @@ def test_next_host_waits_for_a_second_poll_of_the_last() -> None:
     ],
 )
 def test_no_host_stops_while_the_others_cannot_do_without_it(spoil: Callable[[Cluster], None], reason: str) -> None:
-    """`--force` overrides only what says so."""
+    """No host stops while the others need it, and `--force` overrides only the blockers that allow it."""
     cluster = upgraded(1)
     spoil(cluster)
     step = RollingPlan(upgraded(1), VERSION).next_step(cluster)
@@ -77,14 +77,14 @@ def test_restart_that_changes_the_election_timeout_goes_on() -> None:
 
 
 def test_replica_that_keeps_up_with_a_load_has_caught_up() -> None:
-    """It is never level."""
+    """A replica that trails a steady load counts as caught up, although it never reaches the leader's last index."""
     cluster = upgraded(1)
     cluster.shards[1].commit_index = 5_000
     assert RestartHost("n2") == RollingPlan(upgraded(1), VERSION).next_step(cluster)
 
 
 def test_host_keeps_its_turn() -> None:
-    """Its operator may be stopping it just now."""
+    """The chosen host stays next, because its operator may be stopping it right now."""
     plan = RollingPlan(upgraded(1), VERSION)
     steps = [plan.next_step(upgraded(count)) for count in (1, 0, 0)]
     assert RestartHost("n2") == steps[0] == steps[2]
@@ -100,13 +100,13 @@ def test_voter_that_is_leaving_still_counts() -> None:
 
 
 def test_node_that_runs_the_old_release_again_gets_another_turn() -> None:
-    """The upgrade is not over."""
+    """A node that is back on the old release is restarted again before the upgrade ends."""
     plan = RollingPlan(upgraded(3), VERSION)
     assert [WaitForCluster("n3 is catching up"), RestartHost("n3")] == [plan.next_step(upgraded(2)) for _ in range(2)]
 
 
 def test_host_has_restarted_when_all_its_nodes_have() -> None:
-    """Silence is no restart, of a node that says when it started."""
+    """A host counts as restarted when all its nodes report a new start time; silence alone is not a restart."""
 
     def started(*times: int) -> Cluster:
         cluster = small_cluster()
@@ -124,7 +124,7 @@ def test_host_has_restarted_when_all_its_nodes_have() -> None:
 def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
     run: Run, admin: FakeAdmin, tmp_path: Path
 ) -> None:
-    """Also if it returns before the node has stopped."""
+    """The restart command runs once per host, even if it returns early, and then the feature level is raised."""
     admin.clusters = [upgraded(count) for count in range(4) for _ in range(3)]
     result = run("upgrade", "--run", f"echo {{host}} >> {tmp_path}/ran", "--endpoint", admin.address)
     assert ExitCode.OK == result.exit_code
@@ -133,7 +133,7 @@ def test_command_runs_once_for_each_host_and_then_the_level_is_raised(
 
 
 def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
-    """And runs nothing."""
+    """A dry run lists the remaining hosts and runs nothing."""
     admin.clusters = [upgraded(2)]
     result = run("upgrade", "--dry-run", "--run", "false {host}", "--endpoint", admin.address)
     assert [f"stop n3, install {VERSION}, start it", "raise the feature level"] == result.stdout.splitlines()[:2]
@@ -150,7 +150,7 @@ def test_dry_run_lists_what_is_left(run: Run, admin: FakeAdmin) -> None:
     ],
 )
 def test_upgrade_ends_with_the_reason(run: Run, admin: FakeAdmin, words: list[str], code: ExitCode, said: str) -> None:
-    """The level stays."""
+    """A failed upgrade reports the reason and leaves the feature level unchanged."""
     result = run("upgrade", *words, "--endpoint", admin.address)
     assert (code, []) == (result.exit_code, changes_of_level(admin))
     assert said in result.stderr
@@ -180,7 +180,7 @@ def test_release_is_newer_than_its_development_builds(monkeypatch: pytest.Monkey
 
 
 def test_no_host_restarts_unless_the_cluster_has_recorded_it(run: Run, admin: FakeAdmin) -> None:
-    """That is how a cancel, or another operator's command, stops this one. A command that fails leaves its record paused."""
+    """Each restart is recorded first, so a cancel or another operator can stop it; a failed command leaves the job paused."""
     assert ExitCode.FAILURE == run("restart", "--run", "false {host}", "--endpoint", admin.address).exit_code
     assert admin_pb2.ROLLING_RESTART_STATE_PAUSED == admin.changes[-1].state
     admin.error = PreconditionFailed("operation 7 was cancelled")

@@ -82,7 +82,7 @@ ALIKE = [
 
 @pytest.mark.parametrize("key", [None, "k:{a}"])
 def test_values_that_look_alike_get_their_own_results(client: Client, key: str | None) -> None:
-    """Each is computed once, and is then a cache hit."""
+    """Each of several similar-looking arguments is computed once, and is then a cache hit."""
     run = counter(client, key=key)
     assert list(range(len(ALIKE))) * 2 == [run(value) for value in ALIKE * 2]
 
@@ -102,12 +102,12 @@ def test_values_that_may_hide_state_are_refused(options: dict[str, Any]) -> None
 
 @pytest.mark.parametrize("ordered", [list, tuple, Point._make], ids=["list", "tuple", "namedtuple"])
 def test_the_order_of_a_sequence_is_part_of_its_key(ordered: Callable[[list[int]], object]) -> None:
-    """Only sets are sorted."""
+    """Sequences in different orders get different keys; only sets are sorted."""
     assert canonical_text(ordered([1, 2])) != canonical_text(ordered([2, 1]))
 
 
 def test_a_time_zone_from_a_file_is_refused() -> None:
-    """It has no key, and prints as the file object that it was read from."""
+    """A time zone that was read from a file is refused, because it has no name and prints as its file object."""
     header = struct.pack(">4s16x6I", b"TZif", 0, 0, 0, 0, 1, 4)
     zone = ZoneInfo.from_file(io.BytesIO(header + struct.pack(">iBB4s", 0, 0, 0, b"UTC")))
     with pytest.raises(TypeError, match="time zone"):
@@ -115,8 +115,8 @@ def test_a_time_zone_from_a_file_is_refused() -> None:
 
 
 @pytest.mark.parametrize("separator", [":", "-", "%3A", ""])
-def test_a_field_cannot_move_the_border_to_the_next(client: Client, separator: str) -> None:
-    """Whatever separates the fields may also occur in their values."""
+def test_a_separator_in_a_field_causes_no_key_collision(client: Client, separator: str) -> None:
+    """Different arguments get different keys even if their values contain the text that separates the fields."""
     run = counter(client, key=f"doc:{{a}}{separator}{{b}}")
     assert [0, 1] == [run(f"acme{separator}eu", "pay"), run("acme", f"eu{separator}pay")]
 
@@ -288,7 +288,7 @@ def python(cluster: Cluster, client: Client, tmp_path: Path) -> Callable[..., st
 
 @pytest.mark.slow
 def test_a_function_has_one_key_however_it_is_started(python: Callable[..., str], tmp_path: Path) -> None:
-    """It runs as a script, through a link, with -m, in a spawned worker, and imported under two names."""
+    """The key is the same as a script, through a link, with -m, in a spawned worker, and imported under two names."""
     (tmp_path / "link").symlink_to(tmp_path / "first" / "shop" / "prices.py")
     starts = [
         ["shop/prices.py"],

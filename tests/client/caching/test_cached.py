@@ -43,7 +43,7 @@ def call(client: Client, function: Callable[[], Any], **options: Any) -> Any:
 
 @pytest.mark.slow
 def test_one_of_many_clients_computes(cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They share nothing but the cluster, and the computation lasts until all others wait."""
+    """Of many clients that share only the cluster, one computes the result while all others wait."""
     waiting, all_wait = set(), Event()
 
     def pause(seconds: float) -> Pause:
@@ -62,8 +62,8 @@ def test_one_of_many_clients_computes(cluster: Cluster, client: Client, monkeypa
 
 
 @pytest.mark.parametrize("by_tag", [False, True])
-def test_an_invalidation_beats_the_computation_that_it_overtakes(client: Client, by_tag: bool) -> None:
-    """The function has read the old row; then the row changes. Its result must not outlive the call."""
+def test_an_invalidation_discards_the_computation_in_progress(client: Client, by_tag: bool) -> None:
+    """A result is not cached if its key was invalidated while the function was running."""
     row = ["old"]
 
     def change(value: str) -> None:
@@ -87,7 +87,7 @@ def test_an_invalidation_beats_the_computation_that_it_overtakes(client: Client,
 
 
 def test_others_take_the_stale_result_while_one_computes(client: Client) -> None:
-    """They neither wait nor compute."""
+    """While one caller recomputes, the others get the stale result without waiting or computing."""
     call(client, lambda: "old", stale_ttl=HOUR)
     assert "old" == call(client, lambda: "unused")
     client.touch(RESULT, HOUR - 1)
@@ -96,7 +96,7 @@ def test_others_take_the_stale_result_while_one_computes(client: Client) -> None
 
 
 def test_an_overdue_computation_is_taken_over(client: Client) -> None:
-    """Its process may be dead. If it is not, its late result replaces no newer one."""
+    """Another caller takes over an overdue computation, and the late result does not replace a newer one."""
 
     def slow() -> str:
         client.touch(CLAIM, cached_call.OVERDUE_SECONDS - 1)
@@ -129,21 +129,21 @@ def test_nobody_waits_for_ever(client: Client) -> None:
 
 @pytest.mark.parametrize(("function", "error"), [(lambda: 1 / 0, ZeroDivisionError), (lambda: 1j, TypeError)])
 def test_a_function_that_raises_leaves_nothing(client: Client, function: Any, error: type[Exception]) -> None:
-    """Nor does a result that the codec refuses: the next caller computes at once."""
+    """After an exception, or a result that the codec refuses, the next caller computes at once."""
     with pytest.raises(error):
         call(client, function)
     assert [None, None] == client.get_many([RESULT, CLAIM])
 
 
 def test_none_is_cached_for_the_negative_ttl(client: Client) -> None:
-    """With any codec."""
+    """A result of None is cached for the negative TTL, with any codec."""
     assert call(client, lambda: None, negative_ttl=600, codec=codecs.BYTES) is None
     assert call(client, lambda: b"unused", codec=codecs.BYTES) is None
     assert 0 < (client.ttl(RESULT) or 0) <= 600
 
 
 def test_jitter_spreads_expiry_below_the_ttl(client: Client) -> None:
-    """And a tag outlives the longest result that has it."""
+    """Jitter only shortens the TTL, and a tag outlives the longest-lived result that has it."""
     call(client, lambda: 1, tags=["t"], ttl=1)
     for number in range(12):
         call(client, lambda: 1, key=f"j{number}", ttl=100 * HOUR, jitter=0.5, tags=lambda: ["t"])
@@ -153,7 +153,7 @@ def test_jitter_spreads_expiry_below_the_ttl(client: Client) -> None:
 
 
 def test_keys_follow_the_arguments_however_they_are_written(client: Client) -> None:
-    """Defaults and keywords do not count; types do. Long ones and braces do no harm."""
+    """Keys depend on the values and types of arguments, not on defaults or keywords, and may be long or contain braces."""
     runs = iter(range(100))
 
     @cached(client, ttl=HOUR, fail_open=False)
@@ -174,7 +174,7 @@ def test_keys_follow_the_arguments_however_they_are_written(client: Client) -> N
 
 
 def test_a_result_that_cannot_be_read_is_computed_again(client: Client) -> None:
-    """Foreign bytes, another codec, another secret."""
+    """A cached value with foreign bytes, another codec or another secret counts as a miss."""
     client.put(RESULT, b"junk")
     each = [codecs.JSON, codecs.MSGPACK, codecs.signed_pickle(b"a" * 32), codecs.signed_pickle(b"b" * 32)]
     runs = iter(range(100))
@@ -182,7 +182,7 @@ def test_a_result_that_cannot_be_read_is_computed_again(client: Client) -> None:
 
 
 def test_the_function_runs_where_the_cache_fails(client: Client, caplog: pytest.LogCaptureFixture) -> None:
-    """With a warning, unless told to raise; an invalidation never fails in silence."""
+    """If the cache fails, the function runs with a warning unless told to raise; an invalidation always reports failure."""
     assert 2 << 20 == len(call(client, lambda: bytes(2 << 20), codec=codecs.BYTES, fail_open=True))
     assert "value_bytes_max" in caplog.text
     assert client.get(CLAIM) is None
@@ -196,7 +196,7 @@ def test_the_function_runs_where_the_cache_fails(client: Client, caplog: pytest.
 
 
 def test_mistakes_are_refused_where_the_function_is_defined(client: Client) -> None:
-    """By the parameter's name."""
+    """A wrong argument of the decorator is refused at once, with the name of the parameter."""
     wrong: dict[str, Any] = {"ttl": 0, "negative_ttl": -1, "stale_ttl": -1, "jitter": 1, "tags": "one", "key": None}
     for name, value in wrong.items():
         with pytest.raises((InvalidRequest, TypeError), match=name):
@@ -205,8 +205,8 @@ def test_mistakes_are_refused_where_the_function_is_defined(client: Client) -> N
         cached(client, ttl=1)(asyncio.sleep)
 
 
-async def test_a_cancelled_coroutine_hands_the_computation_on(cluster: Cluster, client: Client) -> None:
-    """One of the waiting tasks computes for all."""
+async def test_a_waiter_takes_over_from_a_cancelled_coroutine(cluster: Cluster, client: Client) -> None:
+    """When the computing task is cancelled, one of the waiting tasks computes for all."""
     runs, begun = iter(range(100)), asyncio.Event()
     async with AsyncClient(cluster.endpoints, timeout=TIMEOUT_SECONDS) as rc, asyncio.TaskGroup() as group:
 
@@ -242,7 +242,7 @@ def after_requests(monkeypatch: pytest.MonkeyPatch, then: Callable[[str], object
 def test_a_caller_that_is_cancelled_while_it_claims_holds_up_nobody(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The cluster has stored its claim."""
+    """A caller that is cancelled after the cluster has stored its claim does not delay other callers."""
 
     def cancel(_: str) -> None:
         if client.get(CLAIM):
@@ -255,7 +255,7 @@ def test_a_caller_that_is_cancelled_while_it_claims_holds_up_nobody(
 
 
 def test_an_invalidation_only_deletes(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A full shard goes on serving hits, and takes nothing else. The claim goes first, or its result could slip in."""
+    """An invalidation only deletes, so it works on a full shard, and it deletes the claim before the result."""
     client.put(CLAIM, b"token")
     seen = []
     after_requests(monkeypatch, lambda kind: seen.append((kind, client.get(CLAIM))))
@@ -266,7 +266,7 @@ def test_an_invalidation_only_deletes(client: Client, monkeypatch: pytest.Monkey
 def test_callers_do_not_queue_up_for_a_result_that_is_never_stored(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It may be too large. Each time another caller is first to claim it."""
+    """Callers do not wait one after another for a result that is never stored, such as one that is too large."""
     tokens = [b"a", b"b", b"c"]
 
     def pass_on(_: float) -> Pause:
@@ -279,7 +279,7 @@ def test_callers_do_not_queue_up_for_a_result_that_is_never_stored(
 
 
 def test_no_key_mistakes_one_object_for_another(client: Client) -> None:
-    """Addresses are used again, and the methods of two objects have one name."""
+    """Two objects never share a key, although addresses are reused and their methods have one name."""
     for options in ({"key": "{user}"}, {"key": "k", "tags": ["{user!r}"]}):
         with pytest.raises(TypeError, match="name a field"):
             cached(client, ttl=1, **options)(lambda user: 1)(object())
@@ -307,7 +307,7 @@ def test_a_mistaken_argument_gets_a_hint(mistake: Any, hint: str) -> None:
 
 @pytest.mark.parametrize("divisor", [0, 1])
 def test_an_invalidated_computation_leaves_the_next_claim_alone(client: Client, divisor: int) -> None:
-    """Whether it fails or ends well."""
+    """An invalidated computation leaves the next caller's claim alone, whether it fails or succeeds."""
 
     def overtaken() -> float:
         client.put(CLAIM, b"of the next caller")
@@ -343,7 +343,7 @@ def test_a_full_lfu_namespace_evicts_nothing_that_a_computation_needs(cluster: C
 
 
 def test_a_function_that_calls_itself_does_not_wait(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It tries again with the same arguments, by way of another cached function, and the outer call stores the result."""
+    """A function that reaches itself through another cached function does not wait, and the outer call stores the result."""
     monkeypatch.setattr(cached_call, "Pause", lambda _: pytest.fail("it waits for itself"))
     attempts = iter(range(100))
 

@@ -1,4 +1,4 @@
-"""Batches: grouped by leader, settled one by one, in order for each key; without a network."""
+"""Batches are grouped by leader, settled per operation and ordered per key. The tests use no network."""
 
 from typing import Any
 
@@ -77,8 +77,8 @@ def keys_of(call: Any) -> list[str]:
     return [getattr(item, name).key.decode() for name, item in zip(names, call.message.operations, strict=True) if name]
 
 
-def test_results_stand_in_the_order_of_the_operations() -> None:
-    """Whatever leaders they were sent to."""
+def test_results_are_in_the_order_of_the_operations() -> None:
+    """Results keep the order of the operations, whichever leaders they were sent to."""
     script = Scripted(ok, ok)
     outcomes = run(script, [ops.get(IN_1[0]), ops.put(IN_2[0], b"v"), ops.get(IN_2[1]), ops.put(IN_1[1], b"v")])
     assert [Entry, PutResult, Entry, PutResult] == [type(outcome) for outcome in outcomes]
@@ -87,15 +87,15 @@ def test_results_stand_in_the_order_of_the_operations() -> None:
     assert {"7"} == {call.cluster for call in script.calls}, "a stranger must not take them"
 
 
-def test_an_empty_batch_asks_nobody() -> None:
-    """Nothing in, nothing out."""
+def test_an_empty_batch_sends_nothing() -> None:
+    """An empty batch sends no request and returns no results."""
     script = Scripted()
     assert [] == run(script, [])
     assert 0 == script.maps
 
 
 def test_only_what_failed_is_sent_again() -> None:
-    """Each operation has its own fate."""
+    """Only the operations that failed are retried."""
     script = Scripted(fails(None, Unavailable("no leader"), None), ok)
     outcomes = run(script, [ops.put(key, b"v") for key in IN_1[:3]])
     assert all(isinstance(outcome, PutResult) for outcome in outcomes)
@@ -103,7 +103,7 @@ def test_only_what_failed_is_sent_again() -> None:
 
 
 def test_a_lost_request_is_repeated_with_its_stamps() -> None:
-    """Under sessions each write of it is applied once."""
+    """A lost request is retried with the same session stamps, so each write is applied once."""
     script = Scripted(lost(OutcomeUnknown("broken")), ok)
     outcomes = run(script, [ops.put(key, b"v") for key in IN_1[:3]])
     assert [1, 2, 3] == [outcome.revision for outcome in outcomes if isinstance(outcome, PutResult)]
@@ -115,7 +115,7 @@ def test_a_lost_request_is_repeated_with_its_stamps() -> None:
 
 
 def test_without_sessions_lost_writes_are_ambiguous_and_lost_reads_repeated() -> None:
-    """In one and the same request."""
+    """Of one lost request without sessions, the writes end as ambiguous and the reads are retried."""
     script = Scripted(lost(OutcomeUnknown("broken")), ok, sessions=False)
     outcomes = run(script, [ops.put(IN_1[0], b"v"), ops.get(IN_1[1])])
     assert isinstance(outcomes[0], AmbiguousResult)
@@ -123,8 +123,8 @@ def test_without_sessions_lost_writes_are_ambiguous_and_lost_reads_repeated() ->
     assert [IN_1[1]] == keys_of(script.calls[1])
 
 
-def test_errors_stand_in_their_place() -> None:
-    """A refusal of one operation is no refusal of the batch."""
+def test_an_error_is_the_result_of_its_operation() -> None:
+    """A refused operation gets its error as its result, and the rest of the batch succeeds."""
     conditional = ops.put(IN_1[1], b"v", if_absent=True)
 
     def answer(call: Any) -> kv_pb2.BatchResponse:
@@ -142,14 +142,14 @@ def test_errors_stand_in_their_place() -> None:
 
 
 def test_a_request_that_is_refused_as_a_whole_fails_all_of_it() -> None:
-    """And no others."""
+    """A refused request fails all of its operations, and no operation of another request."""
     script = Scripted(refused(BatchTooLarge("split it")), ok)
     outcomes = run(script, [ops.get(IN_1[0]), ops.get(IN_1[1]), ops.get(IN_2[0])])
     assert [BatchTooLarge, BatchTooLarge, Entry] == [type(outcome) for outcome in outcomes]
 
 
 def test_operations_on_one_key_wait_for_one_another() -> None:
-    """Otherwise the first, sent again, would overtake the second."""
+    """Operations on one key are sent one after another, so a retry of the first cannot overtake the second."""
     script = Scripted(fails(Unavailable("no leader"), None), ok, ok, ok)
     run(script, [ops.put(IN_1[0], b"1"), ops.put(IN_1[0], b"2"), ops.put(IN_1[1], b"v"), ops.put(IN_1[0], b"3")])
     assert [[IN_1[0], IN_1[1]], [IN_1[0]], [IN_1[0]], [IN_1[0]]] == [keys_of(call) for call in script.calls]
@@ -158,7 +158,7 @@ def test_operations_on_one_key_wait_for_one_another() -> None:
 
 
 def test_a_transaction_waits_for_each_of_its_keys() -> None:
-    """Its keys are all those it names."""
+    """A transaction is ordered with the operations on every key that it names."""
     put, other = ops.put("{t}a", b"1"), ops.put("{t}b", b"1")
     txn = ops.txn(then=[ops.get("{t}a"), ops.get("{t}b")])
 
@@ -172,8 +172,8 @@ def test_a_transaction_waits_for_each_of_its_keys() -> None:
     assert [2, 1] == [len(call.message.operations) for call in script.calls]
 
 
-def test_a_large_batch_is_cut() -> None:
-    """By operations and by bytes; what is larger goes alone."""
+def test_a_large_batch_is_split() -> None:
+    """A batch is split by operation count and by bytes, and an oversized operation is sent alone."""
     script = Scripted(ok, ok, ok, sessions=False)
     run(script, [ops.get(key) for key in IN_1[: 2 * CHUNK_OPERATIONS + 1]])
     assert [CHUNK_OPERATIONS, CHUNK_OPERATIONS, 1] == [len(call.message.operations) for call in script.calls]
@@ -194,8 +194,8 @@ def test_a_batch_beyond_the_sessions_window_goes_in_rounds() -> None:
     assert 1 == len(sessions.idle())
 
 
-def test_what_moved_goes_to_its_new_shard_under_another_session() -> None:
-    """The rest stays where it is."""
+def test_a_moved_operation_goes_to_its_new_shard_under_another_session() -> None:
+    """An operation whose slot has moved is resent in the new shard's session, and the others are not."""
     script = Scripted(fails(None, WrongShard("moved")), ok)
     outcomes = run(script, [ops.put(key, b"v") for key in IN_1[:2]])
     assert all(isinstance(outcome, PutResult) for outcome in outcomes)
@@ -203,7 +203,7 @@ def test_what_moved_goes_to_its_new_shard_under_another_session() -> None:
 
 
 def test_a_session_that_is_gone_is_replaced() -> None:
-    """For writes of which nothing was lost; the others are ambiguous."""
+    """Writes of an expired session are retried in a new one, unless an attempt was lost, which makes them ambiguous."""
     gone = SessionExpired("gone")
     script = Scripted(fails(gone, gone), ok)
     outcomes = run(script, [ops.put(key, b"v") for key in IN_1[:2]])
@@ -224,7 +224,7 @@ def test_at_the_deadline_each_operation_has_its_own_outcome() -> None:
 
 
 def test_several_leaders_that_moved_are_all_learnt_from_one_response() -> None:
-    """One round for the hints, not one for each shard."""
+    """The hints for all shards are taken from one response, so one more round is enough."""
     hints = [
         NotLeader("no", metadata={"shard": "1", "leader_address": "c:1"}),
         NotLeader("no", metadata={"shard": "2", "leader_address": "a:1"}),
@@ -237,7 +237,7 @@ def test_several_leaders_that_moved_are_all_learnt_from_one_response() -> None:
 
 @pytest.mark.parametrize("count", [0, 2])
 def test_a_response_of_the_wrong_length_is_not_matched_up(count: int) -> None:
-    """Results without a place are nobody's: writes are ambiguous."""
+    """A response with the wrong number of results is discarded, and the writes end as ambiguous."""
     response = kv_pb2.BatchResponse()
     for _ in range(count):
         response.results.add().put.succeeded = True
@@ -246,7 +246,7 @@ def test_a_response_of_the_wrong_length_is_not_matched_up(count: int) -> None:
 
 
 def test_an_operation_may_be_used_many_times() -> None:
-    """It is not changed by being sent."""
+    """Sending an operation does not change it, so it can be reused."""
     put = ops.put(IN_1[0], b"v")
     before = put.message.SerializeToString()
     script = Scripted(ok, ok)
@@ -257,7 +257,7 @@ def test_an_operation_may_be_used_many_times() -> None:
 
 
 def test_bad_operations_are_refused_when_they_are_made() -> None:
-    """Not when the batch is under way."""
+    """A bad operation raises when it is constructed, before any batch is sent."""
     with pytest.raises(InvalidRequest):
         ops.put("", b"v")
     with pytest.raises(InvalidRequest):

@@ -106,7 +106,7 @@ def test_one_call_probes_at_a_time(outage: Outage) -> None:
 
 
 def test_one_lost_shard_does_not_disable_the_others(outage: Outage) -> None:
-    """Nor do the later probes of that shard."""
+    """An outage of one shard, and the later probes of that shard, leave the other shards in use."""
     outage.down = {1}
     outage.call(1)
     outage.wait(CLUSTER_OPEN_SECONDS)
@@ -116,7 +116,7 @@ def test_one_lost_shard_does_not_disable_the_others(outage: Outage) -> None:
 
 
 def test_a_caller_that_wants_errors_gets_them_at_once(outage: Outage) -> None:
-    """That is `fail_open=False`; an invalidation still asks the cluster."""
+    """With `fail_open=False` an open circuit raises at once, and an invalidation still asks the cluster."""
     outage.call(1)
     calls = len(outage.script.calls)
     with pytest.raises(DeadlineExceeded, match="a moment ago"):

@@ -1,4 +1,4 @@
-"""What a status means: with details of ours, without any, and from the installed gRPC library itself."""
+"""How the client turns a gRPC status into an error: with our details, without details, and from the gRPC library."""
 
 import copy
 import pickle
@@ -44,7 +44,7 @@ def of_server(error: RaftCacheError, shard: int = -1) -> CallFailure:
 
 @pytest.mark.parametrize(("reason", "cls"), sorted(error_classes().items()))
 def test_every_error_of_the_server_arrives_as_itself(reason: str, cls: type[RaftCacheError]) -> None:
-    """Class, message, facts, and whether it is definite; by both ways that an error can take."""
+    """An error keeps its class, message, metadata and definiteness, both as a status and as a batch result."""
     failure = of_server(cls("what happened", metadata={"limit": "3"}), shard=4)
     assert (cls, "what happened", cls.definite) == (type(failure.error), failure.error.message, failure.definite)
     assert "3" == failure.error.metadata["limit"]
@@ -63,13 +63,13 @@ def test_every_error_of_the_server_arrives_as_itself(reason: str, cls: type[Raft
 
 
 def test_hints_and_advice_come_along() -> None:
-    """Where the leader is, and when to come back."""
+    """The leader hint and the retry delay of an error reach the client."""
     assert "c:1" == of_server(NotLeader("x", metadata={"leader_address": "c:1"})).error.metadata["leader_address"]
     assert 0.1 == of_server(Overloaded("x")).retry_after
 
 
-def test_a_reason_of_a_newer_release_keeps_what_it_says_of_itself() -> None:
-    """Its name is unknown here, its facts are not."""
+def test_an_unknown_reason_keeps_its_metadata() -> None:
+    """An error of a newer release keeps its properties although this client does not know its reason."""
     detail = types_pb2.ErrorDetail(reason="BRAND_NEW", message="x", definite=True, retryable=True)
     failure = failure_from_detail(detail)
     assert (RaftCacheError, True, True) == (type(failure.error), failure.definite, failure.retryable)
@@ -88,30 +88,30 @@ def test_a_reason_of_a_newer_release_keeps_what_it_says_of_itself() -> None:
         (grpc.StatusCode.UNIMPLEMENTED, "Method not found", UnsupportedVersion, True, False),
     ],
 )
-def test_a_status_without_details_is_taken_with_care(
+def test_a_status_without_details_is_indefinite(
     code: grpc.StatusCode, details: str, expected: type[RaftCacheError], definite: bool, again: bool
 ) -> None:
-    """The library and not the server speaks: the outcome is unknown, unless the request was never let in."""
+    """A status without details comes from the gRPC library, so its outcome is unknown unless the request was never admitted."""
     failure = of_status(code, details)
     assert (expected, definite, again) == (type(failure.error), failure.definite, failure.retryable)
     assert "a:1" in failure.error.message
 
 
 @pytest.mark.parametrize("data", [b"\xff\xff", b""])
-def test_details_that_are_not_ours_count_as_none(data: bytes) -> None:
-    """A proxy may have put them there."""
+def test_foreign_details_are_ignored(data: bytes) -> None:
+    """Error details that are not ours, such as those of a proxy, are ignored."""
     failure = of_status(grpc.StatusCode.UNAVAILABLE, "x", data)
     assert (OutcomeUnknown, False) == (type(failure.error), failure.definite)
 
 
-def test_damage_is_worth_another_attempt_where_that_is_harmless() -> None:
-    """Another replica has the same data."""
+def test_corruption_is_retried_where_that_is_safe() -> None:
+    """A corruption error is retried where that is harmless, because another replica has the same data."""
     failure = of_server(Corruption("x"))
     assert (False, True) == (failure.definite, failure.retryable)
 
 
 def test_the_installed_grpc_says_that_it_could_not_connect() -> None:
-    """The words by which a request counts as never sent: if they change, every refused connection becomes ambiguous."""
+    """The installed grpcio still uses the message by which the client recognises a request that was never sent."""
     with grpc.insecure_channel("127.0.0.1:1", OPTIONS) as channel:
         call = channel.unary_unary("/a/b", request_serializer=bytes, response_deserializer=bytes)
         with pytest.raises(grpc.RpcError) as raised:
@@ -128,8 +128,8 @@ def all_errors(root: type[RaftCacheError] = RaftCacheError) -> Iterator[type[Raf
 
 
 @pytest.mark.parametrize("travel", [copy.copy, copy.deepcopy, lambda error: pickle.loads(pickle.dumps(error))])
-def test_every_error_crosses_the_border_of_a_process(travel: Callable[[RaftCacheError], RaftCacheError]) -> None:
-    """With its text and its facts. One that cannot be unpickled leaves the parent of a worker process waiting for ever."""
+def test_every_error_can_be_pickled(travel: Callable[[RaftCacheError], RaftCacheError]) -> None:
+    """Every error survives pickling with its text and metadata, or the parent of a worker process would wait for ever."""
     entry = Entry(b"k", b"v", 1, 2, 2)
     for cls in all_errors():
         facts = {"current": entry} if cls is ConditionFailed else {}

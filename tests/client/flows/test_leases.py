@@ -26,7 +26,7 @@ def acquired(script: Scripted) -> Lock[Event]:
 
 
 def test_lost_comes_before_the_lock_can_pass_on() -> None:
-    """It counts from the first sending of the last renewal that succeeded, at 5 s, and not from its response at 7 s."""
+    """A lock counts as lost from when its last successful renewal was first sent (5 s), not from the response (7 s)."""
     script = Scripted(LockResponse(lease=7, token=1), SILENCE, KeepAliveResponse(), *[SILENCE] * 50)
     lock = acquired(script)
     lost = lock.lost
@@ -36,7 +36,7 @@ def test_lost_comes_before_the_lock_can_pass_on() -> None:
 
 
 def test_a_holder_that_was_paused_for_a_minute_knows_at_once() -> None:
-    """Before its keeper has run."""
+    """A holder that was paused sees the lock as lost at once, before its renewal task has run."""
     script = Scripted(LockResponse(lease=7, token=1))
     lock = acquired(script)
     lock.ensure()
@@ -46,7 +46,7 @@ def test_a_holder_that_was_paused_for_a_minute_knows_at_once() -> None:
 
 
 def test_no_block_begins_with_a_lock_that_is_lost() -> None:
-    """Each response takes longer than the TTL."""
+    """The block is not entered if each response takes longer than the TTL."""
 
     def late(_: object) -> LockResponse:
         script.clock.advance_ns(20 * 10**9)
@@ -58,21 +58,21 @@ def test_no_block_begins_with_a_lock_that_is_lost() -> None:
 
 
 def test_a_waiter_whose_claim_has_expired_queues_again() -> None:
-    """Under a new lease."""
+    """A waiter whose claim has expired queues again under a new lease."""
     answers = LockResponse(lease=7), ObserveLockResponse(), LockResponse(lease=8), ObserveLockResponse(lease=8, token=2)
     lock = acquired(Scripted(*answers))
     assert (8, 2) == (lock.id, lock.token)
 
 
 def test_a_waiter_keeps_its_place_through_an_outage() -> None:
-    """It is longer than the client's timeout. Afterwards the claim is renewed first."""
+    """A waiter keeps its place through an outage longer than the client's timeout, and renews its claim first afterwards."""
     answers = LockResponse(lease=7), *[SILENCE] * 3, KeepAliveResponse(), ObserveLockResponse(lease=7, token=1)
     script = Scripted(*answers, timeout=2)
     assert (7, []) == (acquired(script).id, script.answers)
 
 
 def test_a_decorated_function_that_has_lost_its_lease_raises() -> None:
-    """It has no `lost` to look at, unlike a `with` block of the same lease."""
+    """A decorated function raises after its lease was lost, because unlike a `with` block it cannot check `lost`."""
     script: Any = Scripted(GrantLeaseResponse(lease=7), *[SILENCE] * 100)
     script.process_id, signals = os.getpid(), []
 

@@ -1,4 +1,4 @@
-"""Pipelines without a stream: what leaves together, what a response settles, and what an end means."""
+"""The state of a pipeline, without a stream: how it batches, how responses settle operations, and how it ends."""
 
 from concurrent.futures import Future
 from typing import Any
@@ -60,23 +60,23 @@ def puts_ok(request: kv_pb2.PipelineRequest) -> kv_pb2.PipelineResponse:
     return response
 
 
-def test_what_is_enqueued_meanwhile_leaves_together_and_in_order(state: PipelineState[AnyFuture]) -> None:
-    """The batching of a pipeline: one request for all that has gathered."""
+def test_queued_operations_leave_together_and_in_order(state: PipelineState[AnyFuture]) -> None:
+    """A pipeline sends all operations that have queued up in one request, in order."""
     enqueue(state, ops.put("a", b"1"), ops.put("b", b"2"), ops.put("a", b"3"))
     assert [b"a", b"b", b"a"] == [operation.put.key for operation in sent(state).operations]
     assert state.next_request() is None
 
 
 def test_requests_are_bounded(state: PipelineState[AnyFuture]) -> None:
-    """By operations and by bytes."""
+    """A request is bounded by operation count and by bytes."""
     enqueue(state, *[ops.get(f"k{i}") for i in range(REQUEST_OPERATIONS_MAX + 1)])
     assert [REQUEST_OPERATIONS_MAX, 1] == [len(sent(state).operations) for _ in range(2)]
     enqueue(state, *[ops.put("k", bytes(size)) for size in (REQUEST_BYTES_MAX // 2, REQUEST_BYTES_MAX * 2, 1, 1)])
     assert [1, 1, 2] == [len(sent(state).operations) for _ in range(3)]
 
 
-def test_responses_settle_their_own_in_any_order(state: PipelineState[AnyFuture]) -> None:
-    """The server responds when it is ready."""
+def test_responses_may_arrive_in_any_order(state: PipelineState[AnyFuture]) -> None:
+    """Each response settles the operations of its own request, in whatever order the responses arrive."""
     first = enqueue(state, ops.put("a", b"1"))
     one = sent(state)
     second = enqueue(state, ops.put("b", b"1"))
@@ -89,7 +89,7 @@ def test_responses_settle_their_own_in_any_order(state: PipelineState[AnyFuture]
 
 
 def test_the_window_counts_unfinished_operations(clock: ManualClock) -> None:
-    """Enqueued or sent makes no difference."""
+    """Queued and sent operations both count against the window."""
     state: PipelineState[AnyFuture] = PipelineState("a:1", 5.0, 2, clock)
     enqueue(state, ops.put("a", b"1"), ops.put("b", b"1"))
     assert not state.can_enqueue()
@@ -101,8 +101,8 @@ def test_the_window_counts_unfinished_operations(clock: ManualClock) -> None:
     assert state.can_enqueue()
 
 
-def test_one_operations_error_is_its_own(state: PipelineState[AnyFuture]) -> None:
-    """A refusal, and a condition that does not hold."""
+def test_an_error_fails_only_its_operation(state: PipelineState[AnyFuture]) -> None:
+    """A refusal or a failed condition affects only its own operation."""
     futures = enqueue(state, ops.get("a"), ops.put("b", b"1", if_absent=True), ops.put("c", b"1"))
     response = kv_pb2.PipelineResponse(request_id=sent(state).request_id)
     error = response.results.add().error
@@ -114,7 +114,7 @@ def test_one_operations_error_is_its_own(state: PipelineState[AnyFuture]) -> Non
 
 
 def test_a_batch_that_was_refused_had_no_effect(state: PipelineState[AnyFuture]) -> None:
-    """Nothing of it was tried."""
+    """The operations of a refused batch fail with a definite error."""
     futures = enqueue(state, ops.put("a", b"1"), ops.get("a"))
     response = kv_pb2.PipelineResponse(request_id=sent(state).request_id)
     response.error.reason, response.error.definite = "OVERLOADED", True
@@ -128,7 +128,7 @@ def broken(error: RaftCacheError, *, definite: bool) -> CallFailure:
 
 @pytest.mark.interpreted
 def test_a_broken_stream_leaves_writes_ambiguous_and_reads_without_response(state: PipelineState[AnyFuture]) -> None:
-    """What was still waiting here was certainly not sent."""
+    """When the stream breaks, sent writes are ambiguous, and operations that were still queued had no effect."""
     in_flight = enqueue(state, ops.put("a", b"1"), ops.get("a"))
     sent(state)
     waiting = enqueue(state, ops.put("b", b"1"))
@@ -143,7 +143,7 @@ def test_a_broken_stream_leaves_writes_ambiguous_and_reads_without_response(stat
 
 @pytest.mark.interpreted
 def test_a_stream_that_ends_with_our_own_status_left_nothing_behind(state: PipelineState[AnyFuture]) -> None:
-    """A node that stops says so: what has no response had no effect."""
+    """If a stopping node ends the stream with our own status, operations without a response had no effect."""
     futures = enqueue(state, ops.put("a", b"1"))
     sent(state)
     apply(state.on_end(broken(Unavailable("stopping"), definite=True)))
@@ -152,7 +152,7 @@ def test_a_stream_that_ends_with_our_own_status_left_nothing_behind(state: Pipel
 
 @pytest.mark.interpreted
 def test_a_message_that_is_too_large_says_nothing_of_those_before_it(state: PipelineState[AnyFuture]) -> None:
-    """The node ends the whole stream for it: only where it was alone under way is it known to be the one."""
+    """If the stream ends for an oversized message while several are in flight, their outcomes are unknown."""
     before = enqueue(state, ops.put("a", b"1"))
     sent(state)
     large = enqueue(state, ops.put("b", b"2"))
@@ -163,7 +163,7 @@ def test_a_message_that_is_too_large_says_nothing_of_those_before_it(state: Pipe
 
 @pytest.mark.interpreted
 def test_a_message_that_is_too_large_and_alone_had_no_effect(state: PipelineState[AnyFuture]) -> None:
-    """All requests before it have their responses, so it is the one that was refused."""
+    """If all earlier requests have their responses, the oversized message is known to be the refused one."""
     answered = enqueue(state, ops.put("a", b"1"))
     apply(state.on_response(puts_ok(sent(state))))
     large = enqueue(state, ops.put("b", b"2"))
@@ -174,7 +174,7 @@ def test_a_message_that_is_too_large_and_alone_had_no_effect(state: PipelineStat
 
 
 def test_a_stream_that_ends_well_too_early_is_ambiguous(state: PipelineState[AnyFuture]) -> None:
-    """The status OK does not say what became of the rest."""
+    """A stream that ends with OK before all responses have arrived leaves the remaining writes ambiguous."""
     futures = enqueue(state, ops.put("a", b"1"))
     sent(state)
     apply(state.on_end(None))
@@ -182,7 +182,7 @@ def test_a_stream_that_ends_well_too_early_is_ambiguous(state: PipelineState[Any
 
 
 def test_a_future_that_was_cancelled_is_left_alone(state: PipelineState[AnyFuture]) -> None:
-    """Its operation goes on: it is sent already."""
+    """A cancelled future is not settled, and its operation, which was already sent, goes on."""
     futures = enqueue(state, ops.put("a", b"1"))
     futures[0].cancel()
     apply(state.on_response(puts_ok(sent(state))))
@@ -192,7 +192,7 @@ def test_a_future_that_was_cancelled_is_left_alone(state: PipelineState[AnyFutur
 def test_the_oldest_request_decides_when_the_stream_is_overdue(
     state: PipelineState[AnyFuture], clock: ManualClock
 ) -> None:
-    """The server responds or refuses in time; one that does neither is gone."""
+    """A stream is overdue when its oldest request has had neither a response nor a refusal in time."""
     assert state.expires_in() is None
     enqueue(state, ops.put("a", b"1"))
     assert state.expires_in() is None, "nothing was sent"
@@ -210,7 +210,7 @@ def test_the_oldest_request_decides_when_the_stream_is_overdue(
 def test_a_closing_pipeline_takes_no_more_and_is_finished_with_its_last_response(
     state: PipelineState[AnyFuture],
 ) -> None:
-    """What was enqueued before is still sent."""
+    """A closing pipeline refuses new operations, sends the queued ones, and finishes with the last response."""
     enqueue(state, ops.put("a", b"1"))
     state.closing = True
     with pytest.raises(ClientClosed):

@@ -35,7 +35,7 @@ def waiter(sessions: WriteSessions, shard: int = 1) -> threading.Event:
 
 
 def test_the_first_opens_and_the_others_wait(sessions: WriteSessions) -> None:
-    """One session for a shard, however many threads begin at once."""
+    """Only one session is opened for a shard, however many threads begin at once."""
     assert sessions.take(1) is None
     waiting = [waiter(sessions) for _ in range(3)]
     assert sessions.take(2) is None, "another shard has another session"
@@ -45,7 +45,7 @@ def test_the_first_opens_and_the_others_wait(sessions: WriteSessions) -> None:
 
 
 def test_when_opening_fails_the_next_in_line_tries(sessions: WriteSessions) -> None:
-    """One of them, not all."""
+    """When opening a session fails, exactly one of the waiting callers tries next."""
     assert sessions.take(1) is None
     waiting = [waiter(sessions) for _ in range(3)]
     sessions.on_open_failed(1)
@@ -53,8 +53,8 @@ def test_when_opening_fails_the_next_in_line_tries(sessions: WriteSessions) -> N
     assert sessions.take(1) is None
 
 
-def test_the_first_unacknowledged_number_moves_over_what_was_given_back(sessions: WriteSessions) -> None:
-    """In whatever order that was."""
+def test_the_first_unacknowledged_number_skips_released_numbers(sessions: WriteSessions) -> None:
+    """The first unacknowledged sequence number advances past released numbers, in whatever order they were released."""
     opened(sessions)
     tickets = [ticket(sessions) for _ in range(5)]
     session = tickets[0].session
@@ -64,7 +64,7 @@ def test_the_first_unacknowledged_number_moves_over_what_was_given_back(sessions
 
 
 def test_a_full_window_blocks_callers_until_it_advances(sessions: WriteSessions) -> None:
-    """It wakes as many waiters as there are free sequence numbers."""
+    """An advancing window wakes as many waiters as there are free sequence numbers."""
     opened(sessions)
     tickets = [ticket(sessions) for _ in range(WINDOW)]
     assert not sessions.can_take(1)
@@ -76,7 +76,7 @@ def test_a_full_window_blocks_callers_until_it_advances(sessions: WriteSessions)
 
 
 def test_a_caller_that_stops_waiting_passes_the_wake_up_on(sessions: WriteSessions) -> None:
-    """A wake-up for one that timed out meanwhile must not be lost."""
+    """A wake-up for a caller that has timed out goes to the next waiter."""
     opened(sessions)
     tickets = [ticket(sessions) for _ in range(WINDOW)]
     first, second, third = (waiter(sessions) for _ in range(3))
@@ -89,7 +89,7 @@ def test_a_caller_that_stops_waiting_passes_the_wake_up_on(sessions: WriteSessio
 
 
 def test_an_expired_session_is_replaced_and_its_tickets_still_come_back(sessions: WriteSessions) -> None:
-    """Writes under way under the old one end in their own time."""
+    """Writes in flight under an expired session can still finish after it was replaced."""
     opened(sessions)
     old = ticket(sessions)
     sessions.on_expired(old.session)
@@ -103,7 +103,7 @@ def test_an_expired_session_is_replaced_and_its_tickets_still_come_back(sessions
 
 @pytest.mark.parametrize("seed", range(5))
 def test_numbers_are_unique_and_within_the_window_whatever_happens(seed: int) -> None:
-    """Random takes and give-backs, against the shard's rules for a stamp."""
+    """Under random acquisitions and releases, every stamp obeys the shard's rules."""
     random = Random(seed)
     sessions = WriteSessions(threading.Event)
     opened(sessions)
@@ -127,7 +127,7 @@ def test_numbers_are_unique_and_within_the_window_whatever_happens(seed: int) ->
 
 
 def test_threads_share_a_session() -> None:
-    """No number twice, none left out."""
+    """Threads that share a session use no sequence number twice and skip none."""
     sessions = WriteSessions(threading.Event)
     opened(sessions)
     taken: list[int] = []

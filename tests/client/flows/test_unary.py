@@ -67,7 +67,7 @@ def not_leader(hint: str = "") -> CallFailure:
 
 
 def test_a_request_goes_to_the_leader_of_its_shard() -> None:
-    """The shard map is fetched once, and each key goes where it belongs."""
+    """The shard map is fetched once, and each request goes to the leader of its key's shard."""
     script = Scripted(get_response(), get_response(shard=2))
     get(script, KEY1)
     get(script, KEY2)
@@ -75,8 +75,8 @@ def test_a_request_goes_to_the_leader_of_its_shard() -> None:
     assert 1 == script.maps
 
 
-def test_a_node_that_does_not_lead_names_the_leader_and_is_left_at_once() -> None:
-    """A hint costs no pause, and is remembered."""
+def test_a_leader_hint_is_followed_at_once() -> None:
+    """The client follows a leader hint without backoff, and remembers it."""
     script = Scripted(not_leader(hint="c:1"), get_response(), get_response())
     get(script)
     get(script)
@@ -84,8 +84,8 @@ def test_a_node_that_does_not_lead_names_the_leader_and_is_left_at_once() -> Non
     assert [] == script.pauses
 
 
-def test_nodes_that_send_one_another_the_caller_are_not_asked_without_pause() -> None:
-    """Only the first hint is free: two nodes may each think that the other leads."""
+def test_circular_leader_hints_cause_backoff() -> None:
+    """Only the first hint is followed without backoff, because two nodes may each think that the other leads."""
     script = Scripted(not_leader("b:1"), not_leader("a:1"), not_leader("b:1"), get_response())
     get(script)
     assert ["a:1", "b:1", "a:1", "b:1"] == script.endpoints
@@ -93,7 +93,7 @@ def test_nodes_that_send_one_another_the_caller_are_not_asked_without_pause() ->
 
 
 def test_a_node_without_a_hint_is_not_taken_for_the_leader_any_more() -> None:
-    """The next attempt goes to a replica, which may know."""
+    """After a refusal without a hint, the next attempt goes to another replica, which may know the leader."""
     script = Scripted(not_leader(), not_leader(), get_response())
     get(script)
     assert 2 == len(script.pauses)
@@ -115,7 +115,7 @@ def test_a_wrong_shard_leads_to_a_newer_map() -> None:
 
 
 def test_a_write_that_moves_to_another_shard_takes_that_shards_session() -> None:
-    """A stamp means something in its own shard only."""
+    """A write that moves to another shard gets a stamp of that shard's session, since stamps are valid in one shard only."""
     script = Scripted(refused(WrongShard("moved")), put_response(shard=2))
     script.table = lambda _: table(1, ("a:1", "b:1")) if script.maps == 1 else table(2, ("a:1", "b:1", "c:1", "c:1"))
     key = next(f"k{i}" for i in range(1000) if 4096 <= slot_of(f"k{i}".encode()) < 8192)
@@ -127,7 +127,7 @@ def test_a_write_that_moves_to_another_shard_takes_that_shards_session() -> None
 
 
 def test_the_hint_of_a_response_is_where_the_next_request_goes() -> None:
-    """A node that forwarded a request says where it went."""
+    """After a forwarded request, the next one goes to the leader that the response names."""
     answer = get_response()
     answer.header.leader_address = "c:1"
     answer.header.epoch = 1
@@ -138,7 +138,7 @@ def test_the_hint_of_a_response_is_where_the_next_request_goes() -> None:
 
 
 def test_a_hint_of_a_newer_map_has_it_fetched() -> None:
-    """Otherwise a client would learn of a split only by refusals."""
+    """A response that mentions a newer shard map makes the client fetch it, without waiting for a refusal."""
     answer = get_response()
     answer.header.CopyFrom(header(leader="c:1", epoch=9))
     script = Scripted(answer, get_response())
@@ -148,7 +148,7 @@ def test_a_hint_of_a_newer_map_has_it_fetched() -> None:
 
 
 def test_a_node_that_does_not_respond_is_avoided_for_a_while() -> None:
-    """Each call would else trip over it; after a second it gets another chance."""
+    """A node that does not respond is avoided for a second, and then tried again."""
     script = Scripted(lost(OutcomeUnknown("broken")), get_response(), get_response(), get_response())
     get(script)
     script.core.routes.leaders[1] = "a:1"
@@ -163,7 +163,7 @@ def test_a_node_that_does_not_respond_is_avoided_for_a_while() -> None:
 
 @pytest.mark.parametrize("stale", [False, True])
 def test_one_call_finds_out_whether_a_node_responds_again(stale: bool) -> None:
-    """Were all calls to try a node that hangs, all of them would hang, again and again."""
+    """Only one call probes a node that was unresponsive, so that not all calls hang on it."""
     script = Scripted()
     routes, second = script.core.routes, 1_000_000_000
     routes.update_shard_map(table(), "b:1")
@@ -180,7 +180,7 @@ def test_one_call_finds_out_whether_a_node_responds_again(stale: bool) -> None:
 
 
 def test_when_no_node_responds_all_are_asked_in_turn() -> None:
-    """There is always somebody to ask, and no call gives up before its time."""
+    """If no node responds, a call keeps trying each of them until its deadline."""
     never = [refused_connection() for _ in range(40)]
     script = Scripted(*never, sessions=False)
     with pytest.raises(DeadlineExceeded) as raised:
@@ -196,7 +196,7 @@ def refused_connection() -> CallFailure:
 
 
 def test_in_gateway_mode_everything_goes_to_one_endpoint() -> None:
-    """Nodes' own addresses may lead nowhere from behind a load balancer."""
+    """In gateway mode all requests go to one endpoint, since node addresses may be unreachable behind a load balancer."""
     script = Scripted(get_response(), get_response(shard=2), put_response(), routing="gateway")
     get(script, KEY1)
     get(script, KEY2)
@@ -204,8 +204,8 @@ def test_in_gateway_mode_everything_goes_to_one_endpoint() -> None:
     assert 1 == len(set(script.endpoints))
 
 
-def test_the_smallest_client_asks_for_one_map_only() -> None:
-    """In gateway mode without sessions: it says which cluster this is."""
+def test_gateway_mode_without_sessions_fetches_one_map() -> None:
+    """In gateway mode without sessions the shard map is fetched once, to learn the cluster id."""
     script = Scripted(put_response(), put_response(), routing="gateway", sessions=False)
     put(script)
     put(script)
@@ -214,7 +214,7 @@ def test_the_smallest_client_asks_for_one_map_only() -> None:
 
 
 def test_a_stale_read_asks_any_replica() -> None:
-    """That is what makes it cheap, and possible without a leader."""
+    """A stale read goes to any replica, so it works without a leader."""
     script = Scripted(*[get_response() for _ in range(30)])
     for _ in range(30):
         get(script, consistency="stale")
@@ -224,7 +224,7 @@ def test_a_stale_read_asks_any_replica() -> None:
 
 
 def test_a_cluster_without_shards_is_not_there_yet() -> None:
-    """`init` may be a moment away: the call waits for it, and says so at the end."""
+    """A call waits for a cluster that is not initialised yet, and reports that at its deadline."""
     script = Scripted()
     script.table = shard_map_pb2.ShardMapResponse(epoch=0)
     with pytest.raises(DeadlineExceeded, match="raftcache init") as raised:
@@ -232,8 +232,8 @@ def test_a_cluster_without_shards_is_not_there_yet() -> None:
     assert isinstance(raised.value.__cause__, Unavailable)
 
 
-def test_an_address_that_leads_to_another_cluster_by_now_is_left() -> None:
-    """Its node refuses, as the request says which cluster it means; the others are asked at once, and it is avoided."""
+def test_an_address_that_now_belongs_to_another_cluster_is_avoided() -> None:
+    """When a node of another cluster refuses a request, the client tries the others at once and avoids that address."""
     stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
     script = Scripted(put_response(), stranger, put_response(), put_response())
     for _ in range(3):
@@ -245,7 +245,7 @@ def test_an_address_that_leads_to_another_cluster_by_now_is_left() -> None:
 
 
 def test_a_map_of_another_cluster_is_not_believed() -> None:
-    """As from a release that does not look at what a request says."""
+    """A shard map of another cluster is rejected, even if its node does not check the request's cluster id."""
     script = Scripted(get_response(), refused(WrongShard("moved")), get_response())
     get(script)
     script.table = lambda call: table(cluster=8 if call.endpoint == "a:1" else 7)
@@ -255,7 +255,7 @@ def test_a_map_of_another_cluster_is_not_believed() -> None:
 
 
 def test_a_client_whose_cluster_is_gone_is_told_so() -> None:
-    """All addresses lead to another one, which is not given the keys of the first."""
+    """If all addresses lead to another cluster, the client raises and sends it no keys."""
     stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
     script = Scripted(put_response(), *[stranger] * 40)
     put(script)
@@ -264,8 +264,8 @@ def test_a_client_whose_cluster_is_gone_is_told_so() -> None:
     assert raised.value.definite
 
 
-def test_a_client_whose_own_nodes_are_down_is_not_sent_away() -> None:
-    """One address leads to a stranger, which responds; the others may be back in a moment."""
+def test_one_foreign_node_does_not_end_the_retries() -> None:
+    """The client keeps retrying if one address leads to another cluster and its own nodes are merely down."""
     stranger = failure_from_detail(error_detail(IdentityMismatch("meant for 7, and this is 8")))
     script = Scripted(put_response(), *[lambda call: stranger if call.endpoint == "a:1" else refused_connection()] * 40)
     put(script)
@@ -274,7 +274,7 @@ def test_a_client_whose_own_nodes_are_down_is_not_sent_away() -> None:
 
 
 def test_endpoints_of_two_clusters_are_noticed_at_first_contact() -> None:
-    """Each client would else pick one by chance. Those that the map lists need not be asked."""
+    """Endpoints of two clusters raise at first contact; endpoints that the shard map lists are not checked."""
     script = Scripted(get_response(), endpoints=("a:1", "b:1", "x:1", "y:1", "z:1"))
     clusters = {"x:1": lost(OutcomeUnknown("broken")), "y:1": table(cluster=0), "z:1": table(cluster=8)}
     asked: list[str] = []
@@ -294,8 +294,8 @@ def test_endpoints_of_two_clusters_are_noticed_at_first_contact() -> None:
     get(script)
 
 
-def test_addresses_that_lead_nowhere_from_here_are_given_up() -> None:
-    """Nodes advertise what only they can reach: one attempt, and the endpoint that responded is asked from then on."""
+def test_unreachable_advertised_addresses_are_abandoned() -> None:
+    """After one failed attempt at an advertised address, the client uses the endpoint that responded."""
     script = Scripted(refused_connection(), *[put_response() for _ in range(3)], endpoints=("x:1", "y:1"))
     for _ in range(3):
         put(script)
@@ -306,7 +306,7 @@ def test_addresses_that_lead_nowhere_from_here_are_given_up() -> None:
 
 
 def test_attempts_without_time_to_connect_do_not_hide_the_cause() -> None:
-    """The last attempt of a call gets whatever is left of its timeout."""
+    """The error names the real cause although the last attempt had too little time left to connect."""
     script = Scripted()
     first = {endpoint: never_sent(endpoint, "refused") for endpoint in ("a:1", "b:1", "c:1")}
     script.table = lambda call: first.pop(call.endpoint, attempt_timed_out(call.endpoint, sent=False))
@@ -316,7 +316,7 @@ def test_attempts_without_time_to_connect_do_not_hide_the_cause() -> None:
 
 
 def test_each_endpoint_says_why_it_failed() -> None:
-    """Three endpoints may have three troubles, and chance decides which is the last."""
+    """The error lists the failure of each endpoint, not only of the last one tried."""
     script = Scripted()
     script.table = lambda call: never_sent(call.endpoint, f"trouble of {call.endpoint[0]}")
     with pytest.raises(DeadlineExceeded) as raised:
@@ -338,7 +338,7 @@ def test_each_endpoint_says_why_it_failed() -> None:
         CallFailure(DeadlineExpired("late"), definite=True, retryable=True),
     ],
 )
-def test_a_read_is_repeated_after_whatever_may_pass(failure: CallFailure) -> None:
+def test_a_read_is_retried_after_every_transient_error(failure: CallFailure) -> None:
     """A read has no effect, so that it may always be sent again."""
     script = Scripted(failure, failure, get_response())
     assert get(script) is not None
@@ -346,16 +346,16 @@ def test_a_read_is_repeated_after_whatever_may_pass(failure: CallFailure) -> Non
 
 
 @pytest.mark.parametrize("error", [InvalidRequest("no"), KeyTooLong("no"), PermissionDenied("no")])
-def test_what_will_never_succeed_is_not_repeated(error: RaftCacheError) -> None:
-    """The error is the server's, with the facts of the call."""
+def test_a_permanent_error_is_not_retried(error: RaftCacheError) -> None:
+    """A permanent error is raised as the server sent it, with the details of the call added."""
     script = Scripted(refused(error))
     with pytest.raises(type(error)) as raised:
         get(script)
     assert ("a:1", 1, 1) == (raised.value.node, raised.value.attempts, raised.value.shard)
 
 
-def test_pauses_grow_with_jitter_and_stay_bounded() -> None:
-    """From 10 to 500 ms; clients that failed together do not come back together."""
+def test_backoff_grows_with_jitter_and_stays_bounded() -> None:
+    """Backoff grows from 10 to 500 ms with jitter, so clients that failed together do not retry together."""
     script = Scripted(*[refused(Unavailable("no leader")) for _ in range(60)], get_response())
     get(script, timeout=60)
     assert max(script.pauses) <= BACKOFF_SECONDS_MAX
@@ -365,14 +365,14 @@ def test_pauses_grow_with_jitter_and_stay_bounded() -> None:
 
 
 def test_the_servers_advice_is_a_lower_bound() -> None:
-    """RetryInfo says when it makes sense."""
+    """The client waits at least as long as the server's RetryInfo says."""
     script = Scripted(refused(Overloaded("full"), retry_after=0.1), get_response())
     get(script)
     assert script.pauses[0] >= 0.1
 
 
 def test_advice_beyond_the_deadline_ends_the_call_at_once() -> None:
-    """A full disk will not be emptied within this call."""
+    """A call fails at once if the server's retry delay, as for a full disk, ends after the deadline."""
     script = Scripted(refused(StorageFull("full"), retry_after=5.0))
     with pytest.raises(StorageFull) as raised:
         put(script, timeout=4.0)
@@ -381,7 +381,7 @@ def test_advice_beyond_the_deadline_ends_the_call_at_once() -> None:
 
 
 def test_a_silent_node_does_not_use_up_the_callers_time() -> None:
-    """One attempt of what may be repeated has a part of the time only."""
+    """One attempt of a retryable request gets only a part of the call's timeout."""
     script = Scripted(lost(OutcomeUnknown("silence"), timed_out=True), get_response())
     get(script, timeout=5.0)
     assert ATTEMPT_SECONDS_MAX == script.calls[0].timeout
@@ -389,8 +389,8 @@ def test_a_silent_node_does_not_use_up_the_callers_time() -> None:
     assert "a:1" == script.endpoints[0] != script.endpoints[1]
 
 
-def test_an_impatient_caller_learns_nothing_about_the_node() -> None:
-    """20 ms without a response are no reason to avoid it."""
+def test_a_very_short_timeout_does_not_mark_the_node() -> None:
+    """A timeout after 20 ms does not make the client avoid the node."""
     script = Scripted(lost(OutcomeUnknown("silence"), timed_out=True), get_response())
     with pytest.raises(DeadlineExceeded):
         get(script, timeout=0.02)
@@ -424,7 +424,7 @@ def test_a_response_between_short_timeouts_keeps_the_endpoint() -> None:
 
 @pytest.mark.parametrize(("leader", "waits"), [("a:1", True), ("c:1", False), ("", False)])
 def test_a_slow_write_waits_as_long_as_its_leader_stays(leader: str, waits: bool) -> None:
-    """Its attempt has all the time; it is given up when the endpoint knows another leader or none. Slow writes share the check."""
+    """A slow write is abandoned only when a check, shared by all slow writes, finds another leader or none."""
     script = Scripted(put_response(), put_response())
     for _ in range(2):
         put(script, timeout=30.0)
@@ -446,22 +446,22 @@ def test_a_request_that_was_refused_for_its_cost_is_sent_nowhere_else(operation:
 # --- Retries of writes ----------------------------------------------------------------------------------------------
 
 
-def test_what_made_a_write_ambiguous_is_told() -> None:
-    """Also where another endpoint refused it before."""
+def test_an_ambiguous_write_reports_its_cause() -> None:
+    """The error of an ambiguous write names the cause, also if another endpoint refused the write before."""
     script = Scripted(refused_connection(), lost(OutcomeUnknown("the answer was lost")), sessions=False)
     with pytest.raises(AmbiguousResult, match=r"a:1: cannot connect; .*: the answer was lost"):
         put(script)
 
 
 def test_a_lost_write_is_repeated_with_the_same_stamp() -> None:
-    """The shard applies it once, whatever became of the first copy."""
+    """A lost write is retried with the same stamp, so the shard applies it once."""
     script = Scripted(lost(OutcomeUnknown("broken")), lost(OutcomeUnknown("silence"), timed_out=True), put_response())
     put(script)
     assert [(100, 1, 1)] * 3 == script.stamps
 
 
 def test_writes_are_numbered_and_acknowledged() -> None:
-    """The next write says that the responses below it have come."""
+    """Each write has a sequence number and acknowledges the responses to earlier writes."""
     script = Scripted(put_response(), put_response(), put_response())
     for _ in range(3):
         put(script)
@@ -469,7 +469,7 @@ def test_writes_are_numbered_and_acknowledged() -> None:
 
 
 def test_a_session_that_is_gone_at_the_first_attempt_is_replaced() -> None:
-    """Nothing was applied, so that the write goes on under a new session."""
+    """A write whose first attempt finds its session expired was not applied, so it is retried in a new session."""
     expired = CallFailure(SessionExpired("gone"), definite=True, retryable=False)
     script = Scripted(put_response(), expired, put_response())
     put(script)
@@ -488,7 +488,7 @@ def test_a_session_that_is_gone_after_a_lost_attempt_is_ambiguous() -> None:
 
 
 def test_a_session_that_is_gone_after_refusals_alone_is_replaced() -> None:
-    """A repetition is not ambiguous by itself: nothing was lost."""
+    """A write whose earlier attempts were all refused is retried in a new session, since no attempt was lost."""
     expired = CallFailure(SessionExpired("gone"), definite=True, retryable=False)
     script = Scripted(not_leader("b:1"), expired, put_response())
     put(script)
@@ -496,7 +496,7 @@ def test_a_session_that_is_gone_after_refusals_alone_is_replaced() -> None:
 
 
 def test_a_full_window_of_the_shard_is_waited_for() -> None:
-    """`limits.session_window` may be set lower than this client knows."""
+    """A write waits if the shard's window is full, since `limits.session_window` may be lower than the client assumes."""
     window = CallFailure(SessionWindow("full"), definite=True, retryable=True)
     script = Scripted(window, put_response())
     put(script)
@@ -505,7 +505,7 @@ def test_a_full_window_of_the_shard_is_waited_for() -> None:
 
 
 def test_without_a_session_a_lost_write_is_ambiguous_at_once() -> None:
-    """To send it again could apply it twice."""
+    """A lost write without a session is not retried, because it could be applied twice."""
     script = Scripted(lost(OutcomeUnknown("broken")), sessions=False)
     with pytest.raises(AmbiguousResult) as raised:
         put(script)
@@ -522,14 +522,14 @@ def test_without_a_session_a_refused_write_is_repeated() -> None:
 
 
 def test_without_a_session_a_write_has_all_the_time_there_is() -> None:
-    """Cutting an attempt short would make an outcome unknown that was about to be told."""
+    """An attempt of a write without a session gets the whole timeout, since aborting it would make its outcome unknown."""
     script = Scripted(put_response(), sessions=False)
     put(script, timeout=5.0)
     assert script.calls[0].timeout > 4.9
 
 
 def test_a_write_that_got_no_response_is_ambiguous_at_the_deadline() -> None:
-    """It may be applied by now, or later."""
+    """A write without a response at its deadline is ambiguous, because it may have been applied or may still be."""
     script = Scripted(*[lost(OutcomeUnknown("silence"), timed_out=True) for _ in range(9)])
     with pytest.raises(AmbiguousResult) as raised:
         put(script, timeout=5.0)
@@ -544,14 +544,14 @@ def test_a_write_whose_last_attempts_were_refused_stays_ambiguous() -> None:
 
 
 def test_a_read_that_got_no_response_exceeded_its_deadline() -> None:
-    """It had no effect, which is definite."""
+    """A read without a response at its deadline fails with a definite error."""
     script = Scripted(*[lost(OutcomeUnknown("silence"), timed_out=True) for _ in range(9)])
     with pytest.raises(DeadlineExceeded) as raised:
         get(script, timeout=5.0)
     assert raised.value.definite
 
 
-def test_no_time_at_all_is_exceeded_before_anything_is_sent() -> None:
+def test_a_timeout_of_zero_expires_before_anything_is_sent() -> None:
     """A deadline of zero is one that has passed."""
     script = Scripted()
     with pytest.raises(DeadlineExceeded):
@@ -567,7 +567,7 @@ def test_a_move_after_a_lost_attempt_is_ambiguous() -> None:
 
 
 def test_the_state_machines_refusal_settles_a_lost_attempt() -> None:
-    """It is the kept reply of the first attempt: both were refused, or neither."""
+    """A refusal by the state machine settles a lost attempt, because the session returns the first attempt's reply."""
     invalid = refused(InvalidRequest("not a number"))
     script = Scripted(lost(OutcomeUnknown("broken")), invalid)
     with pytest.raises(InvalidRequest):
@@ -581,8 +581,8 @@ def test_another_refusal_does_not_settle_a_lost_attempt() -> None:
         put(script)
 
 
-def test_an_error_that_may_hide_a_bug_is_told_and_not_repeated() -> None:
-    """INTERNAL is no weather that passes; what it did is not known."""
+def test_an_internal_error_is_raised_and_not_retried() -> None:
+    """INTERNAL is not retried, because it is not transient and its effect is unknown."""
     bug = CallFailure(RaftCacheError("bug"), definite=False, retryable=False)
     script = Scripted(bug)
     with pytest.raises(AmbiguousResult):
@@ -593,7 +593,7 @@ def test_an_error_that_may_hide_a_bug_is_told_and_not_repeated() -> None:
 
 
 def test_a_condition_that_does_not_hold_shows_what_is_stored() -> None:
-    """It is a response, and raised as an error with the entry."""
+    """A failed condition is raised as an error that carries the stored entry."""
     answer = kv_pb2.PutResponse(header=header(), succeeded=False)
     answer.current.CopyFrom(get_response(b"other").entry)
     script = Scripted(answer)
@@ -606,7 +606,7 @@ def test_a_condition_that_does_not_hold_shows_what_is_stored() -> None:
 @pytest.mark.parametrize("unknown", [False, True])
 @pytest.mark.parametrize("stamped", [False, True])
 def test_no_decision_repeats_a_lost_write_without_its_stamp(stamped: bool, unknown: bool) -> None:
-    """Exactly-once in one line: over all errors, an unsettled write never goes out under another stamp or none."""
+    """For every error, a write with an unknown outcome is retried only with its original stamp."""
     for definite in (False, True):
         for again in (False, True):
             for cls in error_classes().values():
@@ -627,7 +627,7 @@ def test_no_decision_repeats_a_lost_write_without_its_stamp(stamped: bool, unkno
 
 
 def test_a_full_window_is_waited_for_and_goes_on() -> None:
-    """The window is the shard's; who finds it full waits for a response to others."""
+    """A write that finds the session window full waits for a response to another write, and then goes on."""
     script = Scripted(put_response())
     sessions = script.core.sessions
     assert sessions is not None
@@ -641,7 +641,7 @@ def test_a_full_window_is_waited_for_and_goes_on() -> None:
 
 
 def test_a_window_that_stays_full_ends_with_the_deadline() -> None:
-    """Nothing was sent: definite."""
+    """A write that waits for the window until its deadline was never sent, so its error is definite."""
     script = Scripted()
     sessions = script.core.sessions
     assert sessions is not None
@@ -655,7 +655,7 @@ def test_a_window_that_stays_full_ends_with_the_deadline() -> None:
 
 
 def test_a_session_that_cannot_be_opened_is_tried_again() -> None:
-    """A session opened unheard is one that nobody uses: the write itself was not sent."""
+    """Opening a session is retried after a lost response, which is safe because the write itself was not sent."""
     script = Scripted(put_response())
     opened = kv_pb2.OpenSessionResponse(header=header(), session=55)
     answers = [lost(OutcomeUnknown("broken")), refused(Unavailable("no leader")), opened]
@@ -665,7 +665,7 @@ def test_a_session_that_cannot_be_opened_is_tried_again() -> None:
 
 
 def test_a_client_that_may_not_open_a_session_is_told_so() -> None:
-    """A refusal is not taken for weather."""
+    """A refusal to open a session is raised and not retried."""
     script = Scripted()
     script.open_session = refused(PermissionDenied("no"))
     with pytest.raises(PermissionDenied):
@@ -698,7 +698,7 @@ def test_a_closed_client_refuses() -> None:
 
 
 def test_a_write_under_way_when_the_client_is_closed_is_ambiguous() -> None:
-    """Its connection was cut in the middle; a read is only told that the client is closed."""
+    """Closing the client makes a write in flight ambiguous, and a read in flight fails with the client closed."""
     script = Scripted()
 
     def close(_: object) -> CallFailure:
@@ -715,7 +715,7 @@ def test_a_write_under_way_when_the_client_is_closed_is_ambiguous() -> None:
 
 
 def test_idle_sessions_are_closed_and_a_cluster_that_does_not_respond_is_not_waited_for() -> None:
-    """Goodbyes are a courtesy."""
+    """Closing the client closes its idle sessions, but does not wait for a cluster that does not respond."""
     script = Scripted(put_response(), put_response(shard=2))
     put(script, KEY1)
     put(script, KEY2)
@@ -742,7 +742,7 @@ def all_of(script: Scripted, **options: object) -> list[bytes]:
 
 
 def test_a_scan_follows_its_tokens() -> None:
-    """An empty page is not the end; a page without a token is. A page is repeated like any read."""
+    """A scan continues past empty pages until a page has no token, and retries a page like any read."""
     script = Scripted(page(["a", "b"], b"t1"), page([], b"t2"), refused(Unavailable("x")), page(["c"]))
     assert [b"a", b"b", b"c"] == all_of(script)
     tokens = [call.message.page_token for call in script.calls]
@@ -750,7 +750,7 @@ def test_a_scan_follows_its_tokens() -> None:
 
 
 def test_a_limited_scan_asks_for_no_more_than_it_needs() -> None:
-    """The limit is on the whole, not on a page."""
+    """The limit of a scan applies to the whole scan, so each page asks only for the remainder."""
     script = Scripted(page(["a", "b"], b"t1"), page(["c"], b"t2"))
     assert [b"a", b"b", b"c"] == all_of(script, limit=3)
     assert [3, 1] == [call.message.limit for call in script.calls]

@@ -1,4 +1,4 @@
-"""Codecs give back what they took, and unpickle nothing that a stranger wrote."""
+"""Codecs round-trip their values, and unpickle only what has a known signature."""
 
 import os
 import pickle
@@ -18,13 +18,13 @@ OLD, NEW = b"o" * 32, b"n" * 32
     [(BYTES, b"\xff"), (JSON, {"ä": [1, None]}), (MSGPACK, {1: [b"\xff", "ä"]}), (signed_pickle(NEW), {(1, 2j)})],
 )
 def test_a_value_comes_back(codec: Codec, value: object) -> None:
-    """Each with what only it can hold."""
+    """Each codec round-trips the values that are specific to it."""
     assert value == codec.decode(codec.encode(value))
 
 
 @pytest.mark.parametrize("codec", [JSON, MSGPACK, signed_pickle(NEW)])
 def test_foreign_bytes_are_a_value_error(codec: Codec) -> None:
-    """`cached` takes that for a miss."""
+    """Bytes that a codec cannot decode raise ValueError, which `cached` treats as a miss."""
     for data in (b"", b"\xc1", b"\x81\x90\x00", b"{{"):
         with pytest.raises(ValueError):
             codec.decode(data)
@@ -47,7 +47,7 @@ def test_a_pickle_runs_only_with_a_known_signature(tmp_path: Path) -> None:
 
 
 def test_what_a_codec_lacks_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A real secret, or a package."""
+    """A codec that lacks a strong secret or a package says so in its error."""
     with pytest.raises(ConfigError, match="32 bytes"):
         signed_pickle(b"secret")
     monkeypatch.setitem(sys.modules, "msgpack", None)

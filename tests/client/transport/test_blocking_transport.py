@@ -107,7 +107,7 @@ async def test_each_thread_gets_its_own_responses_when_the_node_allows_few_calls
 
 
 async def test_an_idle_connection_that_the_node_has_closed_is_not_used() -> None:
-    """A write that was sent to it would have an unknown outcome."""
+    """The pool discards a connection that the node has closed, where a write would have an unknown outcome."""
     async with both() as (node, transport):
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
         pool = transport._pools[node.endpoint]
@@ -158,7 +158,7 @@ async def test_a_transport_that_nobody_refers_to_ends_its_connections_and_thread
 
 
 async def test_a_caller_that_is_interrupted_leaves_the_pool_usable(monkeypatch: pytest.MonkeyPatch) -> None:
-    """After Ctrl-C or a timeout of gevent, the connection that it had borrowed is closed and the next call makes another."""
+    """After Ctrl-C or a gevent timeout, the borrowed connection is closed and the next call opens another."""
 
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
@@ -223,7 +223,7 @@ def pipeline_error(transport: BlockingTransport, endpoint: str, timeout: float) 
 
 
 async def test_a_pipeline_ends_with_its_connection() -> None:
-    """Its user does not wait for the timeout."""
+    """A pipeline fails as soon as its connection ends, without waiting for the timeout."""
 
     def hang_up(peer: Peer, event: HeadersReceived | DataReceived) -> None:
         if event.data:
@@ -251,7 +251,7 @@ async def test_a_pipeline_of_a_closed_client_leaves_nobody_waiting() -> None:
 
 @pytest.mark.slow
 def test_clients_work_in_a_program_that_gevent_has_patched(cluster: Cluster) -> None:
-    """Two clients, many greenlets, a watch, a pipeline, a lock, a timeout of gevent, a thread of the system, and a fork."""
+    """Under gevent, clients work with many greenlets, a watch, a pipeline, a lock, a timeout, a real thread and a fork."""
     program = [sys.executable, "-m", "tests.framework.client.gevent_main", cluster.endpoints, uuid.uuid4().hex]
     run = subprocess.run(program, cwd=TOP, capture_output=True, text=True, check=False, timeout=2 * TIMEOUT_SECONDS)
     assert (0, "ok\n", "") == (run.returncode, run.stdout, run.stderr)

@@ -225,7 +225,7 @@ def _quick_rechecks(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("_quick_rechecks")
 @pytest.mark.parametrize("batch", [False, True])
 async def test_a_slow_write_is_sent_again_only_when_its_leader_has_changed(batch: bool) -> None:
-    """It stays in flight through five checks of the leader, longer than an attempt of a read may take."""
+    """A slow write stays in flight through five checks of the leader, longer than an attempt of a read may take."""
 
     async def scenario(make: Callable[..., Any]) -> None:
         slow = SlowLeader()
@@ -245,7 +245,7 @@ async def test_a_slow_write_is_sent_again_only_when_its_leader_has_changed(batch
 
 
 async def test_the_next_pipeline_leaves_a_node_that_responds_only_to_pings() -> None:
-    """A node that is cut off from its peers behaves like that."""
+    """The next pipeline avoids a node that acknowledges pings but serves nothing, as a partitioned node does."""
 
     def cut_off(peer: Peer, event: HeadersReceived | DataReceived) -> None:
         if isinstance(event, HeadersReceived):

@@ -56,8 +56,8 @@ def endpoint(tls: Tls, tmp_path: Path) -> Iterator[str]:
         server.stop(None).wait()
 
 
-async def test_both_sides_prove_themselves(endpoint: str, tls: Tls, transport: Transport) -> None:
-    """Mutual TLS, by both clients."""
+async def test_both_clients_use_mutual_tls(endpoint: str, tls: Tls, transport: Transport) -> None:
+    """Both clients verify the node and present their own certificate."""
     with Client(endpoint, tls=tls, timeout=30, transport=transport) as rc:
         assert 7 == rc.ping().cluster
     async with AsyncClient(endpoint, tls=tls, timeout=30, transport=transport) as rc_of_loop:
@@ -65,7 +65,7 @@ async def test_both_sides_prove_themselves(endpoint: str, tls: Tls, transport: T
 
 
 def test_an_untrusted_node_gets_no_request(endpoint: str, tls: Tls, tmp_path: Path, transport: Transport) -> None:
-    """A node of another authority, a client without a certificate, a client without TLS."""
+    """No request arrives if the node has another authority, or the client has no certificate or no TLS."""
 
     def complaint(wrong: Tls | None, seconds: float) -> str:
         with Client(endpoint, tls=wrong, timeout=seconds, transport=transport) as rc:
@@ -115,7 +115,7 @@ async def test_a_certificate_that_is_not_trusted_ends_the_first_call(endpoint: s
     ],
 )
 def test_a_refusal_says_whose_certificate_it_was(reason: str | None, told: str) -> None:
-    """By the alert that the node sent."""
+    """The error says whose certificate was refused, judging by the TLS alert that the node sent."""
     error = ssl.SSLError(1, "as OpenSSL says it")
     error.reason = reason  # type: ignore[assignment]
     assert told in describe_connection_error(error)
@@ -123,7 +123,7 @@ def test_a_refusal_says_whose_certificate_it_was(reason: str | None, told: str) 
 
 @pytest.mark.slow
 async def test_renewed_files_are_taken_up(endpoint: str, tls: Tls, tmp_path: Path, transport: Transport) -> None:
-    """Certificates live for months, programs for longer: the next connection is made with what is there now."""
+    """A new connection uses the certificate files as they are now, since programs outlive their certificates."""
     stranger = Authority().issue("client")
 
     def exchange(certificate: bytes, key: bytes) -> tuple[bytes, bytes]:
@@ -148,7 +148,7 @@ async def test_renewed_files_are_taken_up(endpoint: str, tls: Tls, tmp_path: Pat
 
 
 def test_files_that_are_being_replaced_are_not_read_yet(tls: Tls) -> None:
-    """Certificate and key come one after the other; until both are there, the old pair is good."""
+    """The old key pair stays in use until both the new certificate and the new key are in place."""
     files = ReloadableTls(tls, client_context)
     old, renewed = files.current, Authority().issue("client")
     assert not files.reload()
@@ -162,7 +162,7 @@ def test_files_that_are_being_replaced_are_not_read_yet(tls: Tls) -> None:
 
 
 def test_files_that_cannot_be_read_are_named(endpoint: str, tls: Tls, transport: Transport) -> None:
-    """At the first call; half a key pair at once."""
+    """An unreadable file is named at the first call, and half a key pair is refused at once."""
     with Client(endpoint, tls=replace(tls, ca="/nowhere/ca.pem"), transport=transport) as rc:
         with pytest.raises(ConfigError, match=r"/nowhere/ca\.pem"):
             rc.ping()
@@ -170,10 +170,10 @@ def test_files_that_cannot_be_read_are_named(endpoint: str, tls: Tls, transport:
         Tls(cert="me.pem")
 
 
-def test_files_that_are_something_else_are_named_before_anybody_is_dialled(
+def test_files_with_wrong_content_are_named_before_connecting(
     tls: Tls, tmp_path: Path, transport: Transport
 ) -> None:
-    """gRPC would take them, and fail at each connection until the deadline."""
+    """Files with the wrong content are refused up front, or gRPC would fail each connection until the deadline."""
     (tmp_path / "note.txt").write_text("no certificate")
     note = str(tmp_path / "note.txt")
     for wrong, named in (

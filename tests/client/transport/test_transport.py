@@ -1,5 +1,6 @@
-"""The client's own transport: what it makes of nodes that respond, that do not, and that break off in the middle; above all,
-whether it says rightly that a request had no effect.
+"""The client's HTTP/2 transport against nodes that respond, stay silent or break off.
+
+Above all, the tests check that a request is reported as having had no effect only if that is true.
 """
 
 import asyncio
@@ -126,7 +127,7 @@ INTERNAL_ERROR = 2
 
 
 async def test_grpc_library_asks_the_node_and_not_the_web_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
-    """gRPC's library obeys `http_proxy`, even for 127.0.0.1."""
+    """The grpcio transport ignores `http_proxy`, which the library would obey even for 127.0.0.1."""
     for name in ("http_proxy", "https_proxy", "grpc_proxy"):
         monkeypatch.setenv(name, "http://127.0.0.1:9")
     for name in ("no_proxy", "NO_PROXY", "no_grpc_proxy"):
@@ -137,7 +138,7 @@ async def test_grpc_library_asks_the_node_and_not_the_web_proxy(monkeypatch: pyt
 
 @pytest.mark.parametrize("kind", [AsyncTransport, GrpcioAsyncTransport])
 async def test_every_request_says_which_cluster_it_means(kind: type[AsyncTransport]) -> None:
-    """Also a stream, and by either way to make calls."""
+    """Unary calls and streams carry the cluster id, with both transports."""
     async with wire_node() as node, transport(kind) as found:
         for cluster in ("", "7"):
             await found.call(ClientCall(node.endpoint, METHOD, kv_pb2.GetRequest(), TIMEOUT_SECONDS, cluster))
@@ -152,7 +153,7 @@ async def test_every_request_says_which_cluster_it_means(kind: type[AsyncTranspo
 async def test_a_call_that_can_fail_over_does_not_wait_for_a_silent_address(
     monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
-    """It waits for a moment, once; who has nobody else to ask waits as long as a connection may take."""
+    """A call with other endpoints waits briefly and once for a silent address; without any, it waits the connect timeout."""
     monkeypatch.setattr(reconnect, "FAILOVER_DELAY_SECONDS", 0.01)
     monkeypatch.setattr(reconnect, "CONNECT_SECONDS", 1.0)
     with contextlib.ExitStack() as held:
@@ -178,7 +179,7 @@ async def test_a_call_that_can_fail_over_does_not_wait_for_a_silent_address(
 async def test_a_name_is_reached_by_whichever_of_its_addresses_responds(
     monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
-    """One is dead without a word, one refuses, and the third is tried all the same (RFC 8305)."""
+    """The third address of a name is tried although the first is silent and the second refuses (RFC 8305)."""
     with contextlib.ExitStack() as held:
         dead = silent_port(held)
         async with both(kind=kind) as pair:
@@ -195,7 +196,7 @@ async def test_a_name_is_reached_by_whichever_of_its_addresses_responds(
 async def test_a_name_is_reached_though_one_of_its_addresses_takes_connections_and_says_nothing(
     monkeypatch: pytest.MonkeyPatch, kind: Any
 ) -> None:
-    """A node that hangs does so, and a proxy with nobody behind it. The next attempt begins with the next address."""
+    """If an address accepts connections and stays silent, like a hung node, the next attempt starts at the next address."""
     monkeypatch.setattr(reconnect, "CONNECT_SECONDS", 0.5)
     monkeypatch.setattr(reconnect, "RECONNECT_SECONDS_MAX", 0)
     with socket.create_server(("127.0.0.1", 0)) as mute:
@@ -208,7 +209,7 @@ async def test_a_name_is_reached_though_one_of_its_addresses_takes_connections_a
 
 
 async def test_a_name_whose_resolver_hangs_holds_up_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is asked for again and again meanwhile, and each lookup takes half a minute."""
+    """Other names resolve while one name, whose lookups take half a minute each, is requested again and again."""
     answered = threading.Event()
 
     def found(host: str) -> list[Any]:
@@ -243,8 +244,8 @@ def resolve(monkeypatch: pytest.MonkeyPatch, found: Callable[[str], list[Any]]) 
     monkeypatch.setattr(dial.socket, "getaddrinfo", getaddrinfo)
 
 
-def test_both_families_have_their_turn() -> None:
-    """RFC 8305 §4: where IPv6 leads nowhere as a whole, its third address is no use before the first of IPv4."""
+def test_address_families_are_interleaved() -> None:
+    """IPv6 and IPv4 addresses are tried alternately, in case one family is unreachable (RFC 8305 §4)."""
     six, four = (socket.AF_INET6, 1, 6, "", "::1"), (socket.AF_INET, 1, 6, "", "127.0.0.1")
     assert [six, four, six, six] == addresses.interleave_families([six, six, six, four])
     assert [four] == addresses.interleave_families([four])
@@ -255,7 +256,7 @@ def test_both_families_have_their_turn() -> None:
 
 @pytest.mark.interpreted
 async def test_calls_of_one_turn_leave_in_one_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or, if they are many, in a few: the node begins with the first while the others are being made."""
+    """Calls of one event-loop iteration leave in one write, or in a few if they are many, so the node can start early."""
     writes: list[int] = []
 
     async with both() as pair:
@@ -281,7 +282,7 @@ async def test_calls_of_one_turn_leave_in_one_write(monkeypatch: pytest.MonkeyPa
 @pytest.mark.parametrize("size", [0, 16_380, 100_000, 3_000_000])
 @each_transport
 async def test_requests_and_responses_of_any_size_arrive(size: int, kind: Any) -> None:
-    """Through windows that are smaller than they are, and many at once."""
+    """Many concurrent requests and responses arrive although they are larger than the windows."""
     sizes: list[int] = []
 
     def on_event(peer: Peer, event: HeadersReceived | DataReceived) -> None:
@@ -297,7 +298,7 @@ async def test_requests_and_responses_of_any_size_arrive(size: int, kind: Any) -
 
 
 async def test_more_calls_than_the_node_allows_wait_for_their_turn() -> None:
-    """Never more than it said at once, over a few connections."""
+    """The client uses a few connections and never exceeds the node's limit of concurrent streams."""
     held: list[tuple[Peer, Http2Stream]] = []
 
     def is_done() -> bool:
@@ -317,8 +318,8 @@ async def test_more_calls_than_the_node_allows_wait_for_their_turn() -> None:
 
 
 @each_transport
-async def test_the_deadline_goes_along_and_is_kept_here_as_well(kind: Any) -> None:
-    """A node that says nothing is not waited for, and is told so; the call may have had an effect."""
+async def test_the_deadline_is_sent_and_enforced_locally(kind: Any) -> None:
+    """At the deadline a call to a silent node is cancelled there and ends with an unknown outcome."""
     async with both(silent, kind=kind) as pair:
         failure = await pair.ask(seconds=0.05)
         assert (WHO_KNOWS, True) == (outcome(failure), failure.timed_out)
@@ -328,7 +329,7 @@ async def test_the_deadline_goes_along_and_is_kept_here_as_well(kind: Any) -> No
 
 
 async def test_a_cancelled_call_is_cancelled_at_the_node() -> None:
-    """By a reset of its stream; calls beside it go on."""
+    """A cancelled call resets its stream, and other calls go on."""
     held: list[Http2Stream] = []
     async with both(when_complete(lambda peer, stream: held.append(stream))) as pair, asyncio.TaskGroup() as group:
         one, other = (group.create_task(pair.ask(), name=f"call-{number}") for number in range(2))
@@ -347,8 +348,8 @@ async def test_a_cancelled_call_is_cancelled_at_the_node() -> None:
 
 
 @each_transport
-async def test_a_node_that_is_not_there_was_never_asked(kind: Any) -> None:
-    """And for a moment nobody dials it again: calls fail at once, for the same reason."""
+async def test_a_call_to_a_node_that_is_down_is_never_sent(kind: Any) -> None:
+    """After a refused connection, calls fail at once for the same reason and the node is not dialled for a moment."""
     async with transport(kind) as found:
         for _ in range(3):
             failure = await found.call(call("127.0.0.1:1"))
@@ -359,8 +360,8 @@ async def test_a_node_that_is_not_there_was_never_asked(kind: Any) -> None:
 
 @pytest.mark.parametrize("endpoint", ["127.0.0.1:x", "127.0.0.1:70000", "nonsense", "\u00e4" * 70 + ":1"])
 @each_transport
-async def test_an_address_that_leads_nowhere_was_never_asked(endpoint: str, kind: Any) -> None:
-    """Nodes say where they are; they may be wrong. That is told at once, and not when the time is over."""
+async def test_a_call_to_an_unusable_address_is_never_sent(endpoint: str, kind: Any) -> None:
+    """A call to an unusable advertised address fails at once, not at its deadline."""
     async with transport(kind) as found:
         failure = await found.call(call(endpoint))
         assert (NO_EFFECT, False) == (outcome(failure), failure.timed_out)
@@ -368,7 +369,7 @@ async def test_an_address_that_leads_nowhere_was_never_asked(endpoint: str, kind
 
 @each_transport
 async def test_a_node_that_came_back_is_found(kind: Any) -> None:
-    """After the moment in which it is left alone."""
+    """A restarted node is dialled again once the reconnect backoff has passed."""
     async with wire_node() as node:
         endpoint = node.endpoint
     async with transport(kind) as found:
@@ -388,7 +389,7 @@ async def test_a_node_that_came_back_is_found(kind: Any) -> None:
 @pytest.mark.parametrize("hello", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"\x15\x03\x03\x00\x02\x02\x46", b"\0" * 40])
 @each_transport
 async def test_a_call_to_a_server_of_another_protocol_is_never_sent(hello: bytes, kind: Any) -> None:
-    """HTTP/1, TLS, nonsense: calls wait for HTTP/2's hello before they are written."""
+    """Calls wait for the HTTP/2 preface, so none is written to a server that speaks HTTP/1, TLS or nonsense."""
     async with both(hello=hello, kind=kind) as pair:
         failure = await pair.ask()
         assert NO_EFFECT == outcome(failure)
@@ -398,7 +399,7 @@ async def test_a_call_to_a_server_of_another_protocol_is_never_sent(hello: bytes
 
 
 async def test_calls_that_waited_in_vain_are_not_kept() -> None:
-    """A node that lets nobody in, for as long as it likes: only who still waits costs memory."""
+    """Calls that time out while a node admits no stream are freed, so only waiting calls use memory."""
     async with both(limits=Http2Limits(streams_max=0)) as pair:
         for _ in range(5):
             failure = await pair.ask(seconds=0.02)
@@ -409,14 +410,14 @@ async def test_calls_that_waited_in_vain_are_not_kept() -> None:
 
 @each_transport
 async def test_a_call_to_a_server_that_stays_silent_is_never_sent(kind: Any) -> None:
-    """Also where the call's time is over before the connection's."""
+    """A call is not sent to a server that stays silent, also if its deadline comes before the connect timeout."""
     async with both(hello=b"", kind=kind) as pair:
         failure = await pair.ask(seconds=0.05)
         assert (NO_EFFECT, True) == (outcome(failure), failure.timed_out)
 
 
 async def test_a_call_that_was_not_written_when_its_connection_broke_had_no_effect() -> None:
-    """Calls of a turn are written at its end. One that was written before is lost."""
+    """When a connection breaks, a call that was still buffered had no effect, and one that was written is indefinite."""
     async with both(silent) as pair, asyncio.TaskGroup() as group:
         written = group.create_task(pair.ask(), name="written")
         await until(lambda: pair.node.heads)
@@ -433,7 +434,7 @@ async def test_a_call_that_was_not_written_when_its_connection_broke_had_no_effe
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["the client is closed", "the node breaks HTTP/2", "the node resets the stream"])
 async def test_a_call_that_leaves_after_its_end_may_have_had_an_effect(how: str) -> None:
-    """It is settled between its turn and the write at the end of that, which carries it out all the same."""
+    """A call that is settled while it is buffered is still written, so its outcome is unknown."""
     async with both(silent) as pair:
         await pair.ask(seconds=0.5)
         assert pair.transport._channels is not None
@@ -456,14 +457,14 @@ async def test_a_call_that_leaves_after_its_end_may_have_had_an_effect(how: str)
 
 @each_transport
 async def test_a_call_whose_connection_breaks_may_have_had_an_effect(kind: Any) -> None:
-    """The node had read it, and hung up."""
+    """A call is indefinite if the node read it and then closed the connection."""
     async with both(when_complete(lambda peer, stream: peer.hang_up()), kind=kind) as pair:
         failure = await pair.ask()
         assert (WHO_KNOWS, OutcomeUnknown, True) == (outcome(failure), type(failure.error), failure.unreachable)
 
 
 async def test_a_call_given_up_before_it_is_written_may_have_an_effect() -> None:
-    """Its frames are on their way, with the reset behind them, and the node may be faster than that."""
+    """A call that is abandoned while buffered is indefinite, because its frames leave ahead of the reset."""
     async with both(silent) as pair:
         await pair.ask(seconds=0.5)
         assert pair.transport._channels is not None
@@ -478,14 +479,14 @@ async def test_a_call_given_up_before_it_is_written_may_have_an_effect() -> None
 )
 @each_transport
 async def test_a_reset_is_no_effect_only_if_the_node_says_so(code: int, expected: tuple[bool, bool], kind: Any) -> None:
-    """REFUSED_STREAM: the node has not looked at it (RFC 9113 §8.7)."""
+    """Only a reset with REFUSED_STREAM means that the call had no effect (RFC 9113 §8.7)."""
     async with both(when_complete(lambda peer, stream: peer.http2.reset(stream, code)), kind=kind) as pair:
         assert expected == outcome(await pair.ask())
 
 
 @each_transport
 async def test_a_refusal_after_half_a_response_is_not_believed(kind: Any) -> None:
-    """It contradicts itself."""
+    """REFUSED_STREAM after a part of the response is contradictory, so the outcome stays unknown."""
 
     def contradict(peer: Peer, stream: Http2Stream) -> None:
         peer.http2.sender.send_headers(stream, RESPONSE_HEAD)
@@ -516,7 +517,7 @@ async def test_goaway_refuses_later_streams_and_lets_the_others_finish(kind: Any
 
 @each_transport
 async def test_a_connection_that_got_goaway_is_closed_with_its_last_call(kind: Any) -> None:
-    """By this end, if the other does not."""
+    """After a GOAWAY the client closes the connection when its last call ends, if the server does not."""
     held: list[tuple[Peer, Http2Stream]] = []
 
     def on_complete(peer: Peer, stream: Http2Stream) -> None:
@@ -535,7 +536,7 @@ async def test_a_connection_that_got_goaway_is_closed_with_its_last_call(kind: A
 
 
 async def test_a_connection_whose_stream_ids_are_used_up_makes_way_for_another() -> None:
-    """Ids only grow, up to 2**31-1: what comes after that goes over a new connection, as often as it takes."""
+    """When the stream ids reach 2**31-1, later calls use a new connection, as often as needed."""
     async with both() as pair:
         for number in range(CONNECTIONS_MAX + 2):
             assert OK_BODY == await pair.ask()
@@ -557,7 +558,7 @@ async def test_a_call_to_a_server_that_sends_goaway_at_once_is_never_sent(kind: 
 
 
 async def test_closing_twice_at_once_is_fine() -> None:
-    """By two tasks."""
+    """Two tasks may close the transport at the same time."""
     async with both() as pair, asyncio.TaskGroup() as group:
         await pair.ask()
         for number in range(2):
@@ -566,7 +567,7 @@ async def test_closing_twice_at_once_is_fine() -> None:
 
 @each_transport
 async def test_a_node_that_breaks_the_protocol_loses_its_calls(kind: Any) -> None:
-    """They were sent."""
+    """Calls on a connection whose node violates the protocol fail with an unknown outcome."""
     async with both(when_complete(lambda peer, stream: peer.raw(frames.window_update(0, 0))), kind=kind) as pair:
         failure = await pair.ask()
         assert WHO_KNOWS == outcome(failure)
@@ -574,8 +575,8 @@ async def test_a_node_that_breaks_the_protocol_loses_its_calls(kind: Any) -> Non
 
 
 @each_transport
-async def test_silence_is_found_out(monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
-    """A silent connection is given up: no ping is acknowledged, while the call has all the time it wants."""
+async def test_a_silent_connection_is_detected_by_pings(monkeypatch: pytest.MonkeyPatch, kind: Any) -> None:
+    """A connection that acknowledges no ping is closed, even if its call has no deadline in sight."""
     monkeypatch.setattr(connection_state, "PING_TIMEOUT_SECONDS", 0.02)
     monkeypatch.setattr(exchange, "UNREPEATABLE_GRACE_SECONDS", 0.02)
 
@@ -591,7 +592,7 @@ async def test_silence_is_found_out(monkeypatch: pytest.MonkeyPatch, kind: Any) 
 
 @each_transport
 async def test_a_quiet_connection_that_acknowledges_pings_is_kept(kind: Any) -> None:
-    """However long its calls take."""
+    """A connection that acknowledges pings stays open, however long its calls take."""
     held: list[tuple[Peer, Http2Stream]] = []
 
     def on_complete(peer: Peer, stream: Http2Stream) -> None:
@@ -617,7 +618,7 @@ async def test_a_quiet_connection_that_acknowledges_pings_is_kept(kind: Any) -> 
 
 @each_transport
 async def test_closing_tells_what_was_sent_from_what_was_not(kind: Any) -> None:
-    """A call on its way is lost; one that waits for a connection had no effect; and so has every later one."""
+    """At a close, a call that was sent is indefinite, while waiting and later calls had no effect."""
     async with both(silent, kind=kind) as pair, wire_node(hello=b"") as mute, asyncio.TaskGroup() as group:
         sent = group.create_task(pair.ask(), name="sent")
         waiting = group.create_task(pair.transport.call(call(mute.endpoint)), name="waiting")
@@ -681,8 +682,7 @@ HEAD = ((b":status", b"200"), (b"content-type", b"application/grpc"))
 async def test_every_response_has_a_meaning(
     reply: tuple[Any, ...], expected: type[Exception], says: str, cut: bool
 ) -> None:
-    """Statuses, with and without a message before; proxies' pages; what is no response at all. Only who says that the request was
-    not let in is believed to have done nothing."""
+    """Every status, proxy page or malformed response maps to an outcome, which is definite only if it denies admission."""
     async with both(replies(*reply, cut=cut)) as pair:
         failure = await pair.ask()
         assert isinstance(failure, CallFailure)
@@ -690,8 +690,8 @@ async def test_every_response_has_a_meaning(
         assert says in failure.error.message
 
 
-async def test_a_head_that_is_all_there_is_may_come_again() -> None:
-    """The connection keeps what equal header blocks mean: as the end of a reply that has nothing else it is still a head."""
+async def test_a_cached_trailers_only_block_is_still_read_as_headers() -> None:
+    """A header block that is cached by its bytes is still read as headers when it is the whole response."""
     async with both(replies(HEAD + OK_TRAILERS)) as pair:
         for _ in range(4):
             failure = await pair.ask()
@@ -702,7 +702,7 @@ async def test_a_head_that_is_all_there_is_may_come_again() -> None:
 
 @each_transport
 async def test_good_trailers_do_not_excuse_bad_headers(kind: Any) -> None:
-    """Also where they have ended a good response before."""
+    """Bad headers fail a call even if its trailers have ended a good response before."""
     heads = [HEAD, HEAD, HEAD, ((b":status", b"500"),)]
 
     def on_complete(peer: Peer, event: HeadersReceived | DataReceived) -> None:
@@ -718,7 +718,7 @@ async def test_good_trailers_do_not_excuse_bad_headers(kind: Any) -> None:
 
 @each_transport
 async def test_responses_may_be_compressed(kind: Any) -> None:
-    """Nobody is asked to, but some proxies do."""
+    """Compressed responses are read, because some proxies compress without being asked."""
     packed = gzip.compress(b"answer" * 100)
     body = b"\1" + len(packed).to_bytes(4, "big") + packed
     async with both(replies((*HEAD, (b"grpc-encoding", b"gzip")), body, OK_TRAILERS), kind=kind) as pair:
@@ -759,7 +759,7 @@ async def held() -> AsyncIterator[Held]:
 
 
 async def test_a_stream_waits_for_a_node_that_does_not_read() -> None:
-    """A write returns when its message has left; the node's window is what lets it."""
+    """A write on a stream returns only when the node's window has let its message leave."""
     async with held() as found:
         stream, peer = found.stream, found.peer
         assert not found.writing.done()
@@ -773,8 +773,8 @@ async def test_a_stream_waits_for_a_node_that_does_not_read() -> None:
         assert not await stream.write(found.request)
 
 
-async def test_a_response_that_is_none_ends_the_stream_for_its_writer_as_well() -> None:
-    """Also one that waits for a window, which nobody will open any more."""
+async def test_a_malformed_response_ends_the_stream_for_its_writer_too() -> None:
+    """A malformed response also wakes a writer that is waiting for the window."""
     async with held() as found:
         found.peer.http2.sender.send_headers(found.theirs, HEAD)
         found.peer.http2.sender.send_data(found.theirs, [frame_message(b"\xff")])
@@ -786,7 +786,7 @@ async def test_a_response_that_is_none_ends_the_stream_for_its_writer_as_well() 
 
 
 async def test_a_reader_that_does_not_read_holds_the_node_up() -> None:
-    """What nobody has taken is bounded; then the node's window stays closed until somebody does."""
+    """Unread responses are bounded, and the node's window stays closed until the program reads them."""
     message = kv_pb2.PipelineResponse(request_id=1)
     message.results.add().get.entry.value = bytes(100_000)
     count = 150
@@ -810,7 +810,7 @@ async def test_a_reader_that_does_not_read_holds_the_node_up() -> None:
 
 
 async def test_a_pipeline_ends_when_a_response_is_overdue(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The write may have been applied: nobody knows how far it came."""
+    """A pipeline ends when a response is overdue, and its write is reported as ambiguous."""
     monkeypatch.setattr(pipeline_state, "GRACE_SECONDS", 0.0)
 
     async def run(ping: object) -> Any:
@@ -833,7 +833,7 @@ async def test_a_pipeline_ends_when_a_response_is_overdue(monkeypatch: pytest.Mo
 
 
 async def test_a_program_ends_without_closing_anything() -> None:
-    """No hang and no word on standard error, with both clients in use; and grpcio is not imported for it."""
+    """A program that closes neither client exits without hanging, without output on stderr and without importing grpcio."""
     program = """
 import asyncio, sys, raftcache
 from raftcache.errors import RaftCacheError
@@ -869,7 +869,7 @@ print("grpc" in sys.modules)
 
 
 async def test_an_async_client_that_nobody_closes_is_closed_by_its_loop() -> None:
-    """The node sees it hang up when `asyncio.run` is over."""
+    """The node sees the connection close when `asyncio.run` returns."""
     async with wire_node() as node:
 
         def program() -> None:

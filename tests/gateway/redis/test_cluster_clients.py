@@ -78,7 +78,7 @@ process.exit();
 
 @pytest.mark.skipif(not (WITH_IOREDIS / "node_modules").exists(), reason="NOT TESTED WITH IOREDIS: it is not installed")
 def test_ioredis_survives_the_loss_of_its_node(cluster: Cluster) -> None:
-    """With its defaults: commands in flight are answered, and a subscriber hears messages afterwards."""
+    """With the defaults of ioredis, commands in flight get replies and a subscriber receives later messages."""
     victim = cluster.leader_of(1)
     command = ["node", "--input-type=module", "-e", IOREDIS, str(port_of(victim)), str(victim.process.pid)]
     assert "1\n2\nnews hello\n" == subprocess.check_output(command, cwd=WITH_IOREDIS, text=True, timeout=120)

@@ -54,7 +54,7 @@ def test_a_read_sees_no_less_than_the_one_before_it() -> None:
 
 @pytest.mark.parametrize(("strict", "seen"), [(False, b"1"), (True, None)])
 def test_strict_order_holds_between_slots(strict: bool, seen: object) -> None:
-    """Without it, a flag may be seen before its data."""
+    """Strict order holds across slots; without it, a client may see a flag before its data."""
     servers = RedisServers(settings=replace(LONG_DEADLINE, strict_order=strict))
     wire = servers.connect()
     wire.call("SET session opened")
@@ -96,7 +96,7 @@ def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
 
 
 def test_puts_that_travel_together_keep_their_own_ttls_and_databases() -> None:
-    """Only those that are alike share an operation."""
+    """Only puts with the same TTL and database are merged into one operation."""
     wire = RedisServers().connect()
     wire.pipeline("SET a 1", "SET b 1 EX 900", "SET c 1 PX 500000", "SET d 1")
     assert [-1, 900, 500, -1] == wire.pipeline("TTL a", "TTL b", "TTL c", "TTL d")
@@ -129,7 +129,7 @@ def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
 
 
 def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
-    """The read among them had no effect, and says so."""
+    """Merged writes with an unknown outcome are not retried singly, and the read among them reports that it had no effect."""
     servers = RedisServers(settings=RedisSettings(deadline_ms=300))
     wire = servers.connect()
     servers.nodes.lose_answers = lambda call: b"INCR" in call.payload
@@ -157,7 +157,7 @@ def test_reads_of_a_slot_in_several_rounds_see_one_snapshot() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
 def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
-    """Requests come late, answers never, and leaders are cut off; each reply is the true length."""
+    """Each APPEND replies with the true length although requests are delayed, responses lost and leaders partitioned."""
     servers, dice = RedisServers(shards=2, settings=RedisSettings()), random.Random(seed)
     nodes, wires = servers.nodes, [servers.connect(node) for node in servers.nodes]
     sent: dict[Wire, list[tuple[str, bytes, int]]] = {wire: [] for wire in wires}
@@ -209,7 +209,7 @@ def test_a_command_on_many_slots_has_one_deadline() -> None:
 
 
 def test_watch_notices_a_lock_that_was_taken_and_released() -> None:
-    """Other keys do not count, nor what came before; a history that is too short does."""
+    """WATCH ignores other keys and earlier changes, but aborts if the history is too short to tell."""
     servers = RedisServers()
     wire, other = servers.connect(), servers.connect()
     for key, reply in (("lock", None), ("{lock}other", [0])):
@@ -339,7 +339,7 @@ def test_the_commands_of_a_client_that_has_gone_stay_under_the_memory_limit() ->
 
 
 def test_a_flood_of_empty_lines_takes_turns_with_others() -> None:
-    """They get no reply, so no limit on replies ends the turn."""
+    """Empty lines get no reply, so no limit on replies stops them; other clients are served all the same."""
     wire = RedisServers().connect()
     wire.connection.data_received(b"\n*0\r\n" * 1000 + b"PING\r\n")
     wire.connection.turn(1)

@@ -75,7 +75,7 @@ def test_strings_arrive_with_their_ttls_and_the_rest_is_named(both: Both) -> Non
 
 
 def test_an_import_goes_on_where_its_connection_broke(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The token fits no other import."""
+    """An interrupted import resumes from its token, and another import refuses that token."""
     both.old.mset({f"k{number}": number for number in range(600)})
     notes: list[str] = []
 
@@ -133,7 +133,7 @@ def test_keys_that_the_user_may_not_read_are_named(both: Both) -> None:
 
 
 def test_a_far_expiry_is_cut_like_a_long_ttl_at_the_redis_port(both: Both) -> None:
-    """Programs write 9999999999 for "never"."""
+    """An expiry such as 9999999999, which programs write for "never", is shortened as at the Redis port."""
     both.old.set("far", 1, exat=9_999_999_999)
     both.new.set("direct", 1, ex=9_999_999_999)
     assert "shortened 1 TTL to 100 years" in both.run("import", both.url)
@@ -141,7 +141,7 @@ def test_a_far_expiry_is_cut_like_a_long_ttl_at_the_redis_port(both: Both) -> No
 
 
 def test_errors_do_not_show_the_password(both: Both) -> None:
-    """Each has its exit code."""
+    """Each failure has its exit code, and no message contains the password."""
     url = both.url.replace("p%40ss", "secret")
     assert "secret" not in both.run("import", url, code=ExitCode.PERMISSION) + both.run(
         "import", url + "x", code=ExitCode.USAGE

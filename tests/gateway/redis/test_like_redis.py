@@ -209,20 +209,20 @@ def differences(redis: socket.socket, pipelines: list[list[Words]]) -> list[tupl
 
 
 def test_errors_of_commands_are_those_of_redis(redis: socket.socket) -> None:
-    """These are the mistakes that the random commands above do not make."""
+    """Mistakes that random commands do not make get the same errors as in Redis."""
     lines = [line.replace(" NAME", " " + "a" * 40) for line in FAILING_COMMANDS]
     pipelines = [[[word.encode() for word in shlex.split(each)] for each in line.split(";")] for line in lines]
     assert [] == differences(redis, pipelines)
 
 
 def test_errors_of_scripts_are_those_of_redis(redis: socket.socket) -> None:
-    """That includes their lines, and the errors of the libraries that are written in Lua here."""
+    """Script errors equal those of Redis, including line numbers and errors of the libraries written in Lua."""
     sources = [source.replace("\\N", "\n").encode() for source in FAILING_SCRIPTS]
     assert [] == differences(redis, [[[b"EVAL", source, b"1", b"s"]] for source in sources])
 
 
 def test_a_script_knows_what_redis_would_let_it_call(redis: socket.socket) -> None:
-    """This decides whether a call that fails undoes the script: only if Redis would have run it."""
+    """A script's commands are checked as in Redis, since a failed call undoes the script only if Redis would have run it."""
     ours = {name.decode().lower(): each for name, each in RedisServers(1).by_node.popitem()[1].table.commands.items()}
     with Redis(*redis.getpeername(), socket_timeout=None) as real:
         theirs = real.command()
@@ -233,7 +233,7 @@ def test_a_script_knows_what_redis_would_let_it_call(redis: socket.socket) -> No
 
 
 def test_patterns_match_what_they_match_in_redis(redis: socket.socket) -> None:
-    """Also malformed ones; and many stars take no time."""
+    """Patterns match as in Redis, also malformed ones, and a pattern with many stars stays cheap."""
     draw, letters = random.Random(0), b"aab-^]\\[*?*\n"
     names = {bytes(draw.choices(letters, k=draw.randint(1, 3))) for _ in range(300)}
     with Redis(*redis.getpeername(), socket_timeout=None) as real:
@@ -246,7 +246,7 @@ def test_patterns_match_what_they_match_in_redis(redis: socket.socket) -> None:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_subscribers_get_the_bytes_of_redis(redis: socket.socket, protocol: int) -> None:
-    """Confirmations, what a subscriber may send, and the messages of a second connection."""
+    """Confirmations, the commands allowed to a subscriber and published messages have the same bytes as in Redis."""
     servers = RedisServers()
     wire = servers.connect(servers.nodes[3])
     before = (

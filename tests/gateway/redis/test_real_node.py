@@ -10,7 +10,7 @@ from tests.framework.processes.ports import free_port
 
 
 def test_redis_py_works_with_its_defaults(tmp_path: Path) -> None:
-    """Its handshake, its pipeline, and its reading of INFO and COMMAND."""
+    """The handshake and pipeline of redis-py work, and it can parse INFO and COMMAND."""
     port = free_port()
     settings = {"listen.redis": f"127.0.0.1:{port}", "redis.deadline_ms": 120_000}
     with running(tmp_path, nodes=1, shards=2, settings=settings) as cluster:
@@ -25,7 +25,7 @@ def test_redis_py_works_with_its_defaults(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_real_node_runs_scripts(tmp_path: Path) -> None:
-    """The lock of redis-py, and messages larger than a socket's buffer."""
+    """The lock of redis-py works, and so do script messages that are larger than a socket buffer."""
     port, value = free_port(), bytes(range(256)) * 4000
     settings = {"listen.redis": f"127.0.0.1:{port}", "redis.deadline_ms": 120_000}
     with running(tmp_path, nodes=1, settings=settings) as cluster:

@@ -50,7 +50,7 @@ def test_watchers_of_a_removed_node_are_told_to_go_elsewhere(servers: RedisServe
     assert (Unavailable.reason, True, True) == (last.error.reason, "removed" in last.error.message, bool(last.position))
 
 
-def test_a_change_of_namespaces_is_answered_after_the_removal(servers: RedisServers) -> None:
+def test_a_change_of_namespaces_gets_a_response_after_the_removal(servers: RedisServers) -> None:
     """Otherwise the Redis server would wait for that response for ever, also after the node has joined again."""
     member, extra = servers.nodes
     servers.nodes.isolate(extra)

@@ -1,4 +1,4 @@
-"""What needs real sockets: the wrong port, TLS, floods, and a node that stops."""
+"""Tests of the Redis port that need real sockets: the wrong port, TLS, floods, and a node that stops."""
 
 import contextlib
 import fcntl
@@ -62,7 +62,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.mark.slow
 def test_each_port_says_which_it_is(cluster: Cluster) -> None:
-    """The line arrives although much is still unread."""
+    """A client at the wrong port is told which port it is, although much of its input is still unread."""
     with client_at(cluster.nodes[0].client_port) as client, pytest.raises(redis.RedisError, match=r"listen\.redis"):
         client.ping()
     with connect(cluster) as connection:
@@ -72,7 +72,7 @@ def test_each_port_says_which_it_is(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 def test_a_client_that_never_reads_is_evicted(cluster: Cluster) -> None:
-    """It asks for terabytes. Others are served, and the node's memory stays bounded."""
+    """A client that requests terabytes and never reads is evicted, while others are served and memory stays bounded."""
     node = cluster.nodes[0]
     with client_at(port_of(cluster)) as other, connect(cluster) as deaf:
         other.set("large", bytes(100_000))
@@ -87,7 +87,7 @@ def test_a_client_that_never_reads_is_evicted(cluster: Cluster) -> None:
 
 @pytest.mark.parametrize("count", [2_000, pytest.param(100_000, marks=pytest.mark.long)])
 def test_a_pipeline_is_sent_whole_before_a_reply_is_read(cluster: Cluster, count: int) -> None:
-    """And the client has closed its half by then. The long one's replies overflow every socket buffer."""
+    """A client may send a whole pipeline and half-close before it reads, even if the replies overflow the socket buffers."""
     value = b"%0300d"
     pairs = [([b"SET", b"p%d" % number, value % number], f"GET p{number}") for number in range(count // 2)]
     with connect(cluster) as connection:
@@ -113,7 +113,7 @@ def test_commands_in_the_socket_of_a_client_that_has_gone_are_run(cluster: Clust
 
 @pytest.mark.long
 def test_a_transaction_of_100_000_commands(cluster: Cluster) -> None:
-    """That is what redis-py makes of a pipeline."""
+    """A transaction of 100,000 commands works, since redis-py wraps a pipeline in one by default."""
     with connect(cluster) as connection:
         connection.sendall(packed("MULTI", *[f"INCR t{number}" for number in range(100_000)], "EXEC", "QUIT"))
         assert 100_000 == until_the_end(connection).count(b":1\r\n")
@@ -121,7 +121,7 @@ def test_a_transaction_of_100_000_commands(cluster: Cluster) -> None:
 
 @pytest.mark.long
 def test_10_000_connections_are_served_and_further_ones_told(cluster: Cluster) -> None:
-    """All write at once. One of the 10,000 is the harness's own."""
+    """10,000 connections, one of them the harness's own, write at once, and a further one gets an error."""
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     if files_max < 12_000:
         pytest.skip(f"NOT TRIED WITH 10,000 CONNECTIONS: a process may open {files_max} files")
@@ -138,8 +138,8 @@ def test_10_000_connections_are_served_and_further_ones_told(cluster: Cluster) -
 
 
 @pytest.mark.long
-def test_a_node_that_stops_answers_every_write_that_took_effect(tmp_path: Path) -> None:
-    """The client never pauses. It may repeat what got no reply."""
+def test_a_node_that_stops_replies_to_every_write_that_took_effect(tmp_path: Path) -> None:
+    """A client that writes without pause during a stop may safely repeat every write that got no reply."""
 
     def flood(connection: socket.socket) -> None:
         with contextlib.suppress(OSError):

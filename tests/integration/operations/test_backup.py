@@ -81,7 +81,7 @@ def before_each_part(monkeypatch: pytest.MonkeyPatch, act: Callable[[str], None]
 
 @pytest.mark.slow
 def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path: Path) -> None:
-    """With another number of shards. One shard holds all of a namespace that evicts, far beyond an even share."""
+    """A backup restores into another number of shards, even if one shard then holds all of a namespace that evicts."""
     command(old, "namespace", "create", "hot", "--max-keys", 100, "--evict", "lru", "--default-ttl", "1h")
     command(old, "cluster", "set", "read-leases", "on")
     with client(old) as rc, client(old, "hot") as hot:
@@ -125,7 +125,7 @@ def settings(cluster: Cluster) -> tuple[Any, ...]:
 def test_an_interrupted_save_goes_on_behind_its_last_part(
     old: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From the same copy. Before that, and once it is damaged, it is not restored."""
+    """An interrupted save resumes from the same copy, and an incomplete or damaged backup is not restored."""
     written: list[str] = []
 
     def fail_once(file: str) -> None:
@@ -149,7 +149,7 @@ def test_an_interrupted_save_goes_on_behind_its_last_part(
 def test_a_shard_whose_copy_is_gone_is_saved_from_its_start(
     old: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Parts of two copies do not fit together."""
+    """A shard whose copy is gone is saved from the start, since parts of two copies do not fit together."""
 
     def fail(file: str) -> None:
         if file.startswith("shard-0001-00002"):
@@ -167,7 +167,7 @@ def test_a_shard_whose_copy_is_gone_is_saved_from_its_start(
 
 
 def test_export_and_import_keep_bytes_and_ttls(old: Cluster) -> None:
-    """The namespace's default TTL is only for lines that say nothing."""
+    """Export and import keep bytes and TTLs, and the namespace's default TTL applies only to lines without one."""
     command(old, "namespace", "create", "copy", "--default-ttl", "1h")
     with client(old) as rc, client(old, "copy") as copy, rc.lease("x:leased", ttl=600) as lease:
         rc.batch(
@@ -196,7 +196,7 @@ def test_the_cluster_decides_which_imported_lines_have_expired(old: Cluster, mon
 
 @pytest.mark.interpreted
 def test_a_slow_reader_of_an_export_prolongs_no_ttl(old: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pipe takes an hour for each line."""
+    """An export keeps true expiry times although its reader takes an hour for each line."""
     with client(old) as rc:
         rc.batch([ops.put(f"slow:{{t}}{number}", b"", ttl=600) for number in range(2)])
     lines: list[str] = []
@@ -217,7 +217,7 @@ def test_a_slow_reader_of_an_export_prolongs_no_ttl(old: Cluster, monkeypatch: p
     ],
 )
 def test_import_names_the_line_that_is_wrong(old: Cluster, line: str) -> None:
-    """Empty lines count."""
+    """An import error names the line number, counting empty lines too."""
     assert "line 2: " in command(old, "import", stdin=f"\n{line}", code=ExitCode.FAILURE)
 
 
@@ -254,7 +254,7 @@ def test_a_save_under_load_outlives_the_node_that_it_reads(tmp_path: Path, monke
 
 @pytest.mark.long
 def test_one_reachable_node_relays_for_the_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As in front of containers, whose own addresses mean nothing outside."""
+    """A backup works through one reachable node, as with containers whose own addresses are unreachable."""
     with filled(tmp_path / "old", 3) as old:
         seen, leader = old.info(), old.leader_of(1)
         for node in seen.nodes:
@@ -267,7 +267,7 @@ def test_one_reachable_node_relays_for_the_others(tmp_path: Path, monkeypatch: p
 
 @pytest.mark.long
 def test_a_backup_goes_through_a_server_of_the_s3_protocol(old: Cluster, tmp_path: Path) -> None:
-    """By the variables that the documents name, with each command in a process of its own."""
+    """A backup is saved to and restored from an S3 server, using the documented variables and separate processes."""
     moto = pytest.importorskip("moto.server", reason="`make test-long` installs it")
     server = moto.ThreadedMotoServer("127.0.0.1", 0, verbose=False)
     server.start()

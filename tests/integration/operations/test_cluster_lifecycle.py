@@ -124,7 +124,7 @@ def go_through(cluster: Cluster, workers: Workers) -> None:
 
 @pytest.mark.long
 async def test_workers_see_no_error_while_a_cluster_grows_heals_shrinks_and_is_upgraded(tmp_path: Path) -> None:
-    """At the client's default timeout; an unknown outcome is an error too. Reads are linearizable, increments count once."""
+    """At the default timeout no request fails or has an unknown outcome, reads are linearizable, and increments count once."""
     with running(tmp_path, shards=8) as cluster:
         workers = Workers(cluster.endpoints)
         async with asyncio.TaskGroup() as tasks:

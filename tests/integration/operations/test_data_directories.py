@@ -35,7 +35,7 @@ def healthy(cluster: Cluster) -> bool:
 
 @pytest.mark.slow
 def test_nodes_that_all_moved_at_once_are_told_their_new_addresses(cluster: Cluster) -> None:
-    """No majority can say where anybody is: `node join` on any of them, for each of the others, is enough."""
+    """After all nodes have moved, running `node join` on one of them for each of the others reunites the cluster."""
     first, *others = cluster.nodes
     for node in cluster.nodes:
         node.stop()
@@ -72,7 +72,7 @@ def until_replaced(cluster: Cluster, node: Node, old: int) -> None:
 
 @pytest.mark.slow
 def test_node_that_is_put_back_from_a_copy_is_replaced(cluster: Cluster, tmp_path: Path) -> None:
-    """It ends, and `status` says why; started again, as a supervisor does, it is a new node that the others fill."""
+    """A node restored from a copy exits, `status` says why, and its next start makes it a new node that the others fill."""
     node = cluster.nodes[1]
     old = cluster.node_id(node)
     node.stop()
@@ -95,7 +95,7 @@ def test_node_that_is_put_back_from_a_copy_is_replaced(cluster: Cluster, tmp_pat
 
 @pytest.mark.slow
 def test_young_copy_is_refused_by_peers_that_were_killed_too(cluster: Cluster, tmp_path: Path) -> None:
-    """The copy lacks only the last writes of the same life, and all nodes are killed right after those."""
+    """The copy lacks only the last writes of the same boot, and all nodes are killed right after those."""
     node = cluster.nodes[1]
     wait_until(lambda: healthy(cluster), "the cluster to be healthy")
     old = cluster.node_id(node)
@@ -123,7 +123,7 @@ def test_young_copy_is_refused_by_peers_that_were_killed_too(cluster: Cluster, t
     "lost", ["log/hard_state.*", pytest.param("log", marks=pytest.mark.long), pytest.param("*", marks=pytest.mark.long)]
 )
 def test_node_that_lost_its_votes_is_replaced(cluster: Cluster, lost: str) -> None:
-    """Both copies of the hard state, the whole log, or the whole disk: one start is enough."""
+    """A node that lost both copies of its hard state, its log or its disk is replaced after one start."""
     node = cluster.nodes[2]
     old = cluster.node_id(node)
     node.kill()
@@ -135,7 +135,7 @@ def test_node_that_lost_its_votes_is_replaced(cluster: Cluster, lost: str) -> No
 
 @pytest.mark.long
 def test_clone_does_no_harm_to_its_original(cluster: Cluster) -> None:
-    """It ends, starts over and waits outside with its data, while the original stays the member that it was."""
+    """A clone exits, restarts outside the cluster and keeps its data, while the original stays a member."""
     original, clone = cluster.nodes[1], cluster.add_node()
     members = {each.node: each.peer_address for each in cluster.info().nodes}
     original.stop()
@@ -154,7 +154,7 @@ def test_clone_does_no_harm_to_its_original(cluster: Cluster) -> None:
 
 @pytest.mark.slow
 def test_single_node_waits_for_its_log(tmp_path: Path) -> None:
-    """Nobody could fill it again, and the log's volume may only be unmounted."""
+    """A single node without its log does not start afresh, since no peer could refill it and the volume may be unmounted."""
     with running(tmp_path, nodes=1, shards=1) as single:
         [node] = single.nodes
         old = single.node_id(node)

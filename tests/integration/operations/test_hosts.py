@@ -67,7 +67,7 @@ def counting(hosts: Hosts, routing: str) -> Iterator[None]:
 
 @pytest.mark.slow
 def test_a_supervisor_restarts_its_nodes_and_leaves_no_orphans(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One address makes a cluster of both. Only the supervisor speaks to systemd, and its admin port answers for all."""
+    """One address initialises both nodes; only the supervisor notifies systemd, and its admin port responds for all."""
     monkeypatch.setenv("NOTIFY_SOCKET", f"@raftcache-test-{os.getpid()}")
     with (
         closing(Hosts(tmp_path, processes=2, hosts=1, shards=1)) as hosts,
@@ -98,7 +98,7 @@ def test_a_supervisor_restarts_its_nodes_and_leaves_no_orphans(tmp_path: Path, m
 
 @long
 def test_a_node_that_cannot_start_holds_no_other_back(tmp_path: Path) -> None:
-    """It is tried again, ever more rarely. Only a host without any node gives up."""
+    """A node that cannot start is retried with backoff, and the host gives up only if it has no node at all."""
     with closing(Hosts(tmp_path, processes=2, hosts=1)) as hosts:
         (host,) = hosts.nodes
         with socket.create_server(("127.0.0.1", host.peer_port + 2 * PORT_STEP)):
@@ -116,7 +116,7 @@ def test_a_node_that_cannot_start_holds_no_other_back(tmp_path: Path) -> None:
 
 @long
 def test_a_host_stops_and_is_replaced_without_a_failed_request(tmp_path: Path) -> None:
-    """No shard has two replicas on it. Redis clients come in at the shared ports, and are told the nodes' own."""
+    """No shard has two replicas on one host, and Redis clients at the shared ports are told the nodes' own ports."""
     with closing(Hosts(tmp_path, processes=2, shards=6)) as hosts:
         hosts.start()
         host = hosts.nodes[0]
@@ -146,7 +146,7 @@ def test_a_host_stops_and_is_replaced_without_a_failed_request(tmp_path: Path) -
 @long
 @pytest.mark.parametrize("grpc_server", ["http2", "grpcio"])
 def test_a_single_node_becomes_several(tmp_path: Path, grpc_server: str) -> None:
-    """It keeps its data. A node is at the shared port only while it is a member, and is not left out by mistake."""
+    """A single node keeps its data when its host adds nodes, and a node listens on the shared port only as a member."""
     with closing(Hosts(tmp_path, processes=1, hosts=1, shards=2)) as hosts:
         (host,) = hosts.nodes
         target = ("--endpoint", host.address, "--timeout", "120s")

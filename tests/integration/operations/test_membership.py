@@ -60,7 +60,7 @@ def voters(cluster: Cluster, shard: int) -> set[int]:
 
 @pytest.mark.slow
 def test_grow_heal_and_shrink_under_load_loses_nothing(tmp_path: Path) -> None:
-    """3 nodes to 5, one killed and wiped and replaced by a new one, two removed, back to 3; writers never stop."""
+    """While writers run, the cluster grows from 3 to 5 nodes, replaces a wiped one and shrinks to 3, and loses no write."""
     settings = {"storage.log_bytes_per_checkpoint": "256KiB", "storage.trailing_log_bytes": "64KiB"}
     with running(tmp_path, nodes=3, shards=SHARDS, settings=settings) as cluster:
         first = {node.name: cluster.node_id(node) for node in cluster.nodes}

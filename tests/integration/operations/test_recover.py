@@ -69,7 +69,7 @@ def damage(disk: Path, pattern: str, data: bytes) -> None:
 
 
 def test_one_survivor_gives_all_that_it_has_and_promises_no_more(disks: list[Path]) -> None:
-    """Also its last write, which it may not know to be committed. Its files stay as they are."""
+    """Recovery from one survivor includes its last write, even if not known as committed, and changes none of its files."""
     before = {path: path.stat().st_mtime_ns for disk in disks for path in disk.rglob("*")}
     for disk, expected in ((disks[0], VALUES), (disks[2], VALUES[:EARLY])):
         values, missing = recovered(disk)
@@ -79,13 +79,13 @@ def test_one_survivor_gives_all_that_it_has_and_promises_no_more(disks: list[Pat
 
 
 def test_majority_proves_that_nothing_is_missing(disks: list[Path]) -> None:
-    """The state of the one that is behind, and the log of the other. Two copies of one node are no majority."""
+    """Recovery combines one node's state with the other's log, and two copies of one node do not count as a majority."""
     assert (VALUES, "") == recovered(disks[2], disks[0])
     assert "perhaps" in recovered(disks[2], shutil.copytree(disks[2], disks[2].with_name("twin")))[1]
 
 
 def test_logs_that_are_damaged_at_different_entries_fill_each_other(disks: list[Path]) -> None:
-    """Neither has an unbroken log, or the list of shards."""
+    """Two logs fill each other's damaged entries, although neither is whole or has the list of shards."""
     for disk in disks:
         (disk / "metadata.json").unlink()
     damage(disks[0], "log/*.wal", VALUES[2])
@@ -105,7 +105,7 @@ def test_entry_that_is_damaged_everywhere_ends_the_shard(disks: list[Path]) -> N
 
 
 def test_directory_that_forgot_gives_its_data_but_proves_nothing(disks: list[Path]) -> None:
-    """One without hard state, and a known copy that was quarantined."""
+    """A directory without hard state, or a quarantined copy, contributes its data but does not count toward a majority."""
     for path in disks[0].glob("log/hard_state.*"):
         path.unlink()
     BootHistory(OsDisk(), str(disks[1])).mark_stale("an old copy")
@@ -126,7 +126,7 @@ def test_state_is_enough_and_a_log_is_not(disks: list[Path]) -> None:
 
 
 def test_nothing_is_written_in_doubt(disks: list[Path], tmp_path: Path) -> None:
-    """In a dry run, without the cluster's id, from two clusters, or while a node runs."""
+    """No backup is written in a dry run, without the cluster id, from two clusters, or while a node runs."""
     to = ("--to", tmp_path / "backup")
     assert ExitCode.OK == run(disks[0], *to, "--dry-run").exit_code
     assert ExitCode.PRECONDITION == run(disks[0], *to, typed="yes").exit_code
@@ -140,6 +140,6 @@ def test_nothing_is_written_in_doubt(disks: list[Path], tmp_path: Path) -> None:
 
 
 def test_log_of_another_node_costs_only_that_log(disks: list[Path]) -> None:
-    """Files get mixed up when they are copied to one machine."""
+    """A log that belongs to another node, as after a mix-up in copying, is ignored and the rest is used."""
     shutil.copytree(disks[0] / "log", disks[2] / "log", dirs_exist_ok=True)
     assert VALUES[:EARLY] == recovered(disks[2])[0]

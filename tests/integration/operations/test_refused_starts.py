@@ -161,7 +161,7 @@ def outcome(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outcome]:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CASES)
 def test_node_that_cannot_start_says_why_and_what_to_do(outcome: Outcome, name: str) -> None:
-    """A status that a supervisor understands, one sentence for a person, and nothing that looks like a crash."""
+    """A refused start has an exit status for supervisors, one sentence for people, and no traceback."""
     node, case = outcome.nodes[name], CASES[name]
     said = node.tail(1000)
     assert case.status == node.exit_status, said
@@ -180,8 +180,8 @@ def test_files_of_somebody_else_are_left_alone(outcome: Outcome) -> None:
 
 
 @pytest.mark.slow
-def test_neighbour_is_none_the_worse(outcome: Outcome) -> None:
-    """Whoever holds a directory and its ports goes on, whatever is tried beside it."""
+def test_running_neighbour_is_not_disturbed(outcome: Outcome) -> None:
+    """The node that holds the directory and the ports keeps running through all refused starts."""
     assert outcome.neighbour.running
     status, _ = outcome.neighbour.http("/readyz")
     assert 200 == status

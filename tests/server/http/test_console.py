@@ -64,8 +64,8 @@ def test_only_addresses_and_known_names_are_served() -> None:
         ("always", "a.crt", True, True),
     ],
 )
-def test_who_sees_names_of_keys(key_names: str, certificate: str, local: bool, others: bool) -> None:
-    """A proxy on the node's machine does not make its callers local."""
+def test_key_names_are_shown_only_to_permitted_callers(key_names: str, certificate: str, local: bool, others: bool) -> None:
+    """Only permitted callers see key names, and a proxy on the node's machine does not make its callers local."""
     access = ConsoleAccess(
         Config(tls=settings.TlsSection(client_cert=certificate), console=settings.ConsoleSection(key_names=key_names))
     )
@@ -125,7 +125,7 @@ def test_a_node_says_why_it_has_no_document() -> None:
 
 
 async def test_viewers_share_one_document() -> None:
-    """A crowd costs the cluster as much as one viewer."""
+    """Concurrent viewers share one document, so many cost the cluster as much as one."""
     clock, make = Mock(), AsyncMock(return_value={})
     shared = CachedResponse(clock, make)
     for now_ns, made in ((0, 1), (CACHE_NS - 1, 1), (CACHE_NS, 2)):
@@ -136,7 +136,7 @@ async def test_viewers_share_one_document() -> None:
 
 @pytest.mark.interpreted
 def test_few_samples_find_the_hot_keys_among_many() -> None:
-    """Also inside batches, and in a strictly periodic load."""
+    """Sampling finds the hot keys, also inside batches and in a strictly periodic load."""
     sampler = KeySampler(Mock(), Random(1))
     for batch in range(2000):
         keys = [b"hot"] * 25 + [b"%d.%d" % (batch, at) for at in range(70)] + [b"warm"] * 5
@@ -146,11 +146,11 @@ def test_few_samples_find_the_hot_keys_among_many() -> None:
 
 
 def test_percentiles_lie_within_their_buckets() -> None:
-    """Beyond the last bound they are that bound."""
+    """A percentile lies within its bucket, and beyond the last bound it equals that bound."""
     counts = ([0, 0, 0], [4, 0, 0], [1, 2, 1], [0, 0, 1])
     assert [None, 500, 1500, 2000] == [percentile_ms((1, 2), each, 50) for each in counts]
 
 
 def test_a_key_cannot_disguise_itself() -> None:
-    """Neither by reversing the text, nor by looking like an escape."""
+    """A displayed key can neither reverse the text direction nor imitate an escape sequence."""
     assert r"é\xe2\x80\xae\x0a\x5cxff\xff" == printable("é\u202e\n\\xff".encode() + b"\xff")

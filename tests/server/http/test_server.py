@@ -100,7 +100,7 @@ async def running(*, connections_max: int = 64, metrics: bytes = b"up 1\n") -> A
 
 
 async def test_pipelined_scrapes_get_one_response_in_each_turn() -> None:
-    """However many requests several connections send at once, one event-loop iteration renders the metrics once, and all get a response."""
+    """One event-loop iteration renders the metrics once, however many requests are pipelined, and all get a response."""
     clock, loop = ManualClock(), asyncio.get_running_loop()
     turn, turns_of_scrapes = 0, []
 
@@ -142,7 +142,7 @@ async def exchange(data: bytes) -> tuple[int, dict[str, str], bytes]:
 
 
 async def test_all_four_pages_are_served_on_one_connection() -> None:
-    """Keep-alive is HTTP/1.1's default."""
+    """One keep-alive connection serves all four pages."""
     async with running() as port:
         client = await port.open()
         status, headers, body = await client.get("/metrics", headers="Accept: application/openmetrics-text\r\n")
@@ -180,7 +180,7 @@ async def test_head_is_served_without_a_body() -> None:
 
 
 async def test_an_unknown_path_is_404_and_tells_the_known_ones() -> None:
-    """The connection can be used further."""
+    """An unknown path gets 404 with the known paths, and the connection stays open."""
     async with running() as port:
         client = await port.open()
         status, headers, body = await client.get("/debug/../../etc/passwd")
@@ -191,7 +191,7 @@ async def test_an_unknown_path_is_404_and_tells_the_known_ones() -> None:
 
 @pytest.mark.parametrize("method", ["POST", "PUT", "DELETE", "OPTIONS", "TRACE", "BREW"])
 async def test_other_methods_are_405_and_end_the_connection(method: str) -> None:
-    """What would follow might be a body that looks like a request."""
+    """Other methods get 405 and close the connection, since their body might look like a request."""
     status, headers, _ = await exchange(f"{method} /metrics HTTP/1.1\r\nHost: x\r\n\r\n".encode())
     assert (405, "get, head", "close") == (status, headers["allow"], headers["connection"])
 
@@ -218,7 +218,7 @@ async def test_other_methods_are_405_and_end_the_connection(method: str) -> None
         (b"GET /livez HTTP/1.1\r\nHost: x\r\n" + b"A: b\r\n" * 2000, 431),
     ],
 )
-async def test_what_is_no_proper_request_is_refused_and_ends_the_connection(data: bytes, expected: int) -> None:
+async def test_a_malformed_request_is_refused_and_ends_the_connection(data: bytes, expected: int) -> None:
     """Requests are read strictly: what two readers could understand differently is refused."""
     status, headers, _ = await exchange(data)
     assert (expected, "close") == (status, headers["connection"])
@@ -236,13 +236,13 @@ async def test_what_is_no_proper_request_is_refused_and_ends_the_connection(data
     ],
 )
 async def test_odd_but_valid_requests_are_served(data: bytes, connection: str) -> None:
-    """HTTP/1.0, an empty line before, a target with its scheme."""
+    """HTTP/1.0, a leading empty line and an absolute URL as the target are all served."""
     status, headers, body = await exchange(data)
     assert (200, connection, b"ok\n") == (status, headers["connection"], body)
 
 
 async def test_a_request_may_arrive_byte_by_byte_and_many_at_once() -> None:
-    """Packets mean nothing to HTTP."""
+    """Requests are parsed correctly however their bytes are split into packets."""
     async with running() as port:
         client = await port.open()
         for byte in b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n":
@@ -268,7 +268,7 @@ async def test_a_client_that_only_half_closes_gets_its_response() -> None:
 
 
 async def test_a_slow_request_is_cut_however_steadily_it_drips(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its time runs from its first byte, not from its latest."""
+    """The timeout of a request runs from its first byte, not from its latest."""
     monkeypatch.setattr(admin_http, "HEAD_SECONDS_MAX", 0.05)
     async with running() as port:
         client = await port.open()
@@ -290,7 +290,7 @@ async def test_a_slow_request_is_cut_however_steadily_it_drips(monkeypatch: pyte
 
 @pytest.mark.parametrize("limit", ["HEAD_SECONDS_MAX", "IDLE_SECONDS_MAX"])
 async def test_a_silent_connection_is_cut(monkeypatch: pytest.MonkeyPatch, limit: str) -> None:
-    """Before its first request as well as between two."""
+    """An idle connection is closed, before its first request as well as between two."""
     monkeypatch.setattr(admin_http, limit, 0.02)
     async with running() as port:
         client = await port.open()
@@ -364,8 +364,8 @@ async def test_stopping_cuts_what_is_open() -> None:
         ).map(b"".join),
     )
 )
-def test_no_bytes_are_more_than_a_request_or_a_refusal(head: bytes) -> None:
-    """The parser raises nothing but its own refusal."""
+def test_the_parser_raises_only_its_own_error(head: bytes) -> None:
+    """For any bytes, the parser returns a request or raises its own refusal."""
     statuses = []
     try:
         assert _parse_request(head).path.startswith(b"/")

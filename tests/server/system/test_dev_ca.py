@@ -24,7 +24,7 @@ def usages(certificate: x509.Certificate) -> set[x509.ObjectIdentifier]:
 
 
 def test_node_certificate_serves_and_dials_under_all_its_names(tmp_path: Path) -> None:
-    """Names and addresses that were asked for, the loopback ones besides, each once."""
+    """A node certificate works for server and client, and lists each requested and loopback name once."""
     create_authority(tmp_path, now=NOW)
     issued = issue_node(tmp_path, "n1", hosts=["n1.example", "10.0.0.1", "localhost"], now=NOW)
     certificate = load(issued.certificate)
@@ -36,7 +36,7 @@ def test_node_certificate_serves_and_dials_under_all_its_names(tmp_path: Path) -
 
 
 def test_client_certificate_only_dials(tmp_path: Path) -> None:
-    """It lacks what the peer port asks for."""
+    """A client certificate lacks the usage that the peer port requires."""
     create_authority(tmp_path, now=NOW)
     assert usages(load(issue_client(tmp_path, "tool", now=NOW).certificate)) == {ExtendedKeyUsageOID.CLIENT_AUTH}
 
@@ -52,7 +52,7 @@ def test_certificates_are_of_the_authority(tmp_path: Path) -> None:
 
 
 def test_validity_begins_a_little_earlier_and_never_outlives_the_authority(tmp_path: Path) -> None:
-    """Clocks differ; and an authority's end is its certificates' end."""
+    """A certificate is backdated a little, for clock skew, and expires no later than its authority."""
     authority = load(create_authority(tmp_path, days=30, now=NOW).certificate)
     issued = issue_node(tmp_path, "n1", days=365, now=NOW)
     certificate = load(issued.certificate)
@@ -62,7 +62,7 @@ def test_validity_begins_a_little_earlier_and_never_outlives_the_authority(tmp_p
 
 
 def test_files_are_for_their_owner_only(tmp_path: Path) -> None:
-    """Modes 0600 and 0700, and no temporary file is left."""
+    """Files have mode 0600 and directories 0700, and no temporary file is left."""
     directory = tmp_path / "new" / "certs"
     create_authority(directory, now=NOW)
     issue_node(directory, "n1", now=NOW)
@@ -91,7 +91,7 @@ def test_nothing_is_overwritten_unless_forced(tmp_path: Path) -> None:
 
 
 def test_leftover_key_alone_is_not_overwritten(tmp_path: Path) -> None:
-    """Half of a pair may be the half that matters."""
+    """A key without its certificate is not overwritten either."""
     create_authority(tmp_path, now=NOW)
     (tmp_path / "ca.crt").unlink()
     with pytest.raises(ConfigError, match=r"ca\.key exist already"):
@@ -99,13 +99,13 @@ def test_leftover_key_alone_is_not_overwritten(tmp_path: Path) -> None:
 
 
 def test_authority_comes_first(tmp_path: Path) -> None:
-    """The message says how to make one."""
+    """Issuing without an authority fails with a message that says how to create one."""
     with pytest.raises(ConfigError, match=r"ca\.crt does not exist; make the authority first: `raftcache certs ca`"):
         issue_node(tmp_path, "n1", now=NOW)
 
 
 def test_damaged_authority_is_refused(tmp_path: Path) -> None:
-    """A key that is not the certificate's, or no key at all."""
+    """An authority whose key is unreadable or does not match its certificate is refused."""
     create_authority(tmp_path, now=NOW)
     other = create_authority(tmp_path / "other", now=NOW)
     (tmp_path / "ca.key").write_bytes(other.key.read_bytes())
@@ -117,7 +117,7 @@ def test_damaged_authority_is_refused(tmp_path: Path) -> None:
 
 
 def test_expired_authority_issues_nothing(tmp_path: Path) -> None:
-    """A certificate that is dead at birth helps nobody."""
+    """An expired authority refuses to issue certificates, which would be invalid from the start."""
     create_authority(tmp_path, days=1, now=NOW)
     with pytest.raises(ConfigError, match=r"expired at 2026-01-03; begin a new authority"):
         issue_node(tmp_path, "n1", now=NOW + timedelta(days=2))
@@ -125,7 +125,7 @@ def test_expired_authority_issues_nothing(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["", "../n1", "a/b", "a b", ".hidden", "ü", "x" * 64])
 def test_name_must_be_a_plain_word(tmp_path: Path, name: str) -> None:
-    """It becomes a file name and a common name (at most 64 characters, X.520)."""
+    """A name must suit a file name and a common name, which has at most 64 characters (X.520)."""
     create_authority(tmp_path, now=NOW)
     with pytest.raises(ConfigError, match="is not a valid name for a certificate"):
         issue_node(tmp_path, name, now=NOW)
@@ -133,7 +133,7 @@ def test_name_must_be_a_plain_word(tmp_path: Path, name: str) -> None:
 
 @pytest.mark.parametrize("host", ["", "n1:7401", "http://n1", "[::1]", "a b"])
 def test_host_must_be_a_name_or_an_address(tmp_path: Path, host: str) -> None:
-    """Ports and URLs are the usual slips."""
+    """A host with a port, or a URL, is refused."""
     create_authority(tmp_path, now=NOW)
     with pytest.raises(ConfigError, match="neither a host name nor an IP address"):
         issue_node(tmp_path, "n1", hosts=[host], now=NOW)
@@ -141,7 +141,7 @@ def test_host_must_be_a_name_or_an_address(tmp_path: Path, host: str) -> None:
 
 
 def test_directory_that_cannot_be_written_is_named(tmp_path: Path) -> None:
-    """A file stands where the directory should be."""
+    """If a file is in the place of the output directory, the error names it."""
     (tmp_path / "certs").write_bytes(b"")
     with pytest.raises(ConfigError, match="certs cannot be written"):
         create_authority(tmp_path / "certs", now=NOW)

@@ -10,8 +10,8 @@ from raftcache.server.system.interpreter import require_assertions
 PROGRAM = "from raftcache.server.system.interpreter import require_assertions; require_assertions()"
 
 
-def test_with_assertions_nothing_is_said() -> None:
-    """The tests themselves run with them."""
+def test_an_interpreter_with_assertions_is_accepted() -> None:
+    """The check passes silently in an interpreter that runs assertions."""
     require_assertions()
 
 

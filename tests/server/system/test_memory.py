@@ -50,7 +50,7 @@ LAYOUTS = {
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_limit_is_the_least_of_setting_and_cgroups(tmp_path: Path, layout: str) -> None:
-    """Mapped files do not count."""
+    """The limit is the smallest of the setting and the cgroups' limits, and mapped files do not count as used."""
     files = process(tmp_path, *LAYOUTS[layout])
     memories = [MemoryMonitor(setting, ManualClock(), files) for setting in (0, GIB, 256 * MIB)]
     found = [(each.limit_bytes // MIB, each.free_bytes() // MIB) for each in memories]
@@ -59,7 +59,7 @@ def test_limit_is_the_least_of_setting_and_cgroups(tmp_path: Path, layout: str) 
 
 @pytest.mark.parametrize(("layout", "taken"), [("2, container", "anon"), ("1, container", "total_rss")])
 def test_neighbours_count_and_the_page_cache_does_not(tmp_path: Path, layout: str, taken: str) -> None:
-    """Within a second."""
+    """Other processes in the cgroup count as used memory within a second, and the page cache does not."""
     clock = ManualClock()
     memory = MemoryMonitor(0, clock, process(tmp_path, *LAYOUTS[layout]))
     (tmp_path / "mount/memory.stat").write_text(f"{taken} {250 * MIB}\nfile {50 * MIB}\ntotal_cache {50 * MIB}\n")
@@ -68,12 +68,12 @@ def test_neighbours_count_and_the_page_cache_does_not(tmp_path: Path, layout: st
 
 
 def test_files_that_are_missing_set_no_limit(tmp_path: Path) -> None:
-    """A sandbox may hide them."""
+    """Missing cgroup files, as in a sandbox, mean that there is no limit."""
     assert 256 * MIB == MemoryMonitor(256 * MIB, ManualClock(), tmp_path).free_bytes()
 
 
 def test_shortage_of_descriptors_lifts_no_limit(tmp_path: Path) -> None:
-    """A flood of connections takes both descriptors and memory."""
+    """The limit holds while the cgroup files cannot be opened, since a connection flood takes descriptors and memory."""
     clock = ManualClock()
     memory = MemoryMonitor(0, clock, process(tmp_path, *LAYOUTS["2, container"]))
     clock.advance_ns(NS_PER_SECOND)
@@ -83,7 +83,7 @@ def test_shortage_of_descriptors_lifts_no_limit(tmp_path: Path) -> None:
 
 
 def test_allocations_of_this_process_are_seen() -> None:
-    """With the kernel's own files."""
+    """The kernel's real files show an allocation by this process."""
     memory = MemoryMonitor(0, ManualClock())
     before = memory.free_bytes()
     with mmap.mmap(-1, 64 * MIB, flags=mmap.MAP_PRIVATE | mmap.MAP_POPULATE):
@@ -91,7 +91,7 @@ def test_allocations_of_this_process_are_seen() -> None:
 
 
 def test_only_defaults_shrink_and_the_rules_still_hold() -> None:
-    """From 4 GiB on nothing does."""
+    """With little memory only default settings shrink, and they stay valid; from 4 GiB on none shrinks."""
     assert load(flags={"limits.memory_bytes_max": 4 * GIB}) == fit_to_memory(Config(), 4 * GIB)
     small = fit_to_memory(load(flags={"storage.memtable_bytes": 40 * MIB}), 256 * MIB)
     assert (40 * MIB, 16 * MIB) == (small.storage.memtable_bytes, small.limits.in_flight_bytes_max)

@@ -1,4 +1,4 @@
-"""How many files a process may open, and whose they are."""
+"""The limit on open files, and how it is divided between clients and the node."""
 
 import resource
 
@@ -16,7 +16,7 @@ from raftcache.transport.local_node import PeerSettings
     ("hard", "expected"), [(1024, 1024), (524_288, 524_288), (resource.RLIM_INFINITY, 1 << 30)], ids=str
 )
 def test_the_limit_is_raised_as_far_as_it_may(monkeypatch: pytest.MonkeyPatch, hard: int, expected: int) -> None:
-    """1,024 is what a login shell or a supervisor gives; more is there for who asks."""
+    """The soft limit on open files, often 1,024, is raised as far as allowed."""
     limits = (1024, hard)
 
     def set_limits(_: int, asked: tuple[int, int]) -> None:
@@ -30,7 +30,7 @@ def test_the_limit_is_raised_as_far_as_it_may(monkeypatch: pytest.MonkeyPatch, h
 
 
 def test_clients_leave_files_for_the_node_other_nodes_and_probes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """At their limits all together; of few files clients get half, also beside many shards."""
+    """Clients at their limit leave files for the node, its peers and probes, and get half if files are scarce."""
     used = 24
     monkeypatch.setattr("os.open", lambda *_: used)
     monkeypatch.setattr("os.close", lambda _: None)
@@ -40,7 +40,7 @@ def test_clients_leave_files_for_the_node_other_nodes_and_probes(monkeypatch: py
 
 
 def test_connections_of_others_are_counted() -> None:
-    """What is kept for them is the sum of their own limits."""
+    """The files reserved for other connections are the sum of those connections' limits."""
     handshakes = listener.TLS_HANDSHAKES_MAX + inbound.TLS_HANDSHAKES_MAX
     tls_files = 2 * handshakes + 2 * tls_server.WAITING_MAX
     assert PeerSettings().accepted_max + server.CONNECTIONS_MAX + tls_files == open_files.PEER_AND_ADMIN_FILES_MAX

@@ -22,8 +22,8 @@ def planned(data: Path, processes: object, *, cores: int = 8, memory_bytes: int 
     return plan_host(load(flags=flags), cores=cores, memory_bytes=memory_bytes)
 
 
-def test_nodes_get_their_own_places_and_a_share_of_the_limits(tmp_path: Path) -> None:
-    """The first keeps the directory and the peer address of a single node, and speaks for the others."""
+def test_nodes_get_their_own_paths_and_ports_and_a_share_of_the_limits(tmp_path: Path) -> None:
+    """The first node keeps the data directory and peer address of a single node, and represents the others."""
     host = planned(tmp_path, 2, advertise_peer="h:9001", advertise_client="[::1]:9000")
     first, second = (hosted.config() for hosted in hosted_nodes(host))
     assert ("h.1", str(tmp_path), "h:9001") == (first.node.name, first.node.data_dir, first.listen.advertise_peer)
@@ -50,14 +50,14 @@ def test_nodes_get_their_own_places_and_a_share_of_the_limits(tmp_path: Path) ->
         (2, {"redis": "127.0.0.1:7421"}, "both listen.redis of the host and listen.peer of node 2"),
     ],
 )
-def test_what_cannot_work_is_refused(tmp_path: Path, processes: object, listen: dict[str, str], why: str) -> None:
-    """Before any process starts."""
+def test_an_impossible_layout_is_refused(tmp_path: Path, processes: object, listen: dict[str, str], why: str) -> None:
+    """A layout that cannot work is refused before any process starts."""
     with pytest.raises(ConfigError, match=why):
         planned(tmp_path, processes, memory_bytes=2 * GIB, **listen)
 
 
 def test_auto_leaves_memory_for_large_memtables(tmp_path: Path) -> None:
-    """It must not choose a number that is refused; who chooses one learns why."""
+    """`auto` never chooses a count that would be refused for lack of memory, and an explicit count gets the reason."""
     flags = {"node.data_dir": str(tmp_path), "storage.memtable_bytes": "512MiB"}
     assert (
         "8" == plan_host(load(flags=flags | {"node.processes": "auto"}), cores=16, memory_bytes=16 * GIB).node.processes
@@ -87,13 +87,13 @@ def test_a_host_label_is_kept(tmp_path: Path) -> None:
 
 
 def test_a_log_without_identity_counts_as_a_member(tmp_path: Path) -> None:
-    """Damage must not make a node vanish in silence."""
+    """A node with a log but no identity file counts as a member, so that damage does not drop it silently."""
     (tmp_path / "nodes/2/log").mkdir(parents=True)
     assert "2" == planned(tmp_path, "auto", cores=1).node.processes
 
 
 def test_a_directory_of_somebody_else_is_refused(tmp_path: Path) -> None:
-    """Be it another supervisor, or another program."""
+    """A directory of another supervisor or another program is refused."""
     lock = lock_host(OsDisk(), f"{tmp_path}/data", 7)
     with pytest.raises(DataDirectoryInUse, match="id 7"):
         lock_host(OsDisk(), f"{tmp_path}/data", 8)
@@ -115,7 +115,7 @@ def test_a_directory_of_somebody_else_is_refused(tmp_path: Path) -> None:
 def test_cores_follow_the_quota(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], cores: int
 ) -> None:
-    """Of the cgroup and of those above it, in both versions."""
+    """The core count follows the CPU quota of the cgroup and its ancestors, in cgroup v1 and v2."""
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(64)))
     mounts = f"1 1 0:1 / {tmp_path}/1 rw - cgroup cgroup rw,cpu,cpuacct\n2 1 0:2 / {tmp_path}/2 rw - cgroup2 cgroup2 rw"
     for name, text in (files | {"cgroup": "3:cpu,cpuacct:/pod\n0::/pod", "mountinfo": mounts}).items():

@@ -1,4 +1,4 @@
-"""Renewed certificates are taken up while a node runs, useless ones are not, and what ends soon is said in time."""
+"""A running node loads renewed certificates, ignores unusable ones, and warns before they expire."""
 
 import asyncio
 from datetime import timedelta
@@ -88,8 +88,8 @@ async def test_files_are_read_when_asked_though_they_are_the_same(directory: Pat
     watched.certificates.stop()
 
 
-async def test_an_end_that_comes_near_is_said_again(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node runs for months: checking only at its start is not enough."""
+async def test_an_approaching_expiry_is_reported_while_the_node_runs(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Expiry is checked repeatedly and not only at the start, because a node runs for months."""
     monkeypatch.setattr(tls_reload, "POLLS_PER_REMINDER", 2)
     watched = Watched(directory)
     watched.certificates._clock = ManualClock(wall_ms=SystemClock().wall_ms() + 45 * DAY_MS)
@@ -101,8 +101,8 @@ async def test_an_end_that_comes_near_is_said_again(directory: Path, monkeypatch
 @pytest.mark.parametrize(
     ("days", "words"), [(0, ""), (39, ""), (41, "expires in 8 days"), (49.5, "expires today"), (51, "has expired")]
 )
-def test_operators_hear_of_an_end_weeks_before(directory: Path, days: float, words: str) -> None:
-    """In the last fifth of a certificate's life, with its file, and once though both ports show it."""
+def test_operators_are_warned_weeks_before_an_expiry(directory: Path, days: float, words: str) -> None:
+    """In the last fifth of a certificate's validity, one warning names its file, although both ports use it."""
     clock = ManualClock(wall_ms=SystemClock().wall_ms() + int(days * DAY_MS))
     notices = CertificateReloader(settings(directory), clock).notices()
     found = notices["problems" if words == "has expired" else "notices"]
@@ -112,8 +112,8 @@ def test_operators_hear_of_an_end_weeks_before(directory: Path, days: float, wor
         assert str(directory / "node-n.crt") in notice
 
 
-def test_an_authority_that_ends_first_is_what_counts(directory: Path) -> None:
-    """Certificates end with it at the latest: to renew them alone does not help."""
+def test_an_authority_that_expires_first_is_what_counts(directory: Path) -> None:
+    """The authority's expiry is reported if it comes first, since renewing the certificate alone would not help."""
     create_authority(directory, days=20, force=True)
     issue_node(directory, "n", days=50, force=True)
     expiries = CertificateReloader(settings(directory), SystemClock()).expiries

@@ -1,4 +1,4 @@
-"""The admin service translates, and nothing else."""
+"""The gRPC admin service only translates between protobuf messages and `ClusterAdmin`."""
 
 import pytest
 from google.protobuf.message import Message
@@ -83,7 +83,7 @@ async def test_the_cluster_is_described() -> None:
         ("LocateKey", admin_pb2.LocateKeyRequest(key=b"foo"), ("locate", b"foo")),
     ],
 )
-async def test_calls_are_handed_on(method: str, request_: Message, asked: tuple[object, ...]) -> None:
+async def test_calls_are_passed_to_cluster_admin(method: str, request_: Message, asked: tuple[object, ...]) -> None:
     """Every field of a request arrives at `ClusterAdmin`."""
     administration = MemoryAdministration()
     assert isinstance(await answer(administration, method, request_), bytes)
@@ -91,7 +91,7 @@ async def test_calls_are_handed_on(method: str, request_: Message, asked: tuple[
 
 
 async def test_a_refused_change_says_why() -> None:
-    """What `ClusterAdmin` raises is the call's status."""
+    """An error that `ClusterAdmin` raises becomes the status of the call."""
     administration = MemoryAdministration()
     administration.error = PreconditionFailed("quorum would be lost", metadata={"failure_tolerance": "0"})
     refusal = await answer(administration, "RemoveNode", admin_pb2.RemoveNodeRequest(node=1))

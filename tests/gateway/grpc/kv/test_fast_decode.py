@@ -1,4 +1,4 @@
-"""What is decoded by hand means what protobuf reads, and everything else is left to it."""
+"""The hand-written decoder reads the same as protobuf, and leaves every message that it does not know to protobuf."""
 
 import pytest
 from hypothesis import given
@@ -31,7 +31,7 @@ def batch_of(puts: list[kv_pb2.PutRequest]) -> bytes:
 
 @given(KEYS, VALUES, st.none() | STAMPS)
 def test_a_put_is_read_as_it_was_written(key: bytes, value: bytes, stamp: SessionStamp | None) -> None:
-    """With and without a stamp, whatever its numbers."""
+    """A put is decoded correctly with and without a session stamp, whatever the stamp's numbers are."""
     for ttl_ms in (0, 60_000) if value else (0,):
         assert (key, value, ttl_ms, stamp) == fast_decode_put(message_of(key, value, ttl_ms, stamp).SerializeToString())
 
@@ -39,7 +39,7 @@ def test_a_put_is_read_as_it_was_written(key: bytes, value: bytes, stamp: Sessio
 @pytest.mark.slow
 @given(st.lists(st.tuples(SIZES, SIZES | st.just(0), st.binary(min_size=1, max_size=4)), min_size=1), st.data())
 def test_a_batch_is_read_as_it_was_written(sizes: list[tuple[int, int, bytes]], data: st.DataObject) -> None:
-    """Puts of one size follow each other, and others."""
+    """A batch is decoded correctly whether its puts have equal or different sizes."""
     keys = [(fill * key)[:key] for key, _, fill in sizes]
     values = [(fill * value)[:value] for _, value, fill in sizes]
     stamps = data.draw(st.just([]) | st.lists(STAMPS, min_size=len(sizes), max_size=len(sizes)))
@@ -58,7 +58,7 @@ def test_a_batch_is_read_as_it_was_written(sizes: list[tuple[int, int, bytes]], 
 
 @given(st.lists(st.builds(message_of, KEYS, VALUES, TTLS, st.none() | STAMPS), min_size=1, max_size=4), st.data())
 def test_other_bytes_are_never_misread(puts: list[kv_pb2.PutRequest], data: st.DataObject) -> None:
-    """Whatever is changed, cut or added: None, or what protobuf reads."""
+    """For changed, truncated or extended bytes the decoder returns None or what protobuf reads."""
     sent = bytearray(batch_of(puts))
     at = data.draw(st.integers(0, len(sent) - 1))
     change = data.draw(st.integers(0, 2))
@@ -102,7 +102,7 @@ def test_a_batch_that_begins_with_any_byte_is_read_to_its_end(before: bytes) -> 
 
 @given(KEYS, st.integers(0, 3))
 def test_a_get_is_read_as_it_was_written(key: bytes, consistency: int) -> None:
-    """Any other field leaves it to protobuf."""
+    """A plain get is decoded by hand, and a get with any other field is left to protobuf."""
     message = kv_pb2.GetRequest(key=key, consistency=consistency)  # type: ignore[arg-type]
     assert (None if consistency else key) == fast_decode_get(message.SerializeToString())
     assert fast_decode_get(message.SerializeToString()[:-1]) is None

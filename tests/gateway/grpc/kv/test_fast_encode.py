@@ -1,4 +1,4 @@
-"""What is put together by hand is what protobuf writes, to the byte."""
+"""The hand-written encoder produces exactly the bytes that protobuf produces."""
 
 import pytest
 from hypothesis import example, given
@@ -59,7 +59,7 @@ def by_the_library(operation: Operation, reply: Reply, hint: LeaderHint | None) 
 def test_a_reply_is_what_the_library_writes(
     drawn: tuple[tuple[Operation, GetResult | WriteResult], int, int, int, LeaderHint | None],
 ) -> None:
-    """Every field, absent ones too, and every length of a number."""
+    """A reply is encoded as protobuf does it, for present and absent fields and for every varint length."""
     (operation, result), shard, index, age_ms, hint = drawn
     reply = Reply(None, result, ShardId(shard), Index(index), age_ms)
     assert by_the_library(operation, reply, hint) == fast_encode_response(operation, reply, lambda _: hint)
@@ -77,7 +77,7 @@ def test_a_reply_is_what_the_library_writes(
 def test_results_of_a_batch_are_what_the_library_writes(
     shard: int, index: int, first: int, count: int, hint: LeaderHint | None
 ) -> None:
-    """Where the revision gets a byte longer, too."""
+    """Batch results are encoded as protobuf does it, also where the revision's varint grows by a byte."""
     response = kv_pb2.BatchResponse()
     reply = Reply(None, PutManyResult(Revision(first + count - 1), count), ShardId(shard), Index(index))
     revisions = range(first, first + count)
@@ -98,11 +98,11 @@ def test_results_of_a_batch_are_what_the_library_writes(
     ],
 )
 def test_every_other_reply_is_left_to_the_library(operation: Operation, result: GetResult | WriteResult) -> None:
-    """A Put that returns an entry, whatever else answers with a WriteResult, and a result of another operation."""
+    """A put that returns an entry, other writes and the results of other operations are left to protobuf."""
     assert fast_encode_response(operation, Reply(None, result), lambda _: None) is None
 
 
 def test_a_negative_number_is_refused() -> None:
-    """The library raises too. It would be a bug, and is not to be sent as another number."""
+    """A negative number raises, as in protobuf, and is never sent as another number."""
     with pytest.raises(AssertionError):
         varint(-1)

@@ -1,4 +1,4 @@
-"""The stream of batches: its window, its order, and how it ends. Without a gRPC server."""
+"""The pipeline, a stream of batches: its window, its order and how it ends. The tests use no gRPC server."""
 
 import pytest
 
@@ -15,8 +15,8 @@ def client() -> Client:
     return Client(MemoryNode())
 
 
-def test_batches_are_answered_under_their_ids(client: Client) -> None:
-    """Each batch has its own answer, with a result for each operation."""
+def test_responses_carry_the_ids_of_their_batches(client: Client) -> None:
+    """Each batch gets its own response, with a result for each operation."""
     client.request(7, put_item(b"a", b"1"), get_item(b"a"))
     client.request(8)
     assert [7, 8] == client.answered
@@ -24,7 +24,7 @@ def test_batches_are_answered_under_their_ids(client: Client) -> None:
 
 
 def test_a_large_response_keeps_its_id() -> None:
-    """An answer of over 2 MiB is put together from parts, and one of them is the id."""
+    """A response of over 2 MiB is assembled from parts and still carries the id of its batch."""
     node, value = MemoryNode(), bytes(1_000_000)
     client = Client(node, gateway=node.gateway())
     client.request(7, put_item(b"a", value))
@@ -60,7 +60,7 @@ def test_operations_on_one_key_act_in_the_order_sent(client: Client) -> None:
 
 
 def test_reading_stops_while_the_window_is_full(client: Client) -> None:
-    """At so many batches unanswered the gRPC server is told to stop, and to go on when one is answered."""
+    """The gRPC server is told to pause reading when too many batches are in flight, and to resume after a response."""
     client.node.hold = True
     for number in range(3):
         assert client.stream.reading
@@ -72,7 +72,7 @@ def test_reading_stops_while_the_window_is_full(client: Client) -> None:
 
 
 def test_operations_and_bytes_fill_the_window_too(client: Client) -> None:
-    """Few large batches fill it as many small ones do."""
+    """A few large batches fill the window just as many small ones do."""
     client.node.hold = True
     client.request(1, *[put_item(b"a%d" % number, b"v") for number in range(10)])
     assert client.stream.reading
@@ -88,7 +88,7 @@ def test_operations_and_bytes_fill_the_window_too(client: Client) -> None:
 
 
 def test_a_client_that_does_not_read_is_not_read_from(client: Client) -> None:
-    """Answers that the transport has not taken count against the window."""
+    """Responses that the transport has not sent yet count against the window."""
     client.reads = False
     for number in range(3):
         client.request(number, put_item(b"k", b"v"))
@@ -99,7 +99,7 @@ def test_a_client_that_does_not_read_is_not_read_from(client: Client) -> None:
 
 
 def test_large_responses_that_nobody_reads_fill_the_window(client: Client) -> None:
-    """A small request may have a large answer: a client that asks for much and reads nothing is not read from."""
+    """Reading pauses for a client that sends small requests for large responses and reads none of them."""
     for number in range(3):
         client.request(number, put_item(b"k%d" % number, bytes(9_000)))
     client.reads = False
@@ -134,9 +134,8 @@ def test_timeouts_of_batches_become_deadlines() -> None:
     assert 2 == len(node.requests)
 
 
-def test_half_close_ends_the_stream_when_all_is_answered(client: Client) -> None:
-    """What is in flight when the client stops sending is answered, then the stream ends with success; also where the server
-    stops meanwhile."""
+def test_half_close_ends_the_stream_after_the_last_response(client: Client) -> None:
+    """After a half-close the batches in flight get their responses and the stream ends with OK, even if the server stops."""
     client.node.hold = True
     client.request(1, put_item(b"a", b"1"))
     client.stream.half_close()
@@ -147,13 +146,13 @@ def test_half_close_ends_the_stream_when_all_is_answered(client: Client) -> None
 
 
 def test_half_close_of_an_idle_stream_ends_it(client: Client) -> None:
-    """Nothing in flight, nothing to wait for."""
+    """A half-close ends a stream at once if nothing is in flight."""
     client.stream.half_close()
     assert [None] == client.ends
 
 
-def test_a_stopping_server_answers_what_it_read(client: Client) -> None:
-    """Drain: what was read is answered, what comes later is not, and the status says that it had no effect."""
+def test_a_stopping_server_responds_to_what_it_has_read(client: Client) -> None:
+    """A draining server responds to the batches it has read, and its status says that later ones had no effect."""
     client.node.hold = True
     client.request(1, put_item(b"a", b"1"))
     client.stream.drain()
@@ -168,8 +167,8 @@ def test_a_stopping_server_answers_what_it_read(client: Client) -> None:
     assert ("UNAVAILABLE", "true") == (info.reason, info.metadata["definite"])  # type: ignore[attr-defined]
 
 
-def test_a_message_that_is_no_batch_ends_the_stream(client: Client) -> None:
-    """Bytes that do not parse have no id to be answered under; what was read before them is answered first."""
+def test_a_malformed_message_ends_the_stream(client: Client) -> None:
+    """Bytes that do not parse end the stream, after the responses to the batches before them."""
     client.node.hold = True
     client.request(1, put_item(b"a", b"1"))
     client.stream.receive([b"\xff\xff"])
@@ -182,7 +181,7 @@ def test_a_message_that_is_no_batch_ends_the_stream(client: Client) -> None:
 
 
 def test_nothing_is_sent_after_a_cancel(client: Client) -> None:
-    """When the client is gone, late replies are dropped and what waited is never handed to the node."""
+    """After the client has cancelled, late replies are dropped and queued operations never reach the node."""
     client.node.hold = True
     client.request(1, put_item(b"a", b"1"), get_item(b"a"))
     client.stream.cancel()
@@ -194,7 +193,7 @@ def test_nothing_is_sent_after_a_cancel(client: Client) -> None:
 
 @pytest.mark.parametrize("given_up", [False, True])
 def test_responses_of_unfinished_batches_close_the_window(given_up: bool) -> None:
-    """One operation that waits holds the answers to all others of its batch, and no more is read meanwhile."""
+    """Results that are buffered behind a waiting operation of their batch count against the window, so reading pauses."""
     node = MemoryNode()
     client = Client(node)
     client.request(1, put_item(b"k", bytes(8_000)))

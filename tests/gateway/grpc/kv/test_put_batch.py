@@ -1,4 +1,4 @@
-"""Batches of plain puts: what goes the short way, and that nobody can tell from the answer."""
+"""Batches of plain puts: which of them take the fast path, and that their responses equal those of the general path."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -52,8 +52,8 @@ def went_the_short_way(caller: Caller) -> bool:
 
 @pytest.mark.slow
 @given(st.lists(PLAIN, min_size=1, max_size=8))
-def test_plain_puts_are_answered_as_if_sent_alone(items: list[kv_pb2.Operation]) -> None:
-    """The same keys, revisions, headers and results; one request to each shard in place of one for each put."""
+def test_plain_puts_get_the_same_results_as_if_sent_alone(items: list[kv_pb2.Operation]) -> None:
+    """The fast path sends one request per shard and gives the same keys, revisions, headers and results as single puts."""
     together, alone = Caller(MemoryNode()), Caller(MemoryNode())
     results = together.batch(*items)
     assert went_the_short_way(together)
@@ -69,17 +69,17 @@ def test_plain_puts_are_answered_as_if_sent_alone(items: list[kv_pb2.Operation])
 
 
 @given(st.lists(PLAIN, max_size=4), decorated(), st.lists(PLAIN, max_size=4))
-def test_whatever_needs_more_than_a_put_goes_the_long_way(
+def test_a_batch_with_more_than_plain_puts_takes_the_general_path(
     before: list[kv_pb2.Operation], one: kv_pb2.Operation, after: list[kv_pb2.Operation]
 ) -> None:
-    """One of them among any number of plain puts is enough; nothing of it is overlooked."""
+    """One operation that is not a plain put sends its batch down the general path, so none of its fields is overlooked."""
     caller = Caller(MemoryNode())
     assert len(before) + 1 + len(after) == len(caller.batch(*before, one, *after))
     assert not went_the_short_way(caller)
 
 
-def test_other_encodings_of_a_plain_put_go_the_long_way_and_mean_the_same() -> None:
-    """Fields out of order, twice, unknown, or empty and yet there: protobuf allows it all, and the size shows it."""
+def test_other_encodings_of_a_plain_put_take_the_general_path() -> None:
+    """Puts with reordered, repeated, unknown or explicitly empty fields take the general path and mean the same."""
     key, value = b"\x0a\x01k", b"\x12\x01v"
     for put in (key + b"\x12\x00" + value, value + key + b"\x0a\x01k", key + value + b"\xf8\x07\x01"):
         operation = b"\x12" + bytes([len(put)]) + put
@@ -92,7 +92,7 @@ def test_other_encodings_of_a_plain_put_go_the_long_way_and_mean_the_same() -> N
 
 
 def test_limits_hold_for_plain_puts() -> None:
-    """What is too large gets its error in its place, and the others are carried out."""
+    """A put that is too large gets an error as its result, and the other puts of the batch are applied."""
     caller = Caller(MemoryNode())
     results = caller.batch(put_item(b"a", b"1"), put_item(bytes(1000), b"1"), put_item(b"b", bytes(2 << 20)))
     assert ["", "KEY_TOO_LONG", "VALUE_TOO_LARGE"] == [result.error.reason for result in results]
@@ -100,7 +100,7 @@ def test_limits_hold_for_plain_puts() -> None:
 
 
 def test_plain_puts_are_authorized() -> None:
-    """Each key is: those that the caller may not write get their error in their place."""
+    """Each key is authorized, and a put that the caller may not make gets an error as its result."""
 
     class NotThese:
         def authorize(self, peer: object, method: str, accesses: Sequence[KeyAccess]) -> None:
@@ -115,7 +115,7 @@ def test_plain_puts_are_authorized() -> None:
 
 
 def test_an_error_of_a_shard_is_the_error_of_each_of_its_puts() -> None:
-    """The puts of other shards are not touched by it."""
+    """An error of one shard fails all puts to that shard and no put to another."""
     caller = Caller(MemoryNode())
     caller.node.fail = lambda request: (
         NotLeader("elsewhere", metadata={"leader_address": OTHER_ADDRESS}) if request.shard == ShardId(1) else None
@@ -130,8 +130,8 @@ def test_an_error_of_a_shard_is_the_error_of_each_of_its_puts() -> None:
             assert result.put.succeeded
 
 
-def test_puts_to_a_slot_that_moved_are_sent_once_more_by_themselves() -> None:
-    """The shard that has the slot now carries them out, after the others; in their order where they share a key."""
+def test_puts_to_a_moved_slot_are_retried_individually() -> None:
+    """The slot's new shard applies the puts after the others, and keeps the order of those that share a key."""
     node = MemoryNode(shards=2)
     caller = Caller(node)
     moved = slot_of(b"k")
@@ -173,8 +173,8 @@ def opened(caller: Caller, key: bytes) -> int:
     return reply.session
 
 
-def test_puts_of_a_session_are_answered_as_if_sent_alone() -> None:
-    """One request for all, also when they are sent again; where some have answers of their own each is asked for by itself."""
+def test_puts_of_a_session_get_the_same_results_as_if_sent_alone() -> None:
+    """A session's puts share one request, also on a retry, and are resent individually if their results differ."""
     caller = Caller(MemoryNode())
     keys = [b"{a}%d" % number for number in range(6)]
     session = opened(caller, keys[0])
@@ -194,8 +194,8 @@ def test_puts_of_a_session_are_answered_as_if_sent_alone() -> None:
     assert len(keys) == len(set(revisions)) == max(revisions)
 
 
-def test_only_one_session_with_one_acknowledgement_goes_together() -> None:
-    """The log has one stamp for all: another session's put, or an acknowledgement of its own, would be lost."""
+def test_only_puts_with_one_session_and_acknowledgement_are_merged() -> None:
+    """A merged log entry has one stamp, so puts of another session or with another acknowledgement are not merged."""
     for change in ({"session": 7}, {"sequence": 9}, {"first_unacked": 2}):
         caller = Caller(MemoryNode())
         items = stamped(opened(caller, b"{a}"), 1, b"{a}1", b"{a}2", b"{a}3")
@@ -205,8 +205,8 @@ def test_only_one_session_with_one_acknowledgement_goes_together() -> None:
         assert not went_the_short_way(caller), change
 
 
-def test_puts_of_a_session_find_their_leader_by_themselves() -> None:
-    """They go together on this node only; whoever leads by now hears of each, under its number."""
+def test_puts_of_a_session_are_forwarded_individually() -> None:
+    """Puts are merged only on the local node; another leader receives each put under its own sequence number."""
     caller = Caller(MemoryNode())
     keys = [b"{a}%d" % number for number in range(3)]
     session = opened(caller, keys[0])
@@ -217,7 +217,7 @@ def test_puts_of_a_session_find_their_leader_by_themselves() -> None:
 
 
 def test_puts_to_several_shards_keep_their_ttl() -> None:
-    """Each shard's request carries it."""
+    """The request to each shard carries the TTL of the puts."""
     caller = Caller(MemoryNode())
     items = [put_item(b"k%d" % number, b"v") for number in range(10)]
     for item in items:
@@ -229,7 +229,7 @@ def test_puts_to_several_shards_keep_their_ttl() -> None:
 
 
 def test_puts_that_are_sent_again_keep_their_ttl() -> None:
-    """Without it, a change of leader would make their keys live for ever."""
+    """Retried puts keep their TTL, or a leader change would make their keys permanent."""
     caller = Caller(MemoryNode())
     items = stamped(opened(caller, b"{a}"), 1, b"{a}1", b"{a}2")
     for item in items:
@@ -241,8 +241,7 @@ def test_puts_that_are_sent_again_keep_their_ttl() -> None:
 
 
 def test_put_that_may_be_applied_is_not_called_refused() -> None:
-    """The window ends within the batch: some are applied, and asked for once more, each by itself. What refuses that says nothing of
-    the first time; a client that believed it would write again under another number."""
+    """A put that a partly applied batch may have written is not reported as refused when its retry is refused."""
     caller = Caller(MemoryNode())
     keys = [b"{a}%d" % number for number in range(4)]
     session = opened(caller, keys[0])
@@ -252,8 +251,8 @@ def test_put_that_may_be_applied_is_not_called_refused() -> None:
     assert {("OUTCOME_UNKNOWN", False)} == {(result.error.reason, result.error.definite) for result in results}
 
 
-def test_session_that_is_gone_refuses_all_puts_for_certain() -> None:
-    """The client opens another one, and sends them again."""
+def test_expired_session_refuses_all_puts_definitely() -> None:
+    """All puts of an unknown session get a definite error, so the client may resend them in a new session."""
     caller = Caller(MemoryNode())
     results = caller.batch(*stamped(77, 1, b"{a}1", b"{a}2"))
     assert {("SESSION_EXPIRED", True)} == {(result.error.reason, result.error.definite) for result in results}

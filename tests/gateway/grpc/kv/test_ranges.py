@@ -114,7 +114,7 @@ TestRanges.settings = settings(max_examples=settings().max_examples // 4)
 
 @pytest.mark.parametrize(("count", "size", "steps"), [(300, 1, [256, 44]), (3, 400_000, [2, 1])])
 def test_a_step_is_bounded_and_names_its_keys(count: int, size: int, steps: list[int]) -> None:
-    """By keys and by bytes, whatever the caller asks for."""
+    """A step of a range delete is bounded by keys and by bytes, whatever the caller asks for."""
     caller = Caller(MemoryNode(shards=1))
     for number in range(count):
         caller.put(b"k%d" % number, bytes(size))
@@ -125,7 +125,7 @@ def test_a_step_is_bounded_and_names_its_keys(count: int, size: int, steps: list
 
 
 def test_a_failed_step_is_repeated_through_another_gateway() -> None:
-    """The token is all the state that there is."""
+    """Another gateway can repeat a failed step, because the token holds all the state."""
     caller = Caller(MemoryNode())
     caller.put(b"k", b"")
     token = step(caller, lo=b"k").next_token
@@ -174,7 +174,7 @@ def test_random_keys_are_even_though_shards_are_not() -> None:
 def test_a_shard_picks_every_key_of_the_namespace_and_no_other(
     blocks_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also where it looks at a part of its blocks only."""
+    """A shard's random key can be any key of the namespace and no other, also if only some blocks are sampled."""
     monkeypatch.setattr(fingerprints, "PICK_BLOCKS_MAX", blocks_max)
     shard, random, keys = Shard(), Random(1), [b"%d" % number for number in range(170)]
     shard.run(PutMany(keys, keys), Put(b"other", b"", namespace=SYSTEM_NAMESPACE))

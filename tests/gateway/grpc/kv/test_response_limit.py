@@ -1,4 +1,4 @@
-"""Every answer fits a gRPC client that set nothing, and what took effect is never told as refused."""
+"""Every response fits a gRPC client with default limits, and a write that took effect is never reported as refused."""
 
 from dataclasses import replace
 
@@ -44,8 +44,8 @@ class Caller:
 
 
 @pytest.mark.parametrize("metadata", [{}, TAKES_MORE])
-def test_a_transaction_is_answered_whatever_it_returns(metadata: dict[str, str | bytes]) -> None:
-    """It was applied, and its caller is told so. Values that do not fit are left out, each with a word."""
+def test_a_transaction_gets_a_response_whatever_it_returns(metadata: dict[str, str | bytes]) -> None:
+    """An applied transaction is reported as applied, and each value that does not fit is marked as omitted."""
     caller = Caller(metadata)
     items = [*map(get_item, KEYS), put_item(b"{t}written", b"1")]
     data = caller.ask("Transaction", kv_pb2.TransactionRequest(then=items))
@@ -63,7 +63,7 @@ def test_a_transaction_is_answered_whatever_it_returns(metadata: dict[str, str |
 
 @pytest.mark.parametrize("has_room", [True, False])
 def test_large_results_of_a_transaction_are_serialised_in_a_later_turn(has_room: bool) -> None:
-    """They are counted while they wait. Without room for them the answer is given at once, so that memory stays bounded."""
+    """Large results count as buffered while they wait, and are serialised at once if that buffer is full."""
     caller, later = Caller(dict.fromkeys(TAKES_MORE, str(32 << 20))), []
     gateway = caller.node.gateway(GatewaySettings(in_flight_bytes_max=(64 if has_room else 4) << 20))
     gateway = replace(gateway, budget=SharedBudget(gateway.clock, later.append))
@@ -77,8 +77,8 @@ def test_large_results_of_a_transaction_are_serialised_in_a_later_turn(has_room:
     assert ([VALUE] * 10, 0) == ([result.get.entry.value for result in answer.results], gateway.in_flight.bytes)
 
 
-def test_a_batch_is_answered_in_what_its_caller_takes() -> None:
-    """Also where it is not the values alone that are too much: every key, header and revision counts."""
+def test_a_batch_response_fits_the_callers_limit() -> None:
+    """The size of a batch response counts keys, headers and revisions as well as values."""
     caller = Caller({})
     swap = kv_pb2.PutRequest(key=KEYS[4], value=b"new", return_previous=True)
     data = caller.ask("Batch", kv_pb2.BatchRequest(operations=[*map(get_item, KEYS[:4]), kv_pb2.Operation(put=swap)]))
@@ -97,7 +97,7 @@ def test_a_batch_is_answered_in_what_its_caller_takes() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1, 2_000])
 def test_every_page_of_a_scan_fits(size: int) -> None:
-    """Its entries have more to them than keys and values."""
+    """A page fits the response limit, counting all fields of its entries and not only keys and values."""
     caller = Caller({})
     count = 4_000
     for lo in range(0, count, 500):
@@ -112,8 +112,8 @@ def test_every_page_of_a_scan_fits(size: int) -> None:
     assert count == shown
 
 
-def test_nobody_takes_less_than_grpc_does() -> None:
-    """What is no number says nothing."""
+def test_the_response_limit_is_never_below_the_grpc_default() -> None:
+    """A caller's limit that is below gRPC's default, or is not a number, is ignored."""
     for asked in ("", "many", "-1", "5"):
         peer = NobodyPeer()
         peer.metadata = {"raftcache-reply-bytes-max": asked}

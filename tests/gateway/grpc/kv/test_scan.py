@@ -118,13 +118,13 @@ def test_one_shard_that_fails_fails_the_page() -> None:
 
 
 def test_before_init_a_scan_is_refused() -> None:
-    """A node that knows no shards says so."""
+    """A node that knows no shards yet refuses a scan and says why."""
     node = MemoryNode(shards=1)
     node.ranges = []
     assert "UNAVAILABLE" == Caller(node).refused("Scan", kv_pb2.ScanRequest())
 
 
-def test_stale_scans_are_handed_on() -> None:
+def test_the_consistency_of_a_scan_reaches_every_shard() -> None:
     """The consistency of a scan goes to every shard, and ages come back."""
     reply = Caller(MemoryNode(shards=2)).reply("Scan", kv_pb2.ScanRequest(consistency=types_pb2.CONSISTENCY_STALE))
     assert isinstance(reply, kv_pb2.ScanResponse)
@@ -135,12 +135,12 @@ def test_stale_scans_are_handed_on() -> None:
     "token", [b"x", b"\x01", b"\x01\x00", b"\x01\x00\x00\x00\x00\x05\x00ab", b"\x02\x00\x00\x00\x00\x01\x00a"]
 )
 def test_tokens_that_fit_no_scan_are_refused(token: bytes) -> None:
-    """A page token that is cut short, made up or of another scan is a bad request."""
+    """A page token that is truncated, made up or from another scan is a bad request."""
     assert "INVALID_REQUEST" == Caller(MemoryNode()).refused("Scan", kv_pb2.ScanRequest(page_token=token))
 
 
 def test_a_token_belongs_to_its_range() -> None:
-    """A token beyond the range, or of a count in a scan of entries, is refused."""
+    """A token that lies outside the range, or that belongs to a counting scan, is refused."""
     caller = Caller(MemoryNode(shards=2))
     for letter in b"abcdefghijklmnop":
         caller.put(bytes([letter]), b"v")
@@ -160,7 +160,7 @@ def test_a_token_belongs_to_its_range() -> None:
 
 @given(st.binary(max_size=40))
 def test_no_token_breaks_the_service(token: bytes) -> None:
-    """Whatever bytes come as a token, the answer is a page or a refusal."""
+    """Whatever bytes are sent as a token, the response is a page or a refusal."""
     caller = Caller(MemoryNode(shards=2))
     caller.answer("Scan", kv_pb2.ScanRequest(page_token=token))
     caller.answer("Scan", kv_pb2.ScanRequest(page_token=token, count_only=True))

@@ -20,7 +20,7 @@ def read(slot: Slot = A, token: object = None) -> Request:
 
 
 def test_slots_do_not_wait_for_each_other() -> None:
-    """Requests of different slots are ready at once, and free to be tried again by the node."""
+    """Requests for different slots are released at once, and the node may retry them."""
     order = SlotSequencer()
     first, second = write(A), read(B)
     order.admit(first)
@@ -30,7 +30,7 @@ def test_slots_do_not_wait_for_each_other() -> None:
 
 
 def test_a_read_waits_for_the_write_before_it() -> None:
-    """A read of a slot is handed out only when the writes before it are answered."""
+    """A read of a slot is released only when the writes before it have their responses."""
     order = SlotSequencer()
     before, after = write(), read()
     order.admit(before)
@@ -41,7 +41,7 @@ def test_a_read_waits_for_the_write_before_it() -> None:
 
 
 def test_a_write_waits_for_the_reads_before_it() -> None:
-    """A write is handed out when the last of the reads before it is answered."""
+    """A write is released when the last read before it has its response."""
     order = SlotSequencer()
     reads = [read(), read()]
     for request in reads:
@@ -55,8 +55,8 @@ def test_a_write_waits_for_the_reads_before_it() -> None:
     assert order.take_ready() == [last]
 
 
-def test_writes_that_come_together_go_together_and_in_order() -> None:
-    """Several writes of one slot in one turn are all ready, and forbid the node to try one of them again."""
+def test_concurrent_writes_are_released_together_and_in_order() -> None:
+    """Writes to one slot in one event-loop iteration are released together, and the node may not retry them."""
     order = SlotSequencer()
     writes = [write(), write(), write()]
     for request in writes:
@@ -66,7 +66,7 @@ def test_writes_that_come_together_go_together_and_in_order() -> None:
 
 
 def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
-    """A write that is in flight alone stays free; those that come later wait, then go together."""
+    """A write that is alone in flight may be retried, so later writes wait for it and are then released together."""
     order = SlotSequencer()
     lone = write()
     order.admit(lone)
@@ -83,8 +83,8 @@ def test_a_lone_write_may_be_tried_again_and_is_not_overtaken() -> None:
     assert order.take_ready() == [joining], "ordered writes let further ones join"
 
 
-def test_nothing_is_handed_out_after_the_stream_is_over() -> None:
-    """What waited when the stream ended is dropped."""
+def test_nothing_is_released_after_the_stream_ends() -> None:
+    """Requests that were waiting when the stream ended are dropped."""
     order = SlotSequencer()
     order.admit(write())
     order.admit(read())
@@ -105,7 +105,7 @@ def test_nothing_is_handed_out_after_the_stream_is_over() -> None:
     )
 )
 def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, int, bool]]) -> None:
-    """Whatever comes when: reads and writes of a slot are never in flight together, free writes are alone, all get out in order."""
+    """Under any schedule a slot's requests leave in order, reads never overlap writes, and a retryable write is alone."""
     order = SlotSequencer()
     in_flight: list[tuple[Request, bool]] = []
     admitted: dict[Slot, list[int]] = {}

@@ -57,13 +57,13 @@ def test_every_method_of_the_interface_has_a_handler() -> None:
 
 
 def test_every_operation_of_the_interface_is_translated() -> None:
-    """Whatever a batch may hold by its messages, the gateway understands."""
+    """The gateway translates every operation that the protocol allows in a batch."""
     declared = [field.name for field in kv_pb2.Operation.DESCRIPTOR.fields]
     assert sorted(declared) == sorted(translation.field for translation in CONVERTERS if translation.field)
 
 
 def test_go_can_be_generated_from_the_interface_as_it_stands() -> None:
-    """Its generator alone refuses files that do not say where their package lies; no two packages may lie in one place."""
+    """Each .proto file names a Go package, as the Go generator demands, and no two packages share a path."""
     files = (kv_pb2.DESCRIPTOR, types_pb2.DESCRIPTOR, shard_map_pb2.DESCRIPTOR, admin_pb2.DESCRIPTOR)
     places = {(file.package, file.GetOptions().go_package) for file in files}
     assert {
@@ -85,7 +85,7 @@ def test_a_value_is_read_back_with_its_history(caller: Caller) -> None:
 
 
 def test_a_condition_that_does_not_hold_is_a_response(caller: Caller) -> None:
-    """A failed condition is `succeeded: false` with what is there, for each kind of condition."""
+    """For each kind of condition, a failure is a response with `succeeded: false` and the stored entry."""
     absent = types_pb2.Condition(exists=False)
     assert caller.put(b"k", b"1", conditions=[absent]).succeeded
     refused = caller.put(b"k", b"2", conditions=[absent])
@@ -136,7 +136,7 @@ def test_increment_adds_one_unless_told(caller: Caller) -> None:
 
 
 def test_a_transaction_runs_one_branch(caller: Caller) -> None:
-    """A transaction's answer has one result per operation of the branch that ran."""
+    """A transaction's response has one result per operation of the branch that ran."""
     request = kv_pb2.TransactionRequest(
         conditions=[types_pb2.Condition(key=b"{t}a", exists=False)],
         then=[
@@ -161,7 +161,7 @@ def test_a_transaction_runs_one_branch(caller: Caller) -> None:
 
 
 def test_a_session_makes_writes_exactly_once(caller: Caller) -> None:
-    """A write repeated under its stamp is answered from memory; a closed session is refused."""
+    """A write that is repeated with its stamp gets the cached response, and a closed session is refused."""
     opened = caller.reply("OpenSession", kv_pb2.OpenSessionRequest(key=b"n"))
     assert isinstance(opened, kv_pb2.OpenSessionResponse)
     stamp = types_pb2.SessionStamp(session=opened.session, sequence=1, first_unacked=1)
@@ -182,7 +182,7 @@ def test_a_session_is_opened_where_it_is_asked_for(caller: Caller) -> None:
     assert "WRONG_SHARD" == caller.refused("OpenSession", kv_pb2.OpenSessionRequest(shard=99))
 
 
-def test_a_batch_answers_each_operation_alone(caller: Caller) -> None:
+def test_each_operation_of_a_batch_has_its_own_result(caller: Caller) -> None:
     """Operations in any shards succeed or fail each for itself, in the order of the request."""
     results = caller.batch(
         put_item(b"a", b"1"),
@@ -207,14 +207,14 @@ def test_operations_on_one_key_of_a_batch_act_in_their_order(caller: Caller) -> 
     assert [b"", b"1", b"3"] == [results[position].get.entry.value for position in (0, 2, 5)]
 
 
-def test_a_batch_is_handed_over_in_one_list(caller: Caller) -> None:
+def test_a_batch_is_submitted_in_one_list(caller: Caller) -> None:
     """Operations on different keys reach the node together, in one list."""
     caller.batch(*[put_item(b"k%d" % number, b"v") for number in range(99)], get_item(b"other"))
     assert 100 == sum(len(requests) for requests in caller.node.submitted[:1])
 
 
-def test_what_a_batch_brings_back_is_bounded() -> None:
-    """Reads beyond the limit can be asked for again; a write beyond it was carried out, and says that it is unknown."""
+def test_the_response_to_a_batch_is_bounded() -> None:
+    """Beyond the response limit a read gets a retryable error, and an applied write reports an unknown outcome."""
     node = MemoryNode()
     caller = Caller(node, node.gateway(GatewaySettings(batch_reply_bytes_max=2_500)))
     caller.put(b"k", bytes(1_000))
@@ -226,8 +226,8 @@ def test_what_a_batch_brings_back_is_bounded() -> None:
     assert b"new" == results[4].get.entry.value, "a later small result still fits"
 
 
-def test_large_results_of_a_batch_keep_their_places_and_give_way_from_the_end() -> None:
-    """Results beyond 2 MiB are serialised apart from the others. The answer is in order, and fits a default client's 4 MiB."""
+def test_large_results_of_a_batch_keep_their_order_and_are_dropped_from_the_end() -> None:
+    """Results beyond 2 MiB are serialised separately, and the response stays in order and within the default 4 MiB."""
     caller = Caller(MemoryNode())
     values = [bytes([number]) * ((1 << 20) - 10) for number in range(4)]
     for number, value in enumerate(values):
@@ -238,8 +238,8 @@ def test_large_results_of_a_batch_keep_their_places_and_give_way_from_the_end() 
     assert [*values[:3], b"small"] == [results[at].get.entry.value for at in (0, 1, 2, 6)]
 
 
-def test_what_waits_in_unfinished_batches_is_bounded() -> None:
-    """One operation that waits holds the answers to all others of its batch; beyond the bound reads are to be asked for again."""
+def test_results_buffered_for_unfinished_batches_are_bounded() -> None:
+    """When too many results are buffered behind waiting operations, further reads get a retryable error."""
     node = MemoryNode()
     gateway = node.gateway(GatewaySettings(in_flight_bytes_max=2_500))
     caller = Caller(node, gateway)
@@ -269,8 +269,8 @@ def twelve_records(*, unfinished_bytes_max: int) -> tuple[MemoryNode, Gateway, C
     return node, gateway, caller
 
 
-def test_what_waits_in_unfinished_scans_is_bounded() -> None:
-    """Pages wait for those of the slowest shard; beyond the bound they are dropped, and their scans to be asked for again."""
+def test_pages_buffered_for_unfinished_scans_are_bounded() -> None:
+    """When too many pages wait for a slow shard, they are dropped and their scans get a retryable error."""
     node, gateway, caller = twelve_records(unfinished_bytes_max=25_000)
     scan = kv_pb2.ScanRequest().SerializeToString()
     tokens = ["first", "second", "third", "fourth"]
@@ -294,7 +294,7 @@ def test_what_waits_in_unfinished_scans_is_bounded() -> None:
 
 
 def test_a_scan_alone_may_hold_more_than_the_bound() -> None:
-    """Each shard shows one record at least, whatever its size: refused now, it would be refused for ever."""
+    """A lone scan may exceed the buffer limit, since each shard returns at least one record and a retry could not help."""
     node, gateway, caller = twelve_records(unfinished_bytes_max=1_500)
     caller.submit([call_of("Scan", kv_pb2.ScanRequest().SerializeToString(), "alone")])
     for _ in range(3):
@@ -305,14 +305,14 @@ def test_a_scan_alone_may_hold_more_than_the_bound() -> None:
     assert 0 == gateway.in_flight.bytes
 
 
-def test_an_empty_batch_is_answered(caller: Caller) -> None:
-    """No operations, no results, and nothing for the node."""
+def test_an_empty_batch_gets_an_empty_response(caller: Caller) -> None:
+    """A batch without operations gets no results, and nothing reaches the node."""
     assert [] == caller.batch()
     assert [] == caller.node.submitted
 
 
 def test_calls_of_one_turn_reach_the_node_in_one_list(caller: Caller) -> None:
-    """A list of mixed calls is one list of requests; what is refused is not in it."""
+    """Calls of one event-loop iteration reach the node as one list of requests, without the refused ones."""
     caller.submit(
         [
             call_of("Put", kv_pb2.PutRequest(key=b"a", value=b"1").SerializeToString(), "a"),
@@ -324,8 +324,8 @@ def test_calls_of_one_turn_reach_the_node_in_one_list(caller: Caller) -> None:
     assert {"a", "b", "c"} == set(caller.sink.answers)
 
 
-def test_reads_are_answered_in_pieces_and_writes_together(caller: Caller) -> None:
-    """So that readers ask again while the rest is made, and writers come back at once, for one fdatasync."""
+def test_read_responses_leave_in_chunks_and_write_responses_together(caller: Caller) -> None:
+    """Read responses leave early so that readers can continue; write responses leave together so that writers share a sync."""
     get, put = kv_pb2.GetRequest(key=b"a").SerializeToString(), kv_pb2.PutRequest(key=b"a").SerializeToString()
     caller.submit([call_of("Get", get, number) for number in range(2 * READ_RESPONSES_PER_FLUSH + 1)])
     assert [READ_RESPONSES_PER_FLUSH, READ_RESPONSES_PER_FLUSH, 1] == caller.sink.pieces
@@ -390,7 +390,7 @@ def test_reads_are_answered_in_pieces_and_writes_together(caller: Caller) -> Non
 def test_bad_requests_are_refused_before_the_node(
     caller: Caller, method: str, request_: Message | bytes, reason: str
 ) -> None:
-    """What can never succeed is refused with its reason, and nothing of it reaches the node."""
+    """A request that can never succeed is refused with its reason and does not reach the node."""
     assert reason == caller.refused(method, request_)
     assert [] == caller.node.submitted
 
@@ -412,7 +412,7 @@ def test_an_expired_call_is_not_submitted() -> None:
     assert [] == caller.node.submitted
 
 
-def test_deadlines_are_given_and_cut() -> None:
+def test_deadlines_have_a_default_and_a_maximum() -> None:
     """A call without a deadline gets the default one; one that is too late is cut to the maximum."""
     clock = ManualClock(monotonic_ns=0)
     node = MemoryNode(clock=clock)
@@ -446,7 +446,7 @@ def test_errors_of_the_node_become_statuses(caller: Caller) -> None:
 
 
 def test_stale_reads_say_how_old_they_are(caller: Caller) -> None:
-    """The consistency is handed on, and the reply's age comes back in the header."""
+    """The requested consistency reaches the node, and the reply's age comes back in the header."""
     reply = caller.reply("Get", kv_pb2.GetRequest(key=b"k", consistency=types_pb2.CONSISTENCY_STALE))
     assert isinstance(reply, kv_pb2.GetResponse)
     assert 40 == reply.header.age_ms
@@ -477,7 +477,7 @@ def test_the_shard_map_covers_all_slots(caller: Caller) -> None:
 
 
 def test_each_server_gets_the_responses_to_its_own_calls(caller: Caller) -> None:
-    """Two gRPC servers over one service do not see each other's answers, also when replies come late."""
+    """Two gRPC servers over one service do not see each other's responses, also when replies come late."""
     other = CollectingSink()
     service = KvService(caller.node.gateway())
     first, second = service.attach(caller.sink), service.attach(other)
@@ -493,15 +493,15 @@ def test_each_server_gets_the_responses_to_its_own_calls(caller: Caller) -> None
 
 @given(st.sampled_from(sorted(REPLIES)), st.binary(max_size=60))
 def test_no_bytes_break_the_service(method: str, data: bytes) -> None:
-    """Whatever bytes come as a request, each call gets one answer or refusal."""
+    """Whatever bytes are sent as a request, each call gets exactly one response or refusal."""
     caller = Caller(MemoryNode(shards=1))
     caller.answer(method, data)
     assert 1 == len(caller.sink.answers)
 
 
 @pytest.mark.parametrize("translation", CONVERTERS, ids=lambda translation: translation.operation.__name__)
-def test_whatever_a_request_says_stands_in_its_operation(translation: Converter) -> None:
-    """No field is forgotten; the namespace is looked up later, for all operations alike."""
+def test_every_field_of_a_request_reaches_its_operation(translation: Converter) -> None:
+    """Translation keeps every field but the namespace, which is looked up later for all operations alike."""
     message = translation.request()
     for field in message.DESCRIPTOR.fields:
         if field.message_type is None and field.enum_type is None and field.name != "namespace":

@@ -1,4 +1,4 @@
-"""What gRPC asks of a server, over both gRPC servers, by clients of several makes. `test_servers` has the rest of it."""
+"""Both gRPC servers meet the gRPC specification, as seen by several client libraries. `test_servers` has more cases."""
 
 import asyncio
 import shutil
@@ -31,7 +31,7 @@ async def command(*arguments: str, data: bytes = b"") -> tuple[bytes, bytes]:
 
 
 async def test_compressed_requests_are_read(bench: ServerHarness) -> None:
-    """gzip, on single calls and on streams."""
+    """Requests that are compressed with gzip are read, in unary calls and on streams."""
     value = bytes(50_000)
     await bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=value), compression=grpc.Compression.Gzip)
     assert value == (await bench.kv.Get(kv_pb2.GetRequest(key=b"k"), compression=grpc.Compression.Gzip)).entry.value
@@ -52,7 +52,7 @@ async def test_a_stream_that_nobody_serves_ends_without_a_message(bench: ServerH
 
 @pytest.mark.interpreted
 async def test_a_refused_stream_is_to_send_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
-    """RFC 9113 §8.1: behind the answer, RST_STREAM with NO_ERROR; a call that was complete gets none. No look at deadlines helps."""
+    """An unfinished request gets RST_STREAM with NO_ERROR after its refusal, and a complete one does not (RFC 9113 §8.1)."""
     monkeypatch.setattr("raftcache.gateway.listener.TIMEOUT_CHECK_SECONDS", 3_600.0)
     bench = await serving()
     client = await WireClient.connect(bench.port)
@@ -73,7 +73,7 @@ async def test_a_refused_stream_is_to_send_no_more(monkeypatch: pytest.MonkeyPat
 
 
 async def test_compressed_requests_that_are_damaged_leave_nothing_behind(bench: ServerHarness) -> None:
-    """They fail, and what they held is given back."""
+    """Damaged compressed requests fail, and their memory is released."""
     client = await WireClient.connect(bench.port)
     for _ in range(3):
         stream_id = client.open(request_fields(SHARD_MAP, (b"grpc-encoding", b"gzip")))
@@ -88,9 +88,8 @@ async def test_compressed_requests_that_are_damaged_leave_nothing_behind(bench: 
 @pytest.mark.parametrize("padding", [0, 10, 255])
 @pytest.mark.parametrize("first", [1, 5_000, 16_000, 30_000, 60_000, 65_535])
 @pytest.mark.parametrize("size", [66_000, 80_000, 105_305, 131_000, 250_000])
-async def test_a_message_above_the_window_is_let_in_wherever_it_is_cut(size: int, first: int, padding: int) -> None:
-    """RFC 9113 §6.9: a sender that has used its window up hears of more, whatever the server had read of the message before, and
-    whether or not it pads (§6.1), which counts against the window."""
+async def test_a_message_larger_than_the_window_arrives_wherever_it_is_split(size: int, first: int, padding: int) -> None:
+    """A sender that has used up its window gets more, wherever the message is split or padded (RFC 9113 §6.1, §6.9)."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
     message = frame_message(kv_pb2.PutRequest(key=b"k", value=bytes(size)).SerializeToString())
@@ -134,8 +133,8 @@ async def test_a_message_above_the_window_is_let_in_wherever_it_is_cut(size: int
 
 
 @pytest.mark.interpreted
-async def test_large_messages_are_let_in_in_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that would fit does not overtake one that waits: where many come, the others would wait until their deadline."""
+async def test_large_messages_are_admitted_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large message that would fit does not overtake a waiting one, which could otherwise starve."""
     monkeypatch.setattr(http2_connection, "RESERVED_BYTES_MAX", 300_000)
     bench = await serving()
     client = await WireClient.connect(bench.port)
@@ -165,7 +164,7 @@ async def test_large_messages_are_let_in_in_their_order(monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 async def test_large_messages_both_ways_at_once(bench: ServerHarness) -> None:
-    """Many messages above every window, on one connection: they take turns, and all arrive."""
+    """Many messages that exceed every window share one connection, and all arrive."""
     values = {b"k%d" % number: bytes([number]) * (200 << 10) for number in range(40)}
 
     async def put_and_get(key: bytes) -> bytes:
@@ -180,8 +179,8 @@ async def test_large_messages_both_ways_at_once(bench: ServerHarness) -> None:
         assert 0 == bench.clients.held_bytes
 
 
-async def test_a_deadline_ends_a_call_that_nobody_answers(bench: ServerHarness) -> None:
-    """The client gets DEADLINE_EXCEEDED, and the call counts no longer."""
+async def test_a_deadline_ends_a_call_without_a_response(bench: ServerHarness) -> None:
+    """The client gets DEADLINE_EXCEEDED, and the call no longer counts as in flight."""
     bench.node.hold = True
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await bench.kv.Get(kv_pb2.GetRequest(key=b"k"), timeout=0.05)
@@ -189,8 +188,8 @@ async def test_a_deadline_ends_a_call_that_nobody_answers(bench: ServerHarness) 
     await until(lambda: bench.clients.in_flight == 0)
 
 
-async def test_the_blocking_client_of_grpcio(bench: ServerHarness) -> None:
-    """Calls and a stream from a thread, on a connection of their own."""
+async def test_the_blocking_client_of_grpcio_is_served(bench: ServerHarness) -> None:
+    """Calls and a stream work from a thread that has its own connection."""
 
     def blocking() -> tuple[bytes, list[int]]:
         with grpc.insecure_channel(f"127.0.0.1:{bench.port}") as channel:
@@ -207,7 +206,7 @@ async def test_the_blocking_client_of_grpcio(bench: ServerHarness) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(H2LOAD is None, reason="no h2load here")
 async def test_h2load_finds_no_error(bench: ServerHarness, tmp_path: Path) -> None:
-    """2,000 requests on 8 connections: all succeed, and each reached the node once."""
+    """All of h2load's 2,000 requests on 8 connections succeed, and each reaches the node once."""
     assert H2LOAD
     (tmp_path / "body").write_bytes(frame_message(kv_pb2.GetRequest(key=b"k").SerializeToString()))
     arguments = (
@@ -227,7 +226,7 @@ async def test_h2load_finds_no_error(bench: ServerHarness, tmp_path: Path) -> No
 
 @pytest.mark.skipif(CURL is None, reason="no curl here")
 async def test_curl_sees_status_and_trailers(bench: ServerHarness) -> None:
-    """A call by hand; what is no gRPC is refused with an HTTP status."""
+    """A call made with curl gets status and trailers, and a request that is not gRPC gets an HTTP error."""
     assert CURL
     url = f"http://127.0.0.1:{bench.port}{GET}"
     options = (CURL, "-s", "-v", "--http2-prior-knowledge", "-o", "/dev/null")
@@ -246,7 +245,7 @@ async def test_curl_sees_status_and_trailers(bench: ServerHarness) -> None:
 
 
 async def test_old_connections_end_and_no_call_fails() -> None:
-    """At its age a connection is asked to end; the client takes a new one, and notices nothing."""
+    """A connection is asked to close at its maximum age, and the client reconnects without a failed call."""
     bench = await serving(limits=ClientLimits(connection_age_max_ms=1))
     await bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=b"v"))
     (first,) = bench.connections
@@ -259,7 +258,7 @@ async def test_old_connections_end_and_no_call_fails() -> None:
 
 @pytest.mark.slow
 async def test_a_port_that_stops_does_not_wait_for_an_idle_client_that_never_reads() -> None:
-    """An idle connection in a blocking client's pool acknowledges no goodbye and never hangs up."""
+    """The server stops although an idle pooled connection neither acknowledges the GOAWAY nor closes."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
     await client.answer(client.call())
@@ -271,7 +270,7 @@ async def test_a_port_that_stops_does_not_wait_for_an_idle_client_that_never_rea
 
 @pytest.mark.slow
 async def test_goaway_is_sent_twice() -> None:
-    """RFC 9113 §6.8: first with the highest id, so that calls under way are served, then with the last that was."""
+    """The first GOAWAY has the highest stream id, so calls in transit are served; the second has the last (RFC 9113 §6.8)."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
     await client.answer(client.call())
@@ -298,8 +297,7 @@ async def test_goaway_is_sent_twice() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("pause", [0, 2.5])
 async def test_last_responses_reach_a_client_that_reads_slowly(pause: float) -> None:
-    """A client goes on talking while it reads (windows, pings), or after a pause. Were our socket closed by then, TCP would drop what
-    it has not read."""
+    """The socket stays open while a slow client reads, because closing it would make TCP drop the unread responses."""
     size, gets = 200 << 10, 30
     bench = await serving()
     await bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(size)))
@@ -330,8 +328,8 @@ async def test_last_responses_reach_a_client_that_reads_slowly(pause: float) -> 
     await stopping
 
 
-async def test_an_idle_client_may_ask_whether_we_are_there() -> None:
-    """RFC 9113 §6.7, and what gRPC calls keepalive: pings without calls are answered with what they brought."""
+async def test_keepalive_pings_of_an_idle_client_are_acknowledged() -> None:
+    """Pings on a connection without calls are acknowledged with their payload (RFC 9113 §6.7)."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
     for number in range(50):
@@ -349,8 +347,8 @@ async def test_an_idle_client_may_ask_whether_we_are_there() -> None:
     ("more", "status"),
     [((b"grpc-encoding", b"snappy"), "12"), ((b"grpc-timeout", b"1x"), "13"), ((b"grpc-timeout", b"0n"), "4")],
 )
-async def test_what_a_head_may_be_refused_for(more: tuple[bytes, bytes], status: str) -> None:
-    """An unknown compression, a timeout that is none, one that has passed: each has its status."""
+async def test_bad_request_headers_get_their_status(more: tuple[bytes, bytes], status: str) -> None:
+    """An unknown compression, a malformed timeout and an expired timeout each get their own status."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
     fields, _ = await client.answer(client.call(fields=request_fields(SHARD_MAP, more)))
@@ -362,7 +360,7 @@ async def test_what_a_head_may_be_refused_for(more: tuple[bytes, bytes], status:
 
 @pytest.mark.parametrize("data", [b"", frame_message(b"") * 2, frame_message(b"abc")[:-1]])
 async def test_a_unary_request_is_one_message(data: bytes) -> None:
-    """None, two, or half of one: INTERNAL, and the handler is not asked."""
+    """A unary request with no message, two or half of one gets INTERNAL and does not reach the handler."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
     stream_id = client.open()

@@ -1,4 +1,4 @@
-"""Clients that mean harm, each by its name: they are cut off, memory stays bounded, and others are served meanwhile."""
+"""Known attacks on HTTP/2: the attacker is disconnected, memory stays bounded, and other clients are served meanwhile."""
 
 import asyncio
 import tracemalloc
@@ -100,7 +100,7 @@ async def flooded(found: Scene, flood: Callable[[WireClient, int], None], *, cou
 
 @pytest.mark.slow
 async def test_rapid_reset_cve_2023_44487() -> None:
-    """Streams that are opened and reset at once: the calls in flight stay few, and the client is cut off."""
+    """A client that opens and resets streams at once is disconnected, and the calls in flight stay few."""
 
     def flood(client: WireClient, _: int) -> None:
         stream_id = client.call(kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString(), request_fields(PUT))
@@ -112,7 +112,7 @@ async def test_rapid_reset_cve_2023_44487() -> None:
 
 
 async def test_reset_flood_cve_2019_9514() -> None:
-    """Broken requests that make the server reset streams in the client's place cost the client the same."""
+    """Streams that the server resets because of broken requests count against the client like its own resets."""
 
     def flood(client: WireClient, _: int) -> None:
         client.open(((b":method", b"POST"), (b"Upper", b"case")))
@@ -123,7 +123,7 @@ async def test_reset_flood_cve_2019_9514() -> None:
 
 @pytest.mark.slow
 async def test_made_you_reset_cve_2025_8671() -> None:
-    """Valid requests, and then a frame that forces the server to reset them."""
+    """A client that sends valid requests and then forces the server to reset them is disconnected."""
 
     def flood(client: WireClient, _: int) -> None:
         client.send(frames.window_update(client.open(), 0))
@@ -142,8 +142,8 @@ ENDS = {
 
 @pytest.mark.parametrize("end", ENDS)
 @pytest.mark.parametrize("path", [PUT, WATCH, b"/a/Missing"], ids=["unary", "stream", "unknown"])
-async def test_a_call_that_begins_and_ends_in_one_piece_is_none(path: bytes, end: str) -> None:
-    """No handler hears of it, nothing is written on its stream but a reset, and nothing behind the last GOAWAY."""
+async def test_a_call_that_is_reset_in_the_same_read_is_never_started(path: bytes, end: str) -> None:
+    """The call reaches no handler, its stream gets at most a reset, and nothing follows the last GOAWAY."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
     block = client.encoder.encode(request_fields(path))
@@ -163,7 +163,7 @@ async def test_a_call_that_begins_and_ends_in_one_piece_is_none(path: bytes, end
 
 
 async def test_continuation_flood_cve_2024_27316() -> None:
-    """A header block that never ends."""
+    """A client whose header block never ends is disconnected."""
     async with scene() as found:
         client = await found.attacker()
         client.send(frames.frame(frames.HEADERS, 0, 1, b"\x82"))
@@ -173,7 +173,7 @@ async def test_continuation_flood_cve_2024_27316() -> None:
 
 
 async def test_empty_continuation_flood() -> None:
-    """The same without any bytes: the frames are counted, too."""
+    """A flood of empty CONTINUATION frames is stopped too, because frames are counted as well as bytes."""
     async with scene() as found:
         client = await found.attacker()
         client.send(frames.frame(frames.HEADERS, 0, 1, b"\x82"))
@@ -182,7 +182,7 @@ async def test_empty_continuation_flood() -> None:
 
 
 async def test_hpack_bomb_cve_2016_6581() -> None:
-    """One large table entry, referred to thousands of times: the list is refused at its limit, and never built."""
+    """Headers that refer to one large table entry thousands of times are refused at the limit and never built."""
     async with scene() as found:
         client = await found.attacker()
         block = client.encoder.encode(request_fields()) + b"\x40\x01a\x7f\xa1\x1e" + b"b" * 4_000
@@ -195,7 +195,7 @@ async def test_hpack_bomb_cve_2016_6581() -> None:
 
 
 async def test_zero_length_header_leak_cve_2019_9516() -> None:
-    """Fields without names or values count 32 bytes each, and are refused for what they are."""
+    """Header fields without name or value count 32 bytes each, and are refused."""
     async with scene() as found:
         client = await found.attacker()
         client.send(frames.headers(1, b"\x00\x00\x00" * 5_000, end_stream=True, frame_bytes_max=16_384))
@@ -205,7 +205,7 @@ async def test_zero_length_header_leak_cve_2019_9516() -> None:
 
 
 async def test_ping_flood_cve_2019_9512() -> None:
-    """Pings without work."""
+    """A client that floods the server with pings and makes no calls is disconnected."""
 
     def flood(client: WireClient, _: int) -> None:
         client.send(frames.frame(frames.PING, 0, 0, b"12345678"))
@@ -215,7 +215,7 @@ async def test_ping_flood_cve_2019_9512() -> None:
 
 
 async def test_settings_flood_cve_2019_9515() -> None:
-    """Settings again and again."""
+    """A client that floods the server with SETTINGS frames is disconnected."""
 
     def flood(client: WireClient, number: int) -> None:
         client.send(frames.settings({frames.INITIAL_WINDOW_SIZE: number}))
@@ -225,8 +225,8 @@ async def test_settings_flood_cve_2019_9515() -> None:
 
 
 @pytest.mark.interpreted
-async def test_one_settings_frame_that_says_the_same_a_thousand_times(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Windows of all streams are moved once per frame, whatever is in it."""
+async def test_a_setting_repeated_in_one_frame_is_applied_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The windows of all streams are adjusted once per SETTINGS frame, however often it repeats the setting."""
     moved: list[int] = []
     move = Http2Sender.on_initial_window
 
@@ -248,7 +248,7 @@ async def test_one_settings_frame_that_says_the_same_a_thousand_times(monkeypatc
 
 
 async def test_priority_flood_cve_2019_9513() -> None:
-    """Priorities, which mean nothing any more."""
+    """A client that floods the server with PRIORITY frames is disconnected."""
 
     def flood(client: WireClient, number: int) -> None:
         client.send(frames.frame(frames.PRIORITY, 0, 2 * number + 1, b"\x00\x00\x00\x00\x10"))
@@ -258,7 +258,7 @@ async def test_priority_flood_cve_2019_9513() -> None:
 
 
 async def test_empty_frames_flood_cve_2019_9518() -> None:
-    """DATA without data, and without an end."""
+    """A client that floods the server with empty DATA frames is disconnected."""
 
     def flood(client: WireClient, number: int) -> None:
         if not number:
@@ -270,7 +270,7 @@ async def test_empty_frames_flood_cve_2019_9518() -> None:
 
 
 async def test_unknown_frames_flood() -> None:
-    """Frames of kinds that do not exist are read past, but not for ever."""
+    """Frames of unknown types are skipped, but only up to a limit."""
 
     def flood(client: WireClient, _: int) -> None:
         client.send(frames.frame(0xEE, 0, 0, b""))
@@ -281,7 +281,7 @@ async def test_unknown_frames_flood() -> None:
 
 @pytest.mark.long
 async def test_data_dribble_cve_2019_9511() -> None:
-    """A window that is opened byte by byte: the answer leaves byte by byte, until the client is told to stop."""
+    """A client that opens its window byte by byte gets its response byte by byte, until the server stops it."""
     async with scene() as found:
         client = await found.attacker({frames.INITIAL_WINDOW_SIZE: 0})
         for _ in range(500):
@@ -299,7 +299,7 @@ async def test_data_dribble_cve_2019_9511() -> None:
 
 @pytest.mark.slow
 async def test_internal_data_buffering_cve_2019_9517() -> None:
-    """A client that opens all windows and reads nothing from its socket: its answers are dropped, and it with them."""
+    """A client that opens all windows and never reads its socket is disconnected, and its responses are dropped."""
     async with scene(limits=ClientLimits(held_bytes_max=4 << 20)) as found:
         # A receive buffer that may grow takes all 18 MB of answers on some machines: then the server holds none.
         client = await found.attacker({frames.INITIAL_WINDOW_SIZE: (1 << 31) - 1}, receive_buffer=64 << 10)
@@ -328,8 +328,8 @@ def send_data(client: WireClient, stream_id: int, data: bytes, *, end: bool = Tr
         client.send(frames.frame(frames.DATA, frames.END_STREAM if last and end else 0, stream_id, piece))
 
 
-async def test_the_connection_that_holds_most_goes_when_all_hold_too_much() -> None:
-    """Requests that never become complete, on many connections: the largest go, until the rest fits."""
+async def test_the_largest_connections_are_closed_at_the_memory_limit() -> None:
+    """When incomplete requests exceed the memory limit, the connections that hold most are closed until the rest fits."""
     async with scene(limits=ClientLimits(held_bytes_max=1 << 20)) as found:
         clients = [await found.attacker() for _ in range(8)]
         for number, client in reversed(list(enumerate(clients))):
@@ -358,7 +358,7 @@ async def test_too_many_streams_are_refused(monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.mark.interpreted
 async def test_slow_uploads_expire(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A request that does not arrive is given up, and its stream with it."""
+    """A request that does not arrive in time is abandoned, and its stream is closed."""
     monkeypatch.setattr("raftcache.gateway.grpc.server.http2_calls.REQUEST_TIMEOUT_NS", 1)
     async with scene() as found:
         client = await found.attacker()
@@ -371,7 +371,7 @@ async def test_slow_uploads_expire(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 async def test_a_silent_connection_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Who connects and says nothing, or does not answer pings, is cut off."""
+    """A client that connects and sends nothing, or does not acknowledge pings, is disconnected."""
     async with scene(behaved=False) as found:
         monkeypatch.setattr(http2_connection, "PREFACE_TIMEOUT_NS", 1)
         reader, writer = await asyncio.open_connection("127.0.0.1", found.bench.port)
@@ -395,8 +395,8 @@ VIOLATIONS = {
 
 
 @pytest.mark.parametrize("what", VIOLATIONS)
-async def test_a_bad_beginning(what: str) -> None:
-    """RFC 9113 §3.4."""
+async def test_a_bad_preface_ends_the_connection(what: str) -> None:
+    """A connection that does not begin with the HTTP/2 preface is closed (RFC 9113 §3.4)."""
     data, code = VIOLATIONS[what]
     async with scene() as found:
         reader, writer = await asyncio.open_connection("127.0.0.1", found.bench.port)
@@ -445,7 +445,7 @@ CONNECTION_ERRORS = {
 
 
 @pytest.mark.parametrize("what", CONNECTION_ERRORS)
-async def test_what_ends_a_connection(what: str) -> None:
+async def test_a_connection_error_ends_only_that_connection(what: str) -> None:
     """The GOAWAY has the code of the RFC, and other connections do not notice."""
     data, code = CONNECTION_ERRORS[what]
     async with scene() as found:
@@ -471,7 +471,7 @@ STREAM_ERRORS = {
 
 
 @pytest.mark.parametrize("what", STREAM_ERRORS)
-async def test_what_ends_a_stream(what: str) -> None:
+async def test_a_malformed_request_ends_only_its_stream(what: str) -> None:
     """A malformed request is a stream error PROTOCOL_ERROR; the connection goes on."""
     async with scene() as found:
         client = await found.attacker()

@@ -54,8 +54,8 @@ def lines_of(data: bytes) -> list[Any]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("argument", "code"), [("--help", 0), ("--nonsense", 2), ("nonsense", 2)])
-def test_usage_is_told_in_a_line(example: Path, argument: str, code: int) -> None:
-    """And not in a stack trace."""
+def test_usage_is_printed_in_one_line(example: Path, argument: str, code: int) -> None:
+    """A wrong command line prints the usage and no stack trace."""
     assert NODE
     done = subprocess.run([NODE, "client.mjs", argument], cwd=example, capture_output=True, text=True, check=False)
     assert code == done.returncode
@@ -63,7 +63,7 @@ def test_usage_is_told_in_a_line(example: Path, argument: str, code: int) -> Non
 
 
 async def test_a_value_is_written_and_read(example: Path, bench: ServerHarness) -> None:
-    """Put and get of one key, and the get of a key that is not there."""
+    """The example writes and reads a key, and reads a key that does not exist."""
     code, (written,), _ = await run(example, bench, "put", "grüße", "wörld")
     assert (0, True) == (code, written["succeeded"])
     _, (read,), _ = await run(example, bench, "get", "grüße")

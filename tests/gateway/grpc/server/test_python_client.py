@@ -1,4 +1,4 @@
-"""This project's Python client at both gRPC servers, by both of its transports: what it sees does not depend on either."""
+"""The Python client sees the same behaviour from both gRPC servers, over both of its transports."""
 
 import asyncio
 
@@ -26,8 +26,8 @@ def endpoint(bench: ServerHarness) -> str:
 
 
 @pytest.mark.slow
-async def test_calls_errors_and_streams_of_a_loop(bench: ServerHarness, transport: Transport) -> None:
-    """Unary calls, a thousand at once; a condition that fails; a request that is refused; a pipeline."""
+async def test_the_async_client_makes_calls_and_streams(bench: ServerHarness, transport: Transport) -> None:
+    """The async client handles a thousand calls at once, a failed condition, a refused request and a pipeline."""
     rc = AsyncClient(endpoint(bench), timeout=TIMEOUT_SECONDS, sessions=False, routing="gateway", transport=transport)
     async with rc:
         assert (await rc.put("k", bytes(200_000))).revision > 0
@@ -48,8 +48,8 @@ async def test_calls_errors_and_streams_of_a_loop(bench: ServerHarness, transpor
         assert [b"v"] * 300 == [(await future).value for future in futures]
 
 
-async def test_calls_errors_and_streams_of_threads(bench: ServerHarness, transport: Transport) -> None:
-    """The same, from a thread."""
+async def test_the_blocking_client_makes_calls_and_streams(bench: ServerHarness, transport: Transport) -> None:
+    """The blocking client handles calls, errors and a pipeline from a thread."""
 
     def work() -> None:
         options = {"timeout": TIMEOUT_SECONDS, "sessions": False, "routing": "gateway", "transport": transport}
@@ -70,8 +70,8 @@ async def test_calls_errors_and_streams_of_threads(bench: ServerHarness, transpo
 
 
 @pytest.mark.interpreted
-async def test_a_response_that_was_dropped_is_not_told_as_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A client that does not take its answers loses some; what they would have told was done all the same."""
+async def test_a_dropped_response_is_not_reported_as_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A response that is dropped because the client reads too slowly is not a refusal, since its request took effect."""
     bench = await serving()
     async with AsyncClient(endpoint(bench), sessions=False, routing="gateway") as rc:
         await rc.ping()

@@ -1,6 +1,6 @@
-"""RFC 9113 section by section, where a server can be wrong: what ends a connection, what ends a stream, and what does neither.
+"""The server follows RFC 9113 on which input ends a connection, which ends a stream, and which is ignored.
 
-`test_hostile` has more of it over sockets, beside other connections; docs/proof/http2.md says which test holds which requirement.
+`test_hostile` has more cases over sockets; docs/proof/http2.md maps each requirement to its test.
 """
 
 from dataclasses import dataclass, field
@@ -134,7 +134,7 @@ CONNECTION_ERRORS = {
 
 @pytest.mark.parametrize("what", CONNECTION_ERRORS)
 def test_connection_errors(what: str, bench: Bench) -> None:
-    """§5.4.1: all streams are over, a GOAWAY says why, and nothing is read any more."""
+    """A connection error ends all streams, sends a GOAWAY with the reason, and stops all reading (§5.4.1)."""
     data, code = CONNECTION_ERRORS[what]
     bench.receive(data)
     ended = bench.events[-1]
@@ -148,13 +148,13 @@ def test_connection_errors(what: str, bench: Bench) -> None:
 
 
 def test_the_last_goaway_names_the_last_stream(bench: Bench) -> None:
-    """§6.8: what is above it had no effect, and may be tried again."""
+    """The last GOAWAY names the last processed stream, so the client may retry all later ones (§6.8)."""
     bench.receive(OPEN_5 + F(frames.PING, 0, 0, b""))
     assert 5 == int.from_bytes(bench.told()[-1][3][:4], "big")
 
 
 def test_a_goaway_never_names_a_later_stream_than_the_one_before(bench: Bench) -> None:
-    """§6.8: what was told to have had no effect, the client may have sent elsewhere by now."""
+    """The stream id in a GOAWAY never rises, because the client may already have retried later streams (§6.8)."""
     bench.receive(OPEN_1)
     bench.server.send_final_goaway()
     bench.receive(OPEN_5 + F(frames.PING, 0, 0, b""))
@@ -166,7 +166,7 @@ def test_a_goaway_never_names_a_later_stream_than_the_one_before(bench: Bench) -
     "first", [F(frames.SETTINGS, frames.ACK, 0, b"") + F(frames.PING, 0, 0, bytes(8)), OPEN_1, F(0x20, 0, 0, b"")]
 )
 def test_the_first_frame_is_settings(first: bytes) -> None:
-    """§3.4: nothing else, be it an acknowledgement or a frame that would be ignored later."""
+    """The client's first frame must be SETTINGS, not an acknowledgement or a frame that is otherwise ignored (§3.4)."""
     server = Http2ServerConnection(Http2Limits(), 0)
     (event,) = server.receive(frames.PREFACE + first, 0)
     assert isinstance(event, ConnectionEnded)
@@ -230,7 +230,7 @@ STREAM_ERRORS = {
 
 @pytest.mark.parametrize("what", STREAM_ERRORS)
 def test_stream_errors(what: str, bench: Bench) -> None:
-    """§5.4.2: the stream is reset, once, and the connection goes on."""
+    """A stream error resets the stream once, and the connection goes on (§5.4.2)."""
     data, code = STREAM_ERRORS[what]
     bench.receive(data)
     assert [(1, code)] == bench.resets()
@@ -242,7 +242,7 @@ def test_stream_errors(what: str, bench: Bench) -> None:
 
 
 def test_data_on_a_closed_stream_ends_no_more_than_the_stream(bench: Bench) -> None:
-    """§5.1: it may have been under way; it counts in the connection's window (§6.9.1)."""
+    """DATA on a closed stream leaves the connection open (§5.1) and counts against its window (§6.9.1)."""
     bench.receive(WHOLE_1)
     bench.server.sender.respond(bench.stream(1), OK_RESPONSE, b"")
     bench.told()
@@ -253,8 +253,8 @@ def test_data_on_a_closed_stream_ends_no_more_than_the_stream(bench: Bench) -> N
     assert bench.goes_on
 
 
-def test_a_reset_is_not_answered_by_one(bench: Bench) -> None:
-    """§5.4.2."""
+def test_a_reset_causes_no_reset_in_response(bench: Bench) -> None:
+    """The server never sends RST_STREAM in response to RST_STREAM (§5.4.2)."""
     bench.receive(OPEN_1 + frames.rst_stream(1, 8) + frames.rst_stream(1, 8))
     assert [] == bench.resets()
     assert bench.goes_on
@@ -282,8 +282,8 @@ IGNORED = {
 
 
 @pytest.mark.parametrize("what", IGNORED)
-def test_what_is_ignored(what: str, bench: Bench) -> None:
-    """It ends neither the stream nor the connection: the request is finished, and answered."""
+def test_ignorable_input_ends_neither_stream_nor_connection(what: str, bench: Bench) -> None:
+    """After input that the RFC says to ignore, the request is completed and gets its response."""
     bench.receive(OPEN_1 + IGNORED[what] + F(frames.DATA, frames.END_STREAM, 1, b"x"))
     assert [] == bench.resets()
     bench.server.sender.respond(bench.stream(1), OK_RESPONSE, b"")
@@ -294,8 +294,8 @@ def test_what_is_ignored(what: str, bench: Bench) -> None:
 
 
 @pytest.mark.parametrize("is_closed", [False, True], ids=["half-closed", "closed"])
-def test_what_may_still_come_behind_the_end(is_closed: bool, bench: Bench) -> None:
-    """§5.1: WINDOW_UPDATE and PRIORITY may, then RST_STREAM, on streams that are half-closed or closed."""
+def test_some_frames_may_follow_the_end_of_a_stream(is_closed: bool, bench: Bench) -> None:
+    """WINDOW_UPDATE, PRIORITY and RST_STREAM are accepted on half-closed and closed streams (§5.1)."""
     bench.receive(WHOLE_1)
     if is_closed:
         bench.server.sender.respond(bench.stream(1), OK_RESPONSE, b"")
@@ -305,8 +305,8 @@ def test_what_may_still_come_behind_the_end(is_closed: bool, bench: Bench) -> No
     assert bench.goes_on
 
 
-def test_what_was_under_way_to_a_stream_that_we_reset(bench: Bench) -> None:
-    """§5.1: DATA and trailers are read past, for the windows' and the tables' sake."""
+def test_frames_in_flight_to_a_reset_stream_are_skipped(bench: Bench) -> None:
+    """DATA and trailers on a stream that the server has reset still update the windows and the HPACK table (§5.1)."""
     bench.receive(OPEN_1)
     bench.server.reset(bench.stream(1), 8)
     window = bench.server._window
@@ -320,7 +320,7 @@ def test_what_was_under_way_to_a_stream_that_we_reset(bench: Bench) -> None:
 
 
 def test_frames_in_flight_when_goaway_was_sent(bench: Bench) -> None:
-    """§6.8: streams above the last one are ignored, with all that belongs to them; those below are finished."""
+    """After a GOAWAY, later streams are ignored with all their frames, and earlier streams are finished (§6.8)."""
     bench.receive(OPEN_1)
     bench.server.send_final_goaway()
     bench.told()
@@ -346,15 +346,15 @@ LENGTHS = {
 
 
 @pytest.mark.parametrize("what", LENGTHS)
-def test_a_request_that_is_as_long_as_it_says(what: str, bench: Bench) -> None:
-    """§8.1.1: it is complete, and nothing is reset."""
+def test_a_request_that_matches_its_content_length_is_accepted(what: str, bench: Bench) -> None:
+    """A request whose body matches its content-length is complete and is not reset (§8.1.1)."""
     bench.receive(LENGTHS[what])
     assert [] == bench.resets()
     assert bench.stream(1).remote_ended
 
 
-def test_a_length_is_looked_at_each_time(bench: Bench) -> None:
-    """§8.1.1: neither a field that was found good before nor a header block that was kept hides it."""
+def test_content_length_is_checked_on_every_request(bench: Bench) -> None:
+    """The content-length is checked even if the field or the whole header block comes from a cache (§8.1.1)."""
     bench.receive(request(data=b"", more=F(frames.HEADERS, ALL, 1, b"\x00\x0econtent-length\x013")))
     assert bench.stream(1).remote_ended
     for stream_id in (3, 5, 7):
@@ -367,13 +367,13 @@ def test_a_length_is_looked_at_each_time(bench: Bench) -> None:
 
 
 def test_settings_are_acknowledged_each_in_turn(bench: Bench) -> None:
-    """§6.5.3: one acknowledgement for each, and none for an acknowledgement."""
+    """Each SETTINGS frame gets one acknowledgement, and an acknowledgement gets none (§6.5.3)."""
     bench.receive(frames.settings({}) + F(frames.SETTINGS, frames.ACK, 0, b"") + frames.settings({0x99: 1}))
     assert [(frames.SETTINGS, frames.ACK, 0, b"")] * 2 == bench.told()
 
 
 def test_settings_are_acknowledged_before_the_data_that_they_let_through(bench: Bench) -> None:
-    """§6.5.3: a client may hold to its old windows until it reads the acknowledgement."""
+    """The acknowledgement precedes data that needs the new window, since a client may enforce the old one (§6.5.3)."""
     bench.receive(frames.settings({frames.INITIAL_WINDOW_SIZE: 0}) + WHOLE_1)
     bench.server.sender.send_headers(bench.stream(1), RESPONSE_HEAD)
     bench.server.sender.send_data(bench.stream(1), [b"data"])
@@ -382,14 +382,14 @@ def test_settings_are_acknowledged_before_the_data_that_they_let_through(bench: 
     assert [(frames.SETTINGS, frames.ACK, 0, b""), (frames.DATA, 0, 1, b"data")] == bench.told()
 
 
-def test_pings_are_answered_with_what_they_hold(bench: Bench) -> None:
-    """§6.7: with an acknowledgement, which itself is not answered."""
+def test_pings_are_acknowledged_with_their_payload(bench: Bench) -> None:
+    """A ping gets an acknowledgement with its payload, and an acknowledgement gets none (§6.7)."""
     bench.receive(F(frames.PING, 0, 0, b"12345678") + F(frames.PING, frames.ACK, 0, b"87654321"))
     assert [(frames.PING, frames.ACK, 0, b"12345678")] == bench.told()
 
 
 def test_a_finished_stream_gets_no_more_window(bench: Bench) -> None:
-    """§5.1, §6.9: no WINDOW_UPDATE for a stream that either side has ended or reset, nor behind the last GOAWAY."""
+    """No WINDOW_UPDATE is sent for a stream that was ended or reset, nor after the last GOAWAY (§5.1, §6.9)."""
     bench.receive(OPEN_1 + OPEN_5)
     first, fifth = bench.stream(1), bench.stream(5)
     bench.receive(frames.window_update(1, 0))
@@ -403,7 +403,7 @@ def test_a_finished_stream_gets_no_more_window(bench: Bench) -> None:
 
 
 def test_a_response_before_the_end_of_the_request_asks_for_no_more(bench: Bench) -> None:
-    """§8.1: RST_STREAM with NO_ERROR behind the whole answer; a request that is complete gets none."""
+    """An early response is followed by RST_STREAM with NO_ERROR, unless the request was complete (§8.1)."""
     bench.receive(OPEN_1 + F(frames.HEADERS, ALL, 3, BLOCK))
     bench.told()
     for stream_id in (1, 3):
@@ -415,7 +415,7 @@ def test_a_response_before_the_end_of_the_request_asks_for_no_more(bench: Bench)
 
 
 def test_the_first_frame_of_the_server_is_settings() -> None:
-    """§3.4: before it has heard anything."""
+    """The server sends SETTINGS before it has received anything (§3.4)."""
     data = Http2ServerConnection(Http2Limits(), 0).sender.data_to_send()
     assert (frames.SETTINGS, 0) == (data[3], data[4])
     told = dict(frames.settings_of(data[9 : 9 + data[2]]))

@@ -1,4 +1,4 @@
-"""Both gRPC servers over real grpcio channels: what a client can see must not depend on which of them it is."""
+"""Both gRPC servers behave alike for a client on a real grpcio channel."""
 
 import asyncio
 import socket
@@ -41,7 +41,7 @@ def batches(*numbers: int) -> list[kv_pb2.PipelineRequest]:
 
 
 async def test_every_unary_method_is_served(bench: ServerHarness) -> None:
-    """Each method of the key-value service answers over a channel."""
+    """Each method of the key-value service responds over a channel."""
     kv = bench.kv
     assert (await kv.Put(kv_pb2.PutRequest(key=b"k", value=b"1"))).succeeded
     assert b"1" == (await kv.Get(kv_pb2.GetRequest(key=b"k"))).entry.value
@@ -58,8 +58,8 @@ async def test_every_unary_method_is_served(bench: ServerHarness) -> None:
     assert CLUSTER == (await kv.ShardMap(shard_map_pb2.ShardMapRequest())).cluster
 
 
-async def test_what_is_meant_for_another_cluster_is_refused(bench: ServerHarness) -> None:
-    """By each kind of method: the address has led to a stranger. Who names this cluster, or none, is served."""
+async def test_a_request_for_another_cluster_is_refused(bench: ServerHarness) -> None:
+    """Every kind of method refuses a request that names another cluster, and serves one that names this cluster or none."""
     admin: admin_pb2_grpc.AdminServiceAsyncStub = admin_pb2_grpc.AdminServiceStub(bench.channel)
     put = kv_pb2.PutRequest(key=b"k", value=b"1")
     for own in (str(CLUSTER), "0"):
@@ -83,7 +83,7 @@ async def test_what_is_meant_for_another_cluster_is_refused(bench: ServerHarness
 
 
 async def test_admin_calls_are_served(bench: ServerHarness) -> None:
-    """The admin service answers on the same port, and its refusals carry details."""
+    """The admin service responds on the same port, and its refusals carry details."""
     admin: admin_pb2_grpc.AdminServiceAsyncStub = admin_pb2_grpc.AdminServiceStub(bench.channel)
     assert CLUSTER == (await admin.GetCluster(admin_pb2.GetClusterRequest())).cluster
     bench.administration.error = PreconditionFailed("no")
@@ -109,7 +109,7 @@ async def test_errors_arrive_with_code_message_and_details(bench: ServerHarness)
 
 
 async def test_an_unknown_method_is_unimplemented(bench: ServerHarness) -> None:
-    """What no service has is UNIMPLEMENTED."""
+    """A call of a method that no service has gets UNIMPLEMENTED."""
     call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
     call = bench.channel.unary_unary("/raftcache.v1.KvService/Nonsense")
     with pytest.raises(grpc.aio.AioRpcError) as caught:
@@ -178,9 +178,8 @@ async def test_calls_beyond_the_limit_are_refused(kind: str) -> None:
     await bench.stop()
 
 
-async def test_messages_that_are_too_large_are_told_the_limit_to_keep(bench: ServerHarness) -> None:
-    """One value is told the limit of values: pieces within the limit of messages could be refused again. gRPC's own library says
-    only how large a message may be."""
+async def test_an_oversized_message_is_told_the_limit_that_applies(bench: ServerHarness) -> None:
+    """The error for one oversized value names the limit of values, while grpcio names only the limit of messages."""
     with pytest.raises(grpc.aio.AioRpcError) as caught:
         await bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(300 << 10)))
     assert (grpc.StatusCode.INVALID_ARGUMENT, "VALUE_TOO_LARGE") == (caught.value.code(), reason_of(caught.value))
@@ -212,7 +211,7 @@ async def test_connections_beyond_the_limit_are_not_served(kind: str) -> None:
 
 
 async def test_clients_leave_files_for_the_node() -> None:
-    """A connection whose file descriptor is too high is refused with words, however few connections there are."""
+    """A connection whose file descriptor is too high is refused with a message, however few connections there are."""
     with socket.socket() as lowest_free:
         limits = ClientLimits(descriptors_max=lowest_free.fileno())
     bench = await serving(limits=limits)
@@ -232,7 +231,7 @@ async def test_clients_leave_files_for_the_node() -> None:
 
 
 async def test_no_two_servers_share_a_port(bench: ServerHarness) -> None:
-    """Each would silently get a part of the connections."""
+    """A second server cannot bind the same port, where it would silently get some of the connections."""
     second = ServerHarness(bench.kind)
     with pytest.raises(OSError, match=str(bench.port)):
         await second.server.start("127.0.0.1", bench.port, None)
@@ -241,7 +240,7 @@ async def test_no_two_servers_share_a_port(bench: ServerHarness) -> None:
 # --- Streams --------------------------------------------------------------------------------------------------------
 
 
-async def test_a_stream_answers_in_order_and_ends_on_half_close(bench: ServerHarness) -> None:
+async def test_a_stream_responds_in_order_and_ends_on_half_close(bench: ServerHarness) -> None:
     """Batches on one key act in the order sent; after the client's half-close the stream ends with OK."""
     operations = [[put_item(b"k", b"%d" % number), get_item(b"k")] for number in range(50)]
     requests = [kv_pb2.PipelineRequest(request_id=n, operations=items) for n, items in enumerate(operations)]
@@ -253,7 +252,7 @@ async def test_a_stream_answers_in_order_and_ends_on_half_close(bench: ServerHar
 
 
 async def test_a_stream_works_both_ways_at_once(bench: ServerHarness) -> None:
-    """An answer comes while the client has not finished sending."""
+    """A response arrives while the client is still sending."""
     call = bench.kv.Pipeline()
     for request in batches(1, 2, 3):
         await call.write(request)
@@ -265,7 +264,7 @@ async def test_a_stream_works_both_ways_at_once(bench: ServerHarness) -> None:
 
 
 async def test_the_server_stops_reading_when_the_window_is_full(bench: ServerHarness) -> None:
-    """With nothing answered, only a window of batches (and one read ahead) leaves the client's stream for the node."""
+    """While no batch has a response, the server reads only one window of batches and one more."""
     bench.node.hold = True
     window = SETTINGS.pipeline_batches_max
 
@@ -299,7 +298,7 @@ async def test_a_cancelled_stream_is_cleaned_up(bench: ServerHarness) -> None:
 
 
 async def test_a_client_that_reads_nothing_stops_the_stream_and_may_hang_up(bench: ServerHarness) -> None:
-    """With its answers untaken, a client's further batches are not read; when it cancels, the stream is cleaned up."""
+    """The server stops reading from a client that reads no responses, and cleans up the stream when it cancels."""
     await bench.kv.Put(kv_pb2.PutRequest(key=b"k", value=bytes(200 << 10)))
     call = bench.kv.Pipeline()
     written = 0
@@ -330,7 +329,7 @@ async def test_a_client_that_reads_nothing_stops_the_stream_and_may_hang_up(benc
 
 
 async def test_a_bug_leaves_no_caller_waiting(bench: ServerHarness) -> None:
-    """What a handler raises is told to who keeps the log; the callers of that turn get INTERNAL, and others are served."""
+    """A handler's exception is reported as a bug, the calls submitted with it get INTERNAL, and others are served."""
 
     def broken(_: Request) -> None:
         raise KeyError("a bug")
@@ -351,7 +350,7 @@ async def test_a_bug_leaves_no_caller_waiting(bench: ServerHarness) -> None:
 async def test_an_awaited_handler_that_is_cancelled_from_within_is_a_bug(
     monkeypatch: pytest.MonkeyPatch, bench: ServerHarness
 ) -> None:
-    """Nobody gave the call up, so its caller is answered; and it counts no longer."""
+    """If a handler is cancelled although its caller did not cancel, the caller gets an error and the call is released."""
 
     async def cancelled(self: MemoryAdministration) -> None:
         raise asyncio.CancelledError
@@ -367,7 +366,7 @@ async def test_an_awaited_handler_that_is_cancelled_from_within_is_a_bug(
 
 @pytest.mark.parametrize("where", [pytest.param("__init__", marks=pytest.mark.interpreted), "receive", "half_close"])
 async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch, bench: ServerHarness) -> None:
-    """Without details, so that nobody takes what was not answered for not done."""
+    """A bug ends the stream without error details, so the client cannot conclude that open batches had no effect."""
 
     def broken(self: PipelineStream, *_: object, **__: object) -> None:
         raise KeyError("a bug")
@@ -383,9 +382,7 @@ async def test_a_bug_ends_its_stream(where: str, monkeypatch: pytest.MonkeyPatch
 
 
 async def test_every_call_is_counted(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
-    """By method and code, also what the gRPC server answers by itself, and alike by both: operators see an overload by it.
-
-    A client whose deadline passes hangs up by itself."""
+    """Both servers count every call alike by method and code, including those that they refuse by themselves."""
     bench = await serving(kind, limits=ClientLimits(in_flight_max=1))
 
     async def outcome(call: grpc.aio.Call) -> str:
@@ -416,7 +413,7 @@ async def test_every_call_is_counted(monkeypatch: pytest.MonkeyPatch, kind: str)
 
 
 async def test_a_stream_that_sends_nonsense_ends_with_details(bench: ServerHarness) -> None:
-    """A message that is no batch ends the stream as INVALID_ARGUMENT."""
+    """A message that is not a batch ends the stream with INVALID_ARGUMENT."""
     pipeline: grpc.aio.StreamStreamMultiCallable[bytes, bytes]
     pipeline = bench.channel.stream_stream("/raftcache.v1.KvService/Pipeline")
     call = pipeline(iter([b"\xff\xff"]))
@@ -429,7 +426,7 @@ async def test_a_stream_that_sends_nonsense_ends_with_details(bench: ServerHarne
 
 
 async def test_stop_finishes_what_is_in_flight(bench: ServerHarness) -> None:
-    """A call and a batch in flight when the server stops are answered; the stream then ends as unavailable, definite."""
+    """Calls and batches in flight at a stop get their responses, and the stream then ends with a definite UNAVAILABLE."""
     bench.node.hold = True
     call = bench.kv.Put(kv_pb2.PutRequest(key=b"a", value=b"1"))
     stream = bench.kv.Pipeline()
@@ -451,7 +448,7 @@ async def test_stop_finishes_what_is_in_flight(bench: ServerHarness) -> None:
 
 
 async def test_stop_cuts_off_what_takes_too_long(bench: ServerHarness) -> None:
-    """After the grace a call that is not answered is cut off, and the server is down."""
+    """After the grace period, a call without a response is aborted and the server is down."""
     bench.node.hold = True
     call = bench.kv.Put(kv_pb2.PutRequest(key=b"a", value=b"1"))
     await until(lambda: bool(bench.node.held))
@@ -481,7 +478,7 @@ async def health_of(bench: ServerHarness, name: str) -> str:
     return status
 
 
-async def test_health_is_told_by_name(bench: ServerHarness) -> None:
+async def test_health_is_reported_by_service_name(bench: ServerHarness) -> None:
     """The services, "" and readiness follow the server; liveness does not; an unknown name is NOT_FOUND."""
     for healthy, status in ((True, "SERVING"), (False, "NOT_SERVING")):
         bench.health.set(serving=healthy, ready=healthy)

@@ -29,7 +29,7 @@ ERRORS = sorted(error_classes().items())
 
 
 def test_the_documented_table_is_that_of_the_code() -> None:
-    """docs/using/errors.md has one row for each error: reason, gRPC code, definite, retryable, and the delay before a retry."""
+    """docs/using/errors.md has one row for each error: reason, gRPC code, definite, retryable and retry delay."""
     documented = {}
     for line in DOCUMENT.read_text().splitlines():
         cells = [cell.strip() for cell in line.strip("|").split("|")]
@@ -49,7 +49,7 @@ def test_the_documented_table_is_that_of_the_code() -> None:
 
 @pytest.mark.parametrize(("reason", "cls"), ERRORS)
 def test_details_say_what_may_be_concluded(reason: str, cls: type[RaftCacheError]) -> None:
-    """The ErrorInfo of every error carries its reason, definiteness and facts; RetryInfo and BadRequest are where they belong."""
+    """Every error has an ErrorInfo with reason, definiteness and metadata, and RetryInfo or BadRequest where they apply."""
     refusal = error_status_of(cls("a message", metadata={"leader_address": "h:1"}), shard=3)
     status, details = details_of(refusal.details)
     info = details["ErrorInfo"]
@@ -110,8 +110,8 @@ def test_an_item_of_a_batch_carries_the_same_facts() -> None:
     )
 
 
-def test_a_retry_is_told_when() -> None:
-    """RetryInfo has the delay of the table."""
+def test_retry_info_has_the_documented_delay() -> None:
+    """RetryInfo carries the retry delay from the table of errors."""
     for cls in (Unavailable, Overloaded, NotLeader):
         _, details = details_of(error_status_of(cls("")).details)
         retry = details["RetryInfo"]

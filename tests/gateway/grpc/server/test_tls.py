@@ -61,7 +61,7 @@ async def test_the_peer_is_known_by_address_and_metadata(kind: str) -> None:
 
 
 async def test_tls_needs_no_client_certificate(kind: str) -> None:
-    """With a certificate of its own and no client authority, the port speaks TLS to anybody who trusts it, and nothing else."""
+    """Without a client authority, the port accepts any TLS client and no plaintext client."""
     authority = Authority()
     server = authority.issue("node.test")
     bench = await serving(kind, tls=ClientPortTls(server.chain, server.key))
@@ -113,7 +113,7 @@ async def shown(port: int) -> bytes:
 
 @pytest.mark.slow
 async def test_new_connections_see_renewed_certificates(kind: str) -> None:
-    """Those that are up go on."""
+    """New connections get a renewed certificate, and existing connections keep working."""
     authority = Authority()
     old, new = authority.issue("node.test"), authority.issue("node.test")
     bench = await serving(kind, tls=ClientPortTls(old.chain, old.key))
@@ -127,7 +127,7 @@ async def test_new_connections_see_renewed_certificates(kind: str) -> None:
     await bench.stop(0)
 
 
-async def test_a_refusal_is_told_to_both_sides() -> None:
+async def test_a_refused_certificate_is_reported_to_both_sides() -> None:
     """The node says whose certificate it refused and why, the client reads why in a TLS alert."""
     authority, refused = Authority(), asyncio.Queue[tuple[str, str, str]]()
     server, stranger = authority.issue("node.test"), Authority().issue("stranger.test")
@@ -181,8 +181,8 @@ async def test_half_open_handshakes_are_bounded(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.interpreted
-async def test_silent_handshakes_make_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or a few connections that stall in their handshakes would keep all clients waiting, for as long as somebody renews them."""
+async def test_stalled_handshakes_are_evicted_for_new_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stalled handshakes are closed for new connections, so a few of them cannot keep all clients waiting."""
     monkeypatch.setattr(listener, "TLS_HANDSHAKES_MAX", 2)
     monkeypatch.setattr(listener, "TLS_HANDSHAKE_SECONDS", 600)
     monkeypatch.setattr(tls_server, "CONTENDED_HANDSHAKE_SECONDS", 0.1)
@@ -201,7 +201,7 @@ async def test_silent_handshakes_make_room_for_others(monkeypatch: pytest.Monkey
 
 
 async def test_port_that_could_not_accept_tries_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The process has no file left for a moment; the port is not deaf from then on."""
+    """The listener accepts connections again after the process has briefly run out of file descriptors."""
     accept, refusals = socket.socket.accept, [OSError(errno.EMFILE, "too many open files")]
 
     def accept_later(listening: socket.socket) -> tuple[socket.socket, object]:
@@ -225,7 +225,7 @@ async def test_port_that_could_not_accept_tries_again(monkeypatch: pytest.Monkey
     ids=["another protocol", "no ALPN", "TLS 1.2"],
 )
 async def test_tls_is_1_3_with_h2_agreed(protocols: list[str], version: ssl.TLSVersion) -> None:
-    """RFC 9113 §3.2, §3.3, §9.2: who does not agree to h2, or speaks an older TLS, is hung up on before any frame."""
+    """A client that does not negotiate h2, or uses an older TLS, is disconnected before any frame (RFC 9113 §3.2, §9.2)."""
     authority = Authority()
     server = authority.issue("node.test")
     bench = await serving(tls=ClientPortTls(server.chain, server.key))

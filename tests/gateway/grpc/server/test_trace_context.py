@@ -21,7 +21,7 @@ TRACEPARENT = "00-00000000000000000000000000000abc-0000000000000def-01"
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_calls_carry_the_current_span(kind: str, transport: Transport) -> None:
-    """Single calls and batches do so while a span is current, and the next call without a span carries none."""
+    """Single calls and batches carry the current span, and a later call outside a span carries none."""
     node = MemoryNode(clock=SystemClock(), shards=1)
     bench = await serving(kind, node=node, gateway=replace(node.gateway(), tracing=True))
     endpoint, span = f"127.0.0.1:{bench.port}", trace.NonRecordingSpan(CONTEXT)

@@ -71,7 +71,7 @@ def test_a_flush_that_has_not_reached_the_shards_is_uncertain() -> None:
     assert servers.connect().call("FLUSHDB").startswith("UNCERTAIN")
 
 
-def test_without_a_majority_a_flush_is_refused_and_info_answered() -> None:
+def test_without_a_majority_a_flush_is_refused_and_info_works() -> None:
     """The refused flush does not happen later."""
     servers = RedisServers(settings=RedisSettings())
     node = servers.nodes.lead()

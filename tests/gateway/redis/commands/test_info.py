@@ -23,7 +23,7 @@ def info(wire: Wire, sections: str = "") -> dict[str, str]:
 
 
 def test_info_counts_what_the_clients_of_this_node_did() -> None:
-    """Reads count as hits and misses also in scripts and transactions, which run at another node; writes do not."""
+    """Reads count as hits and misses, also in scripts and transactions that run at another node; writes do not."""
     wire = RedisServers(shards=2).connect()
     before = int(info(wire)["total_commands_processed"])
     wire.pipeline("SET k 1", "GET k", "MGET k a b", script("return redis.call('get', 'k')", "k"), "NOSUCH")

@@ -17,7 +17,7 @@ def rest(subscriber: Wire) -> list[object]:
 
 
 def test_messages_reach_all_nodes_and_are_counted() -> None:
-    """Shard channels are apart from the others, and a closed connection counts no longer."""
+    """Shard channels are separate from ordinary channels, and a closed connection no longer counts as a subscriber."""
     servers = RedisServers()
     first, second, publisher = (servers.connect(node) for node in servers.nodes)
     first.pipeline("SUBSCRIBE news", "PSUBSCRIBE n*")
@@ -52,7 +52,7 @@ def test_a_silent_node_delays_one_message() -> None:
     [["MULTI", "PUBLISH c m", "INCR n", "EXEC"], ["EVAL redis.call('publish','c','m');redis.call('incr',KEYS[1]) 1 n"]],
 )
 def test_a_transaction_publishes_once_after_its_commit(commands: list[str]) -> None:
-    """Its leader dies before it answers, so it runs again."""
+    """A transaction that runs again, because its leader died before responding, publishes only once."""
     servers = RedisServers()
     wire, subscriber, leader = servers.connect(), servers.connect(), servers.nodes.lead()
     subscriber.call("SUBSCRIBE c")
@@ -66,7 +66,7 @@ def test_a_transaction_publishes_once_after_its_commit(commands: list[str]) -> N
 
 
 def test_a_subscriber_that_does_not_read_is_disconnected() -> None:
-    """The others go on. Subscriptions are no backlog."""
+    """Only the subscriber that does not read is disconnected, and subscriptions do not count as a backlog."""
     servers = RedisServers()
     slow, quick, publisher = (servers.connect() for _ in range(3))
     slow.pipeline("SUBSCRIBE c", *[f"SUBSCRIBE {number}" for number in range(30)])
@@ -77,7 +77,7 @@ def test_a_subscriber_that_does_not_read_is_disconnected() -> None:
 
 
 def test_keyspace_events_name_database_and_cause() -> None:
-    """Also of a database that is created or flushed later. The watcher ends with the last subscription."""
+    """Events also come from a database that is created or flushed later, and the watcher ends with the last subscription."""
     servers = RedisServers()
     subscriber, wire = servers.connect(servers.nodes[1]), servers.connect(servers.nodes[2])
     subscriber.call("PSUBSCRIBE __key*")

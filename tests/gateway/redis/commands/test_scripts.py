@@ -44,7 +44,7 @@ return {bit.arshift(-8, 33), bit.rol(2^31 + 1, 4), bit.ror(5, 0), bit.bswap(0x12
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None:
-    """Conversions, libraries, the cache and the texts of errors, byte by byte."""
+    """Conversions, libraries, the script cache and error texts give the same bytes as Redis."""
     wire, name = RedisServers().connect(), hashlib.sha1(COUNT.encode()).hexdigest()
     load, count = [b"SCRIPT", b"LOAD", COUNT.encode()], f"EVALSHA {name} 1 n"
     pipelines = [
@@ -73,7 +73,7 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int) -> None
 
 
 def test_scripts_count_once_when_their_leader_dies() -> None:
-    """It dies when it has applied the first of them; the next leader never saw the text."""
+    """The leader dies after it has applied the first script, and the next leader has never seen the script's text."""
     servers = RedisServers()
     wire, leader = servers.connect(), next(node for node in servers.nodes if node.leads())
     name = wire.call([b"SCRIPT", b"LOAD", COUNT.encode()]).decode()
@@ -107,5 +107,5 @@ def test_a_script_is_loaded_and_flushed_on_all_nodes() -> None:
 
 
 def test_help_names_the_subcommands() -> None:
-    """The error for an unknown one sends people there."""
+    """HELP lists the subcommands, because the error for an unknown subcommand refers to it."""
     assert "EXISTS, FLUSH, KILL, LOAD" in RedisServers().connect().call("SCRIPT HELP")

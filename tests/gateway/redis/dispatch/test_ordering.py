@@ -17,7 +17,7 @@ from tests.framework.gateway.redis_servers import RedisServers
         (["MULTI", "INCR n", "GETDEL n", "EXEC"], [2, b"2"]),
     ],
 )
-def test_a_write_whose_leader_dies_before_it_answers_counts_once(commands: list[str], reply: object) -> None:
+def test_a_write_whose_leader_dies_before_it_responds_counts_once(commands: list[str], reply: object) -> None:
     """The retry gets the first attempt's reply, and leaves a later write alone."""
     servers = RedisServers()
     wire, leader = servers.connect(), servers.nodes.lead()
@@ -55,7 +55,7 @@ def test_pipelines_keep_their_order_across_a_failover() -> None:
 
 
 def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
-    """The connection stays open."""
+    """A command that reaches its deadline gets an error that says what is known, and the connection stays open."""
     servers = RedisServers(settings=RedisSettings())
     wire = servers.connect(servers.nodes.lead())
     wire.call("SET n 1")
@@ -70,7 +70,7 @@ def test_at_the_deadline_the_client_is_told_what_is_known() -> None:
     ("between", "reply"), [("GET k", [2]), ("SET k 1", None), ("EXPIRE k 9", None), ("DEL k", None)]
 )
 def test_watch_notices_a_change(between: str, reply: object) -> None:
-    """That includes a change of the TTL alone, which gets no new revision."""
+    """WATCH notices every change, even one of the TTL alone, which gets no new revision."""
     servers = RedisServers()
     wire = servers.connect()
     wire.pipeline("SET k 1", "WATCH k")
@@ -86,7 +86,7 @@ def test_watch_notices_a_key_that_the_client_saw_come_and_go() -> None:
 
 
 def test_what_must_be_atomic_is_refused_over_slots() -> None:
-    """With `redis.strict_multi` that includes MULTI."""
+    """A command that must be atomic is refused across slots, and with `redis.strict_multi` so is MULTI."""
     wire = RedisServers(settings=RedisSettings(strict_multi=True)).connect()
     assert [CROSSSLOT] * 3 == wire.pipeline("RENAME a b", "MSETNX a 1 b 1", "WATCH a b", "UNWATCH")[:3]
     assert [CROSSSLOT, 0] == wire.pipeline("MULTI", "SET a 1", "SET b 1", "EXEC", "EXISTS a b")[-2:]
@@ -109,7 +109,7 @@ def test_long_transactions_and_limits() -> None:
     [b"*2000000000\r\n", b"*1\r\n*2000000000\r\n", b"*1\r\n$4000000000\r\n", b"*1\r\n:5\r\n", b"PRI * HTTP/2.0\r\n"],
 )
 def test_bad_input_ends_the_connection_after_the_replies_before_it(data: bytes) -> None:
-    """Those commands come byte by byte, one of them inline."""
+    """Commands that arrive byte by byte, one of them inline, get their replies before bad input closes the connection."""
     wire = RedisServers().connect()
     for byte in b'SET k "a b"\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n':
         wire.connection.data_received(bytes([byte]))

@@ -31,7 +31,7 @@ def record(servers: RedisServers, word: bytes, *, hold: bool) -> list[RecordedRp
 
 @pytest.mark.parametrize("command", ["SET queued 1", "INCRBYFLOAT queued 1"])
 def test_a_write_that_waits_at_a_living_leader_is_sent_once(command: str) -> None:
-    """The leader answers other commands for three seconds before it gets to this one."""
+    """The write is not resent although the leader serves other commands for three seconds first."""
     servers = RedisServers(settings=RedisSettings())
     wire, other = warm(servers), servers.connect()
     calls = record(servers, b"queued", hold=True)
@@ -60,7 +60,7 @@ def test_a_write_is_resent_as_soon_as_another_node_leads(command: str) -> None:
 
 
 def test_a_write_that_waits_for_the_disk_of_its_own_node_is_proposed_once() -> None:
-    """The node leads, so nothing can be lost on the way, although it answers nothing for three seconds."""
+    """A write at the local leader cannot be lost in transit, so it is not resent during three seconds without a response."""
     servers = RedisServers(1, settings=RedisSettings(), sync_inline_below_ns=-1)
     node = servers.nodes[1]
     wire = servers.connect(node)
@@ -86,7 +86,7 @@ def test_the_excess_of_a_deep_queue_is_refused_without_effect() -> None:
 
 
 def test_an_overloaded_leader_is_asked_once() -> None:
-    """The client gets TRYAGAIN at once."""
+    """A write that an overloaded leader refuses is not resent, and the client gets TRYAGAIN at once."""
     servers = RedisServers()
     wire, gateway = warm(servers), servers.by_node[servers.nodes.lead()].env.gateway
     calls = record(servers, b"queued", hold=False)

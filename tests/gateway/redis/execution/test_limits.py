@@ -191,7 +191,7 @@ def test_a_large_argument_is_copied_once() -> None:
     assert peak_bytes < 1.5 * size
 
 
-def test_a_long_transaction_is_answered_and_discarded_in_steps() -> None:
+def test_a_long_transaction_is_replied_to_and_freed_in_steps() -> None:
     """Its reply is whole and in order, although it is put together and its commands are freed over many turns."""
     wire, counts = RedisServers(settings=PAUSING).connect(), range(1, 700)
     assert list(counts) == wire.pipeline("MULTI", *["INCR n" for _ in counts], "EXEC")[-1]

@@ -93,7 +93,7 @@ def test_a_refusal_that_depends_on_stored_data_undoes_its_slot(wire: Wire) -> No
 
 @pytest.mark.parametrize(("stored", "reply"), [(b"", [600_000]), (HALF, "ERR")], ids=["committed", "refused"])
 def test_a_retry_that_is_refused_tells_what_became_of_the_first_attempt(stored: bytes, reply: object) -> None:
-    """The first answer is lost, and the second APPEND is too large in either case."""
+    """The first response is lost, and the second APPEND is too large in either case."""
     servers = RedisServers()
     wire, leader = servers.connect(), servers.nodes.lead()
     wire.call([b"SET", b"k", stored])
@@ -111,7 +111,7 @@ def test_a_retry_that_is_refused_tells_what_became_of_the_first_attempt(stored: 
     ids=["slots", "second slot", "long key", "second database"],
 )
 def test_exec_is_refused_after_a_refused_watch(wire: Wire, watches: list[str]) -> None:
-    """The answer is an error, since a client would retry a nil for ever; the next transaction is not affected."""
+    """EXEC replies with an error, since a client would retry a nil for ever; the next transaction is not affected."""
     transaction = ["MULTI", "INCR a", "EXEC"]
     assert wire.pipeline(*watches, *transaction)[-1].startswith("EXECABORT Transaction discarded because of: a refused")
     assert [1] == wire.pipeline(*transaction)[-1]

@@ -107,7 +107,7 @@ def test_processes_that_start_together_draw_different_random_numbers() -> None:
 
 
 def test_a_process_that_was_killed_is_replaced(wire: Wire) -> None:
-    """The client does not notice."""
+    """A Lua process that was killed is replaced, and the client does not notice."""
     wire.call(script(COUNT, "killed"))
     server = next(server for node, server in wire.servers.by_node.items() if node.leads())
     os.kill(server._interpreter._child._process.pid, signal.SIGKILL)
@@ -115,7 +115,7 @@ def test_a_process_that_was_killed_is_replaced(wire: Wire) -> None:
 
 
 def test_the_event_loop_goes_on_while_a_script_runs() -> None:
-    """A process that neither answers nor reaches its limit is given up, as are scripts that waited too long."""
+    """A Lua process that neither responds nor reaches its limit is abandoned, as are scripts that waited too long."""
     outcomes, times = [], count(0, NS_PER_MS)
     clock = SimpleNamespace(monotonic_ns=lambda: next(times))
     interpreter = LuaInterpreter(
@@ -130,7 +130,7 @@ def test_the_event_loop_goes_on_while_a_script_runs() -> None:
     assert [DeadlineExpired] * 2 == [type(outcome) for outcome in outcomes]
 
 
-def test_a_script_gets_no_answer_after_its_deadline() -> None:
+def test_a_script_gets_no_response_after_its_deadline() -> None:
     """A loop of calls uses little CPU time of its own, and would keep the other scripts waiting."""
     outcomes, calls = [], []
 
@@ -169,7 +169,7 @@ def expression(draw: random.Random, depth: int) -> str:
 
 @pytest.mark.parametrize("scripts", [100, pytest.param(5_000, marks=LONG)])
 def test_random_scripts_get_one_reply_and_change_no_other(wire: Wire, scripts: int) -> None:
-    """A reply that is malformed, or two, would also shift the probe's."""
+    """Each random script gets exactly one well-formed reply, so the reply to the probe behind it is unchanged."""
     draw, clean, succeeded = random.Random(scripts), wire.call(PROBE), 0
     for _ in range(scripts):
         tries = "".join(f"pcall(function() t[2] = {expression(draw, 3)} end) " for _ in range(8))
@@ -203,7 +203,7 @@ def test_only_a_node_that_runs_scripts_has_a_process(wire: Wire) -> None:
 
 
 def test_without_lupa_only_scripts_fail(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The error names the extra."""
+    """Without lupa, a script gets an error that names the extra to install, and other commands work."""
     monkeypatch.setitem(sys.modules, "lupa", None)
     refusal, count = RedisServers().connect().pipeline(script(COUNT, "n"), "INCR n")
     assert (True, 1) == ("the extra `lua`" in refusal, count)
