@@ -68,7 +68,7 @@ def test_a_unary_call_is_a_header_block_and_a_frame_of_data(connection: Connecti
     ] == kinds
 
 
-def answer(stream: int, message: bytes, status: bytes = STATUS_0) -> bytes:
+def response_frames(stream: int, message: bytes, status: bytes = STATUS_0) -> bytes:
     """What a server says to one call."""
     return (
         frame(HEADERS, END_HEADERS, stream, OK_HEADERS)
@@ -82,7 +82,7 @@ def test_responses_are_found_however_the_bytes_are_split(connection: Connection,
     """Each call's message and status are found in the order of arrival, however the bytes are split."""
     connection.open(b"")
     connection.open(b"")
-    data = answer(3, b"three") + answer(1, b"one")
+    data = response_frames(3, b"three") + response_frames(1, b"one")
     events = [event for start in range(0, len(data), step) for event in connection.receive(data[start : start + step])]
     assert [(3, b"three", 0), (3, None, 0), (1, b"one", 0), (1, None, 0)] == events
 
@@ -154,7 +154,7 @@ def test_a_goaway_ends_the_load(connection: Connection) -> None:
 
 
 class _Echo(grpc.GenericRpcHandler):
-    """Answers with the message, refuses an empty one, and echoes streams."""
+    """Responds with the message, refuses an empty one, and echoes streams."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[bytes, bytes] | None":
         if handler_call_details.method == "/test/Stream":

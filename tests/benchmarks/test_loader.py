@@ -27,7 +27,7 @@ def refuse(request: bytes, context: grpc.ServicerContext) -> bytes:
 
 @pytest.fixture(scope="module")
 def address() -> Iterator[str]:
-    """A server that answers with what it was asked, or refuses."""
+    """A server that echoes each request, or refuses it."""
     server = grpc.server(futures.ThreadPoolExecutor(max_workers=2))
     methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
         "Echo": grpc.unary_unary_rpc_method_handler(echo),

@@ -44,14 +44,14 @@ def typed(monkeypatch: pytest.MonkeyPatch) -> list[str | BaseException]:
     """What a person types, one after the other; then Ctrl-D."""
     todo: list[str | BaseException] = []
 
-    def answer(prompt: str) -> str:
+    def respond(prompt: str) -> str:
         assert shell.PROMPT == prompt
         line = todo.pop(0) if todo else EOFError()
         if isinstance(line, BaseException):
             raise line
         return line
 
-    monkeypatch.setattr(builtins, "input", answer)
+    monkeypatch.setattr(builtins, "input", respond)
     return todo
 
 

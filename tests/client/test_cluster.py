@@ -310,7 +310,7 @@ def test_a_deadline_that_cannot_be_kept_is_told(cluster: Cluster, name: str, tra
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, transport=transport) as rc:
         rc.put(name, b"v")
         with pytest.raises(DeadlineExceeded):
-            for _ in range(1_000):  # grpcio's deadlines come with its timers: an answer may be faster than those
+            for _ in range(1_000):  # grpcio's deadlines come with its timers: a response may be faster than those
                 rc.get(name, timeout=1e-9)
         with pytest.raises((AmbiguousResult, DeadlineExceeded)):
             for _ in range(1_000):

@@ -97,8 +97,8 @@ def same_commands(key: str, seconds: int) -> list[tuple[str, Operation[Any]]]:
 @pytest.mark.slow
 def test_redis_gives_the_same_results(cluster: Cluster, redis_cli: list[str]) -> None:
     """300 random commands on one key give the same results and TTLs as in Redis."""
-    dice, key = random.Random(15), str(uuid.uuid4())
-    script = [dice.choice(same_commands(key, dice.randint(1, 9) * HOUR)) for _ in range(300)]
+    rng, key = random.Random(15), str(uuid.uuid4())
+    script = [rng.choice(same_commands(key, rng.randint(1, 9) * HOUR)) for _ in range(300)]
     typed = "".join(f"{command}\nTTL {key}\n" for command, _ in script)
     theirs = subprocess.run(redis_cli, input=typed, capture_output=True, text=True, check=True).stdout.splitlines()
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS) as client:

@@ -80,7 +80,7 @@ class Storm:
                 self.wait_for_work()
                 # A pipeline that ended by a mistake is not waited for: what it raised is raised below.
                 ended = running[-1].done
-                wait_until(lambda: ended() or any(one.done() for one in self.futures), "an answer in the pipeline")
+                wait_until(lambda: ended() or any(one.done() for one in self.futures), "a response in the pipeline")
                 # It stops responding, and dies with a full window of operations.
                 leader.pause()
                 wait_until(lambda: ended() or self.pipeline_stays_full(), "the pipeline to be full")

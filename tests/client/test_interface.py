@@ -216,7 +216,7 @@ def test_a_client_keeps_its_cluster_in_another_process_and_on_another_loop() -> 
 
 
 def test_nothing_secret_shows() -> None:
-    """A client's repr shows its endpoints and not its private key."""
+    """A repr shows a client's endpoints, but neither its key file nor an operation's value."""
     client = Client(["a:1", "b:2"], tls=Tls("ca.pem", "me.pem", "secret.key"))
     assert "<Client a:1,b:2, direct, tls>" == repr(client)
     assert "<AsyncClient a:1, gateway>" == repr(AsyncClient("a:1", routing="gateway"))

@@ -218,11 +218,11 @@ async def test_a_task_that_is_cancelled_while_it_claims_leaves_the_lock_free(
     call = transport.call
 
     async def cancelling(step: object) -> object:
-        answer = await call(step)
-        if getattr(answer, "token", 0):
+        response = await call(step)
+        if getattr(response, "token", 0):
             task.cancel()
             await asyncio.sleep(0)
-        return answer
+        return response
 
     async def work() -> None:
         async with rc.lock(name, ttl=LONG):

@@ -65,7 +65,7 @@ def test_every_operation_has_its_own_outcome(client: Client, name: str) -> None:
         cas = pipeline.cas(key, b"1", b"3")
         txn = pipeline.txn([when.value(key) == b"3"], [ops.get(key)])
         deleted = pipeline.delete(key)
-        assert pipeline.incr(f"{name}n", 5).result(TIMEOUT_SECONDS) == 5, "answers come while it is open"
+        assert pipeline.incr(f"{name}n", 5).result(TIMEOUT_SECONDS) == 5, "responses come while it is open"
     assert absent.result() is None
     assert put.result().revision > 0
     assert isinstance(refused.exception(), ConditionFailed)

@@ -113,7 +113,7 @@ def test_ranges_end_where_those_of_etcd_do(cluster: Cluster, tmp_path: Path) -> 
         subprocess.Popen(serve, cwd=tmp_path, stderr=subprocess.DEVNULL) as server,
     ):
         try:
-            wait_until(lambda: etcd("range", key=b"e") is not None, "etcd to answer")
+            wait_until(lambda: etcd("range", key=b"e") is not None, "etcd to respond")
             for key in [b"e/%c%b" % (first, rest) for first in b"abcd" for rest in (b"", b"\0", b"\xff")]:
                 etcd("put", key=key)
                 client.put(key, b"")

@@ -15,12 +15,9 @@ from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
 from tests.framework.processes.cluster import Cluster, running
 
 LO, HI, LAST = b"{peers}1", b"{peers}5", b"last"
-DICE = random.Random(1)
+RNG = random.Random(1)
 TRANSACTIONS = [
-    [
-        (b"{peers}%d" % key, DICE.choice([None, b"", b"%d" % number]))
-        for key in DICE.sample(range(6), DICE.randint(1, 3))
-    ]
+    [(b"{peers}%d" % key, RNG.choice([None, b"", b"%d" % number])) for key in RNG.sample(range(6), RNG.randint(1, 3))]
     for number in range(40)
 ] + [[(LO, LAST)]]
 """Keys and their values; None deletes."""

@@ -57,7 +57,7 @@ class LineConnection(asyncio.Protocol):
 
 @pytest.fixture
 async def bench() -> AsyncIterator[ServerHarness]:
-    """A node that speaks gRPC, with room for two connections and 1,000 bytes."""
+    """A node that speaks gRPC, with limits of two connections and 1,000 bytes."""
     bench = await serving(limits=ClientLimits(connections_max=2, held_bytes_max=1_000))
     yield bench
     await bench.stop()

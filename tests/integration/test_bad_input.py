@@ -224,11 +224,11 @@ def test_bad_batch_on_a_stream_fails_alone(kv: kv_pb2_grpc.KvServiceStub) -> Non
         kv_pb2.PipelineRequest(request_id=2, operations=[get(b"stream")] * 1001),
         kv_pb2.PipelineRequest(request_id=3, operations=[put(b"stream/4"), put(b"x" * 401)]),
     ]
-    answers = {answer.request_id: answer for answer in kv.Pipeline(iter(requests), timeout=60)}
-    assert answers[1].results[0].put.succeeded
-    assert "BATCH_TOO_LARGE" == answers[2].error.reason
-    assert ["put", "error"] == [result.WhichOneof("result") for result in answers[3].results]
-    assert "KEY_TOO_LONG" == answers[3].results[1].error.reason
+    responses = {response.request_id: response for response in kv.Pipeline(iter(requests), timeout=60)}
+    assert responses[1].results[0].put.succeeded
+    assert "BATCH_TOO_LARGE" == responses[2].error.reason
+    assert ["put", "error"] == [result.WhichOneof("result") for result in responses[3].results]
+    assert "KEY_TOO_LONG" == responses[3].results[1].error.reason
 
 
 def test_number_is_expected_where_something_else_is_stored(kv: kv_pb2_grpc.KvServiceStub) -> None:
@@ -256,7 +256,7 @@ def test_requests_beyond_the_limit_in_flight_are_told_to_come_later(kv: kv_pb2_g
     results = kv.Batch(kv_pb2.BatchRequest(operations=operations), timeout=60).results
     served = [result for result in results if result.WhichOneof("result") == "put"]
     refused_ = [result.error for result in results if result.WhichOneof("result") == "error"]
-    # A batch is submitted over several turns of the event loop, so the answers to its first puts may make room for later ones.
+    # A batch is submitted over several turns of the event loop, so its first responses may free capacity for later puts.
     assert {"put"} == {result.WhichOneof("result") for result in results[:IN_FLIGHT_MAX]}
     assert 0 < len(refused_) == len(operations) - len(served)
     assert {"OVERLOADED"} == {error.reason for error in refused_}

@@ -88,15 +88,15 @@ def storm(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterato
     example = installed_example(tmp_path_factory.mktemp("nodejs")) if NODE and NPM else None
     nodejs = NodejsLoad(example, cluster) if example is not None else None
     counting = Counting(cluster)
-    dice = random.Random(SEED)
+    rng = random.Random(SEED)
     try:
         with counting, Writers(cluster, pace_seconds=PACE_SECONDS) as writers:
             rounds = [[node] for node in cluster.nodes] + [list(cluster.nodes) for _ in range(ROUNDS_OF_ALL)]
             for victims in rounds:
                 go_on(writers, counting, nodejs)
-                dice.shuffle(victims)
+                rng.shuffle(victims)
                 for victim in victims:
-                    time.sleep(dice.uniform(0, SPREAD_SECONDS / len(victims)))  # at a random time, not for anything
+                    time.sleep(rng.uniform(0, SPREAD_SECONDS / len(victims)))  # at a random time, not for anything
                     victim.kill()
                 if len(victims) < len(cluster.nodes):
                     go_on(writers, counting, nodejs)

@@ -24,7 +24,7 @@ HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 
 
-class Answers:
+class Responses:
     """Takes replies."""
 
     def __init__(self) -> None:
@@ -62,11 +62,11 @@ class Shard:
         number, replica = self.leader()
         host = self.world.nodes[number].server
         assert host is not None
-        answers = Answers()
-        host.submit([Request(None, Put(KEY, b"v"), slot_of(KEY), self.world.now_ns + 3_000 * MS)], answers)
+        responses = Responses()
+        host.submit([Request(None, Put(KEY, b"v"), slot_of(KEY), self.world.now_ns + 3_000 * MS)], responses)
         self.pass_ms(500)
-        assert 1 == len(answers.replies), answers.replies
-        assert not isinstance(answers.replies[0].result, Exception), answers.replies
+        assert 1 == len(responses.replies), responses.replies
+        assert not isinstance(responses.replies[0].result, Exception), responses.replies
         assert replica.machine is not None
         return replica.machine.clock_ms
 

@@ -63,7 +63,7 @@ def variants(descriptor: Descriptor, known: dict[str, object], depth: int) -> li
     return [with_fields(descriptor, values) for values in (*found, full)]
 
 
-def first_answer(channel: grpc.Channel, path: str, data: bytes, *, streaming: bool) -> bytes:
+def first_response(channel: grpc.Channel, path: str, data: bytes, *, streaming: bool) -> bytes:
     """The first response to one request; empty if a stream ends without one. Raises: `grpc.RpcError`."""
     if not streaming:
         return channel.unary_unary(path)(data, timeout=60)
@@ -75,16 +75,16 @@ def first_answer(channel: grpc.Channel, path: str, data: bytes, *, streaming: bo
 
 
 def bugs_of(cluster: Cluster, method: MethodDescriptor, known: dict[str, object], depth: int) -> Iterator[str]:
-    """Calls the method with every variant of its request, and describes the answers that report a bug."""
+    """Calls the method with every variant of its request, and describes the responses that report a bug."""
     channel, path = cluster.channel(cluster.nodes[0].address), f"/{method.containing_service.full_name}/{method.name}"
     for data in dict.fromkeys(request.SerializeToString() for request in variants(method.input_type, known, depth)):
         try:
-            answer = first_answer(channel, path, data, streaming=method.client_streaming)
+            response = first_response(channel, path, data, streaming=method.client_streaming)
         except grpc.RpcError as error:
             failed = error.code() in (grpc.StatusCode.INTERNAL, grpc.StatusCode.UNKNOWN)
-            answer = b"INTERNAL" if failed else b""
+            response = b"INTERNAL" if failed else b""
         # Batches and streams have the reason of an error inside their response.
-        if b"INTERNAL" in answer:
+        if b"INTERNAL" in response:
             yield f"{method.name}({GetMessageClass(method.input_type).FromString(data)})"
 
 

@@ -39,7 +39,7 @@ def ledger(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
 
 
 class Cluster:
-    """Answers batches of gets from a dict; a value that is an error is the answer."""
+    """Serves batches of gets from a dict; a value that is an error becomes the result of its get."""
 
     def __init__(self, held: dict[bytes, bytes | RaftCacheError]) -> None:
         self.held = held
@@ -144,9 +144,9 @@ def test_reads_that_fail_at_first_are_repeated(ledger: ModuleType) -> None:
 
     class Electing(Cluster):
         def batch(self, operations: Sequence[Any], *, timeout: float | None = None) -> list[object]:
-            answers = super().batch(operations)
+            responses = super().batch(operations)
             self.held[b"k"] = b"v"
-            return answers
+            return responses
 
     verdict = ledger.verify(Electing({b"k": Unavailable("no leader")}), book)
     assert verdict.good

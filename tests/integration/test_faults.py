@@ -134,12 +134,12 @@ def test_stale_read_says_how_old_it_is(cluster: Cluster) -> None:
     assert b"v" == response.entry.value
     assert response.header.index > 0
     assert response.header.age_ms < 5_000
-    # Without the others its answer only grows older.
+    # Without the others its response only grows older.
     for node in cluster.nodes:
         if node is not follower:
             node.kill()
     wait_until(
-        lambda: cluster.kv(follower).Get(request, timeout=60).header.age_ms > 1_000, "the stale answer to grow old"
+        lambda: cluster.kv(follower).Get(request, timeout=60).header.age_ms > 1_000, "the stale response to grow old"
     )
 
 

@@ -18,7 +18,7 @@ from tests.framework.statemachine.leases import KEYS, LeasingShard, reason_of
 @pytest.mark.skipif(not etcd_installed(), reason="etcd is not installed: leases are NOT compared with it")
 def test_leases_behave_as_in_etcd(tmp_path: Path) -> None:
     """Both systems use our lease ids, and no time passes, because etcd counts whole seconds on its own clock."""
-    dice, shard, leases = random.Random(1), LeasingShard(), []
+    rng, shard, leases = random.Random(1), LeasingShard(), []
     with etcd_cluster(tmp_path / "etcd") as members, closing(HTTPConnection(members.leader())) as connection:
 
         def etcd(path: str, **request: object) -> Any:
@@ -31,7 +31,7 @@ def test_leases_behave_as_in_etcd(tmp_path: Path) -> None:
             if step % 15 == 0:
                 leases.append(shard.ask(GrantLease(KEYS[0], 3_600_000)).lease)
                 etcd("lease/grant", ID=leases[-1], TTL=3600)
-            key, lease, chance = dice.choice(KEYS), dice.choice(leases[-2:]), dice.random()
+            key, lease, chance = rng.choice(KEYS), rng.choice(leases[-2:]), rng.random()
             if chance < 0.7:
                 given = lease if chance < 0.55 else 0
                 assert ("code" in etcd("kv/put", key=key, lease=given)) == bool(

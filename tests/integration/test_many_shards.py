@@ -39,7 +39,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def leads(cluster: Cluster) -> dict[int, Lead]:
-    """Of every shard, the catalog included, at a moment when none is just being handed over."""
+    """Returns the leader of every shard, the catalog included, at a moment when no leader transfer is running."""
     found: dict[int, Lead] = {}
 
     def all_led() -> bool:

@@ -34,7 +34,7 @@ NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Three nodes, one shard, and little patience with requests that nobody can serve."""
+    """Three nodes with one shard, and a short timeout for requests that find no leader."""
     root = tmp_path_factory.mktemp("serving")
     with running(root, nodes=3, shards=1, settings={"limits.leader_timeout_ms": 1000}) as cluster:
         yield cluster
@@ -98,21 +98,21 @@ async def _load(address: str) -> None:
 
 
 async def _stream(address: str, prefix: bytes) -> None:
-    """Puts `COMMANDS` keys in batches of a few, always `OUTSTANDING` batches of them unanswered. All must succeed."""
-    room = asyncio.Semaphore(OUTSTANDING)
+    """Puts `COMMANDS` keys in batches of a few, always `OUTSTANDING` batches in flight. All must succeed."""
+    in_flight = asyncio.Semaphore(OUTSTANDING)
 
     async def requests() -> AsyncIterator[kv_pb2.PipelineRequest]:
         for first in range(1, COMMANDS + 1, BATCH):
-            await room.acquire()
+            await in_flight.acquire()
             puts = [kv_pb2.PutRequest(key=prefix + b"%d" % (first + n), value=b"x" * 100) for n in range(BATCH)]
             yield kv_pb2.PipelineRequest(request_id=first, operations=[kv_pb2.Operation(put=put) for put in puts])
 
     succeeded = 0
     # A connection of its own for each stream.
     async with grpc.aio.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
-        async for answer in kv_pb2_grpc.KvServiceStub(channel).Pipeline(requests(), timeout=60):
-            room.release()
-            succeeded += sum(result.put.succeeded for result in answer.results)
+        async for response in kv_pb2_grpc.KvServiceStub(channel).Pipeline(requests(), timeout=60):
+            in_flight.release()
+            succeeded += sum(result.put.succeeded for result in response.results)
     assert COMMANDS == succeeded
 
 
@@ -182,7 +182,7 @@ def test_node_without_quorum_is_alive_and_not_ready(cluster: Cluster) -> None:
     wait_until(lambda: NOT_SERVING == health(cluster, survivor, "readiness"), "gRPC's readiness to follow")
     assert SERVING == health(cluster, survivor, "liveness")
     assert SERVING == health(cluster, survivor), "requests for other shards would still pass through here"
-    # A request waits for a leader as long as the node's patience lasts, and is then refused for certain.
+    # A request waits for a leader until the node's leader timeout, and then gets a definite error.
     with pytest.raises(grpc.RpcError) as refused:
         cluster.kv(survivor).Put(kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=60)
     assert grpc.StatusCode.UNAVAILABLE is refused.value.code()

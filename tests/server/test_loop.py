@@ -8,7 +8,7 @@ import pytest
 from raftcache.server import loop
 from raftcache.server.loop import LoopScheduler
 
-PATIENCE_SECONDS = 60
+TIMEOUT_SECONDS = 60
 """A deadlock is an error, and not for ever."""
 
 
@@ -19,11 +19,11 @@ async def test_a_sync_does_not_wait_for_the_segment_made_ahead() -> None:
     synced, filled = threading.Event(), asyncio.Event()
 
     def fill() -> None:
-        assert synced.wait(PATIENCE_SECONDS)
+        assert synced.wait(TIMEOUT_SECONDS)
 
     scheduler.run_blocking(fill, filled.set)
     scheduler.run_blocking(synced.set, lambda: None)
-    async with asyncio.timeout(2 * PATIENCE_SECONDS):
+    async with asyncio.timeout(2 * TIMEOUT_SECONDS):
         await filled.wait()
     scheduler.close()
     assert [] == errors
@@ -34,13 +34,13 @@ async def test_a_disk_that_hangs_does_not_hold_up_the_shutdown(monkeypatch: pyte
     monkeypatch.setattr(loop, "HANG_SECONDS_MAX", 0.01)
     errors: list[BaseException] = []
     scheduler = LoopScheduler(asyncio.get_running_loop(), errors.append)
-    answers = threading.Event()
+    responses = threading.Event()
 
     def hang() -> None:
-        answers.wait(PATIENCE_SECONDS)
+        responses.wait(TIMEOUT_SECONDS)
 
     scheduler.run_blocking(hang, lambda: None)
     scheduler.wait()
-    answers.set()
+    responses.set()
     scheduler.close()
     assert [TimeoutError] == [type(error) for error in errors]

@@ -138,9 +138,9 @@ def test_node_that_is_not_built_yet_responds_and_takes_no_snapshot() -> None:
     """An RPC that arrives during the start is refused at once, not left to time out."""
     made, _ = handler()
     made.node = None
-    answers: list[bytes] = []
-    made.on_request(TWO, 1, b"anything", answers.append)
-    assert [Unavailable] == [type(answer) for answer in answers]
+    responses: list[bytes] = []
+    made.on_request(TWO, 1, b"anything", responses.append)
+    assert [Unavailable] == [type(response) for response in responses]
     made.on_messages(TWO, [])
     made.on_disconnected(TWO)
     meta = SnapshotMeta(Index(1), Term(1), Configuration())

@@ -99,8 +99,8 @@ def pages_of(node_port: int) -> SupervisorPages:
 
 def test_a_redirect_keeps_the_callers_name_for_the_host() -> None:
     """A redirect keeps the host name that the caller used, since the advertised one may not resolve there."""
-    answer = pages_of(7412)(HttpRequest(b"GET", b"/", b"", "", keep_alive=False, host="db:7402"))
-    assert (("Location", "http://db:7412/"),) == answer.headers
+    response = pages_of(7412)(HttpRequest(b"GET", b"/", b"", "", keep_alive=False, host="db:7402"))
+    assert (("Location", "http://db:7412/"),) == response.headers
 
 
 async def test_a_node_that_dies_in_a_scrape_is_down() -> None:
@@ -113,8 +113,8 @@ async def test_a_node_that_dies_in_a_scrape_is_down() -> None:
 
     async with await asyncio.start_server(die, "127.0.0.1", 0) as node:
         port = node.sockets[0].getsockname()[1]
-        answer = await pages_of(port)(HttpRequest(b"GET", b"/metrics", b"", "", keep_alive=False))
-    assert [f'up{{instance="127.0.0.1:{port}"}} 0'] == answer.body.decode().splitlines()[1:]
+        response = await pages_of(port)(HttpRequest(b"GET", b"/metrics", b"", "", keep_alive=False))
+    assert [f'up{{instance="127.0.0.1:{port}"}} 0'] == response.body.decode().splitlines()[1:]
 
 
 def test_a_node_that_hangs_at_its_start_does_not_hold_the_host_back(tmp_path: Path) -> None:

@@ -54,7 +54,7 @@ def spans_of_a_forwarded_put(traceparent: str, *, ratio: float) -> list[tuple[st
     deadline_ns = follower.clock.monotonic_ns() + TIMEOUT_NS
     asked = PendingRequest(Request(0, Put(b"k", b"v"), slot_of(b"k"), deadline_ns, traceparent=traceparent))
     TracingSubmitter(follower.server, tracer).submit([asked.request], asked)
-    nodes.until(lambda: bool(asked.replies), "the put is answered")
+    nodes.until(lambda: bool(asked.replies), "the response to the put")
     assert isinstance(asked.result, WriteResult)
     spans = exporter.get_finished_spans()
     assert bool(spans) == any(span.context.trace_id == TRACE for span in spans), "there are only other traces"

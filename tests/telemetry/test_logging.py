@@ -152,19 +152,19 @@ def test_a_stream_that_fails_does_not_stop_the_node() -> None:
     """A full disk or a closed pipe costs lines, which are counted; a line that was cut short does not swallow the next."""
 
     class Full(io.BytesIO):
-        room = 10
+        free_bytes = 10
 
         def write(self, data: bytes) -> int:
-            if not self.room:
+            if not self.free_bytes:
                 raise OSError(28, "No space left on device")
-            taken, self.room = super().write(data[: self.room]), 0
+            taken, self.free_bytes = super().write(data[: self.free_bytes]), 0
             return taken
 
     full = Full()
     log = Log(stream=full)
     log.logging.event("node_started")
     log.logging.flush()
-    full.room = 10_000
+    full.free_bytes = 10_000
     log.logging.event("node_stopped")
     torn, line = log.text().splitlines()
     assert (10, "node_stopped", 1) == (len(torn), json.loads(line)["event"], json.loads(line)["lost"])

@@ -112,8 +112,8 @@ def test_labels_and_states_are_listed(run: Run, nodes: InProcessCluster) -> None
 def test_a_change_waits_for_the_catalog_as_long_as_the_timeout_allows(monkeypatch: pytest.MonkeyPatch) -> None:
     """The error says that --timeout allows more time."""
     expired = CallFailure(DeadlineExpired("no leader"), definite=True, retryable=True)
-    answers = [expired, expired, admin_pb2.DropNamespaceResponse(description="dropped")]
-    monkeypatch.setattr(AdminClient, "_call", lambda *_: answers.pop(0))
+    responses = [expired, expired, admin_pb2.DropNamespaceResponse(description="dropped")]
+    monkeypatch.setattr(AdminClient, "_call", lambda *_: responses.pop(0))
     with AdminClient(Target(("a:1",), "--endpoint", 1)) as hurried, pytest.raises(DeadlineExpired):
         hurried.drop_namespace("pages")
     with AdminClient(Target(("a:1",), "--endpoint", 600)) as patient:

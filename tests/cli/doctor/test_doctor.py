@@ -128,7 +128,7 @@ def test_a_bundle_has_every_node_and_no_data(here: Run, tmp_path: Path) -> None:
         path.unlink(missing_ok=True)
         return not json.loads(here("support", "bundle", str(path), "-ojson").stdout)["missing"]
 
-    wait_until(complete, "all nodes to answer")
+    wait_until(complete, "all nodes to respond")
     assert 0 == here("del", "secret-key").exit_code
     assert ExitCode.USAGE == here("support", "bundle", str(path)).exit_code
     assert 0o600 == path.stat().st_mode & 0o777
@@ -157,12 +157,12 @@ def test_a_wrong_filter_is_refused(run: Run, option: str, hint: str) -> None:
 
 def test_follow_shows_each_event_once(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Following events prints each one once, including late ones and after an outage."""
-    answers = iter([[2, 4], CliError("no node responds"), [1, 2, 3, 4, 5], [4, 5], KeyboardInterrupt()])
+    responses = iter([[2, 4], CliError("no node responds"), [1, 2, 3, 4, 5], [4, 5], KeyboardInterrupt()])
 
     def ask(*_: object) -> admin_pb2.ListEventsResponse:
-        if isinstance(answer := next(answers), BaseException):
-            raise answer
-        return admin_pb2.ListEventsResponse(events=[{"time_ms": each, "name": str(each)} for each in answer])
+        if isinstance(response := next(responses), BaseException):
+            raise response
+        return admin_pb2.ListEventsResponse(events=[{"time_ms": each, "name": str(each)} for each in response])
 
     monkeypatch.setattr(events, "_list_events", ask)
     monkeypatch.setattr(events, "FOLLOW_SECONDS", 0)

@@ -136,16 +136,16 @@ def test_no_garbage_stops_the_tools(run: Run, original: Path, data: Path, seeds:
     """The tools survive files that are replaced by noise, other files, directories or pipes, or that vanish."""
     sound = sorted(path for path in original.rglob("*") if path.is_file())
     for seed in seeds:
-        dice = random.Random(seed)
-        for source in dice.sample(sound, dice.randint(1, 6)):
+        rng = random.Random(seed)
+        for source in rng.sample(sound, rng.randint(1, 6)):
             path, content = data / source.relative_to(original), source.read_bytes()
             path.unlink()
-            cut = content[: dice.randrange(4000)]
-            garbage = [b"", b"[]", b"[" * 9999, cut, cut + dice.randbytes(999), dice.choice(sound).read_bytes()]
-            if dice.random() < 0.8:
-                path.write_bytes(dice.choice(garbage))
-            elif dice.random() < 0.5:
-                (os.mkdir if dice.random() < 0.5 else os.mkfifo)(path)
+            cut = content[: rng.randrange(4000)]
+            garbage = [b"", b"[]", b"[" * 9999, cut, cut + rng.randbytes(999), rng.choice(sound).read_bytes()]
+            if rng.random() < 0.8:
+                path.write_bytes(rng.choice(garbage))
+            elif rng.random() < 0.5:
+                (os.mkdir if rng.random() < 0.5 else os.mkfifo)(path)
         verified(run, data)
         assert isinstance(run("log", "dump", str(data)).exception, SystemExit | None), seed
         shutil.rmtree(data)

@@ -54,7 +54,7 @@ def fill_ok(result: kv_pb2.OperationResult, operation: kv_pb2.Operation) -> None
 def fails(*errors: RaftCacheError | None) -> Any:
     """A response in which the operations fail with `errors`; None succeeds."""
 
-    def answer(call: Any) -> kv_pb2.BatchResponse:
+    def respond(call: Any) -> kv_pb2.BatchResponse:
         response = kv_pb2.BatchResponse()
         assert len(errors) == len(call.message.operations)
         for error, operation in zip(errors, call.message.operations, strict=True):
@@ -68,7 +68,7 @@ def fails(*errors: RaftCacheError | None) -> Any:
                     result.error.metadata[name] = value
         return response
 
-    return answer
+    return respond
 
 
 def keys_of(call: Any) -> list[str]:
@@ -127,13 +127,13 @@ def test_an_error_is_the_result_of_its_operation() -> None:
     """A refused operation gets its error as its result, and the rest of the batch succeeds."""
     conditional = ops.put(IN_1[1], b"v", if_absent=True)
 
-    def answer(call: Any) -> kv_pb2.BatchResponse:
+    def respond(call: Any) -> kv_pb2.BatchResponse:
         response: kv_pb2.BatchResponse = fails(KeyTooLong("long"), None, None)(call)
         response.results[1].put.succeeded = False
         response.results[1].put.current.value = b"there"
         return response
 
-    outcomes = run(Scripted(answer), [ops.get(IN_1[0]), conditional, ops.get(IN_1[2])])
+    outcomes = run(Scripted(respond), [ops.get(IN_1[0]), conditional, ops.get(IN_1[2])])
     assert isinstance(outcomes[0], KeyTooLong)
     assert isinstance(outcomes[1], ConditionFailed)
     assert outcomes[1].current is not None

@@ -96,11 +96,11 @@ def test_one_call_probes_at_a_time(outage: Outage) -> None:
     outage.wait(SHARD_OPEN_SECONDS)
     meanwhile = []
 
-    def answer(call: ClientCall) -> Any:
+    def respond(call: ClientCall) -> Any:
         meanwhile.extend([outage.call(1), outage.call(2)])
         return attempt_timed_out(call.endpoint, sent=True)
 
-    outage.script.answers.insert(0, answer)
+    outage.script.answers.insert(0, respond)
     outage.call(1)
     assert [(False, 0)] * 2 == meanwhile
 

@@ -59,15 +59,20 @@ def test_no_block_begins_with_a_lock_that_is_lost() -> None:
 
 def test_a_waiter_whose_claim_has_expired_queues_again() -> None:
     """A waiter whose claim has expired queues again under a new lease."""
-    answers = LockResponse(lease=7), ObserveLockResponse(), LockResponse(lease=8), ObserveLockResponse(lease=8, token=2)
-    lock = acquired(Scripted(*answers))
+    responses = (
+        LockResponse(lease=7),
+        ObserveLockResponse(),
+        LockResponse(lease=8),
+        ObserveLockResponse(lease=8, token=2),
+    )
+    lock = acquired(Scripted(*responses))
     assert (8, 2) == (lock.id, lock.token)
 
 
 def test_a_waiter_keeps_its_place_through_an_outage() -> None:
     """A waiter keeps its place through an outage longer than the client's timeout, and renews its claim first afterwards."""
-    answers = LockResponse(lease=7), *[SILENCE] * 3, KeepAliveResponse(), ObserveLockResponse(lease=7, token=1)
-    script = Scripted(*answers, timeout=2)
+    responses = LockResponse(lease=7), *[SILENCE] * 3, KeepAliveResponse(), ObserveLockResponse(lease=7, token=1)
+    script = Scripted(*responses, timeout=2)
     assert (7, []) == (acquired(script).id, script.answers)
 
 

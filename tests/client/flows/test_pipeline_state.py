@@ -85,7 +85,7 @@ def test_responses_may_arrive_in_any_order(state: PipelineState[AnyFuture]) -> N
     assert [False, True] == [future.done() for future in (*first, *second)]
     apply(state.on_response(puts_ok(one)))
     assert isinstance(first[0].result(), PutResult)
-    assert [] == state.on_response(puts_ok(one)), "an answer that comes twice settles nothing"
+    assert [] == state.on_response(puts_ok(one)), "a response that comes twice settles nothing"
 
 
 def test_the_window_counts_unfinished_operations(clock: ManualClock) -> None:

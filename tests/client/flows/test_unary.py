@@ -220,7 +220,7 @@ def test_a_stale_read_asks_any_replica() -> None:
         get(script, consistency="stale")
     assert {"a:1", "b:1", "c:1"} == set(script.endpoints)
     assert types_pb2.CONSISTENCY_STALE == script.calls[0].message.consistency
-    assert "a:1" == script.core.routes.leaders[1], "an answer to a stale read does not say who leads"
+    assert "a:1" == script.core.routes.leaders[1], "a response to a stale read does not say who leads"
 
 
 def test_a_cluster_without_shards_is_not_there_yet() -> None:
@@ -658,8 +658,8 @@ def test_a_session_that_cannot_be_opened_is_tried_again() -> None:
     """Opening a session is retried after a lost response, which is safe because the write itself was not sent."""
     script = Scripted(put_response())
     opened = kv_pb2.OpenSessionResponse(header=header(), session=55)
-    answers = [lost(OutcomeUnknown("broken")), refused(Unavailable("no leader")), opened]
-    script.open_session = lambda _: answers.pop(0)
+    responses = [lost(OutcomeUnknown("broken")), refused(Unavailable("no leader")), opened]
+    script.open_session = lambda _: responses.pop(0)
     put(script)
     assert [(55, 1, 1)] == script.stamps
 

@@ -179,7 +179,7 @@ async def test_a_caller_that_is_interrupted_leaves_the_pool_usable(monkeypatch: 
 
 def test_a_signal_handler_may_use_the_transport_during_a_call() -> None:
     """The interrupted call has borrowed the only connection, so the handler's call must get another."""
-    answers: list[Any] = []
+    responses: list[Any] = []
     held: list[tuple[Peer, Http2Stream]] = []
 
     def on_complete(peer: Peer, stream: Http2Stream) -> None:
@@ -197,10 +197,10 @@ def test_a_signal_handler_may_use_the_transport_during_a_call() -> None:
     context = wire_node(when_complete(on_complete))
     node = asyncio.run_coroutine_threadsafe(context.__aenter__(), loop).result()
     transport = BlockingTransport(OPTIONS)
-    before = signal.signal(signal.SIGUSR1, lambda *_: answers.append(transport.call(call(node.endpoint))))
+    before = signal.signal(signal.SIGUSR1, lambda *_: responses.append(transport.call(call(node.endpoint))))
     try:
-        answers.append(transport.call(call(node.endpoint)))
-        answers.append(transport.call(call(node.endpoint)))
+        responses.append(transport.call(call(node.endpoint)))
+        responses.append(transport.call(call(node.endpoint)))
     finally:
         signal.signal(signal.SIGUSR1, before)
         transport.close()
@@ -208,7 +208,7 @@ def test_a_signal_handler_may_use_the_transport_during_a_call() -> None:
         loop.call_soon_threadsafe(loop.stop)
         serving.join()
         loop.close()
-    assert [OK_BODY] * 3 == answers
+    assert [OK_BODY] * 3 == responses
 
 
 def pipeline_error(transport: BlockingTransport, endpoint: str, timeout: float) -> BaseException | None:

@@ -206,10 +206,10 @@ class SlowLeader:
 
     def answer_last_write(self) -> None:
         peer, stream, method = self.writes[-1]
-        answer: Any = put_response()
+        response: Any = put_response()
         if method == "Batch":
-            answer = kv_pb2.BatchResponse(results=[kv_pb2.OperationResult(put=answer)])
-        peer.answer(stream, answer.SerializeToString())
+            response = kv_pb2.BatchResponse(results=[kv_pb2.OperationResult(put=response)])
+        peer.answer(stream, response.SerializeToString())
         peer.flush()
 
 

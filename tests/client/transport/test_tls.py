@@ -23,11 +23,11 @@ class ShardMapOnly(grpc.GenericRpcHandler):
     """A node that knows nothing but its map."""
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[bytes, bytes] | None":
-        def answer(request: bytes, context: grpc.ServicerContext) -> bytes:
+        def respond(request: bytes, context: grpc.ServicerContext) -> bytes:
             response: shard_map_pb2.ShardMapResponse = table()
             return response.SerializeToString()
 
-        return grpc.unary_unary_rpc_method_handler(answer)
+        return grpc.unary_unary_rpc_method_handler(respond)
 
 
 @pytest.fixture
@@ -170,9 +170,7 @@ def test_files_that_cannot_be_read_are_named(endpoint: str, tls: Tls, transport:
         Tls(cert="me.pem")
 
 
-def test_files_with_wrong_content_are_named_before_connecting(
-    tls: Tls, tmp_path: Path, transport: Transport
-) -> None:
+def test_files_with_wrong_content_are_named_before_connecting(tls: Tls, tmp_path: Path, transport: Transport) -> None:
     """Files with the wrong content are refused up front, or gRPC would fail each connection until the deadline."""
     (tmp_path / "note.txt").write_text("no certificate")
     note = str(tmp_path / "note.txt")

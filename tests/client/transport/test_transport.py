@@ -509,8 +509,8 @@ async def test_goaway_refuses_later_streams_and_lets_the_others_finish(kind: Any
             peer.answer(first)
 
     async with both(when_complete(on_complete), kind=kind) as pair:
-        answer, *refused = await pair.ask_many(3)
-        assert (OK_BODY, [NO_EFFECT, NO_EFFECT]) == (answer, [outcome(failure) for failure in refused])
+        response, *refused = await pair.ask_many(3)
+        assert (OK_BODY, [NO_EFFECT, NO_EFFECT]) == (response, [outcome(failure) for failure in refused])
         assert OK_BODY == await pair.ask()
         assert 2 == len(pair.node.peers)
 

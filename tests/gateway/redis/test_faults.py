@@ -158,22 +158,22 @@ def test_reads_of_a_slot_in_several_rounds_see_one_snapshot() -> None:
 @pytest.mark.parametrize("seed", [0, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 30)]])
 def test_appends_count_once_and_in_order_whatever_is_lost(seed: int) -> None:
     """Each APPEND replies with the true length although requests are delayed, responses lost and leaders partitioned."""
-    servers, dice = RedisServers(shards=2, settings=RedisSettings()), random.Random(seed)
+    servers, rng = RedisServers(shards=2, settings=RedisSettings()), random.Random(seed)
     nodes, wires = servers.nodes, [servers.connect(node) for node in servers.nodes]
     sent: dict[Wire, list[tuple[str, bytes, int]]] = {wire: [] for wire in wires}
-    nodes.hold_calls = nodes.lose_answers = lambda call: dice.random() < 0.15
+    nodes.hold_calls = nodes.lose_answers = lambda call: rng.random() < 0.15
     for number in range(200):
-        wire, key, element = dice.choice(wires), dice.choice("abc"), b"<%d>" % number
+        wire, key, element = rng.choice(wires), rng.choice("abc"), b"<%d>" % number
         append = [b"APPEND", key.encode(), element]
-        commands = ["MULTI", append, f"TTL {key}", "EXEC"] if dice.random() < 0.15 else [append]
+        commands = ["MULTI", append, f"TTL {key}", "EXEC"] if rng.random() < 0.15 else [append]
         wire.send(*commands)
         sent[wire].append((key, element, len(commands)))
-        if nodes.held and dice.random() < 0.1:
-            nodes.let_go(nodes.held.pop(dice.randrange(len(nodes.held))))
+        if nodes.held and rng.random() < 0.1:
+            nodes.let_go(nodes.held.pop(rng.randrange(len(nodes.held))))
         if number % 50 == 20:
             nodes.heal()
-            nodes.isolate(dice.choice(list(nodes)))
-        if dice.random() < 0.7:
+            nodes.isolate(rng.choice(list(nodes)))
+        if rng.random() < 0.7:
             servers.tick()
     nodes.hold_calls = nodes.lose_answers = lambda call: False
     nodes.heal()
@@ -418,15 +418,15 @@ def test_every_way_to_a_key_passes_the_authorizer() -> None:
 @pytest.mark.parametrize("rounds", [2, pytest.param(60, marks=pytest.mark.long)])
 def test_any_arguments_to_any_command_get_a_reply(rounds: int) -> None:
     """The harness raises every exception that the server reports as a bug."""
-    servers, dice = RedisServers(), random.Random(rounds)
+    servers, rng = RedisServers(), random.Random(rounds)
     words = b"k k {k}2 0 0 1 1 2 -1 1e9999 nan 4294967296 9223372036854775807 -9223372036854775808 * [ \\ \xff".split()
     words += [b"", b"a\r\nb", b"9" * 5000, *b"EX PXAT NX GET GT COUNT MATCH TYPE DB AUTH SETNAME ID".split()]
     for command in servers.by_node[servers.nodes[1]].commands * rounds:
         name = command.name.encode().split(b"|")
-        count = abs(command.arity) - len(name) + (dice.randrange(4) if command.arity < 0 else 0)
-        arguments, wire = name + dice.choices(words, k=count), servers.connect()
+        count = abs(command.arity) - len(name) + (rng.randrange(4) if command.arity < 0 else 0)
+        arguments, wire = name + rng.choices(words, k=count), servers.connect()
         wire.pipeline(
-            *dice.choice([[arguments], [arguments], ["MULTI", arguments, "EXEC"]])[: 1 if b"quit" in name else 3]
+            *rng.choice([[arguments], [arguments], ["MULTI", arguments, "EXEC"]])[: 1 if b"quit" in name else 3]
         )
         wire.close()
     servers.nodes.run()

@@ -191,7 +191,7 @@ def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups:
 
 
 def differences(redis: socket.socket, pipelines: list[list[Words]]) -> list[tuple[object, bytes, bytes]]:
-    """Returns the pipelines that get other bytes than from Redis, with both answers. Each begins with the key `s` and a fresh state."""
+    """Returns the pipelines that get other bytes than from Redis, with both replies. Each begins with the key `s` and a fresh state."""
     servers, differing = RedisServers(1), []
     wire = servers.connect(servers.nodes[1])
     wire.write = wire.received.extend

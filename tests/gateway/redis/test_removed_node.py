@@ -56,9 +56,9 @@ def test_a_change_of_namespaces_gets_a_response_after_the_removal(servers: Redis
     servers.nodes.isolate(extra)
     administer(servers.nodes, member.administration.node_remove(extra.node))
     servers.nodes.heal()
-    answers: list[RaftCacheError | None] = []
-    servers.by_node[extra].services.databases.catalog.update(lambda listed: listed, answers.append)
-    servers.until(lambda: bool(answers))
+    responses: list[RaftCacheError | None] = []
+    servers.by_node[extra].services.databases.catalog.update(lambda listed: listed, responses.append)
+    servers.until(lambda: bool(responses))
     assert extra.engine.registry.removed
 
 

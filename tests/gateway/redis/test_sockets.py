@@ -24,7 +24,7 @@ from tests.framework.network.certificates import Authority
 from tests.framework.processes.cluster import Cluster, running, wait_until
 from tests.framework.processes.ports import free_port
 
-PATIENCE_SECONDS = 300
+TIMEOUT_SECONDS = 300
 
 
 def settings() -> dict[str, object]:
@@ -36,12 +36,12 @@ def port_of(cluster: Cluster) -> int:
 
 
 def client_at(port: int, **options: object) -> redis.Redis:
-    patience = {"socket_timeout": PATIENCE_SECONDS, "socket_connect_timeout": PATIENCE_SECONDS}
-    return redis.Redis("127.0.0.1", port, retry=Retry(NoBackoff(), 0), **patience, **options)
+    timeouts = {"socket_timeout": TIMEOUT_SECONDS, "socket_connect_timeout": TIMEOUT_SECONDS}
+    return redis.Redis("127.0.0.1", port, retry=Retry(NoBackoff(), 0), **timeouts, **options)
 
 
 def connect(cluster: Cluster) -> socket.socket:
-    return socket.create_connection(("127.0.0.1", port_of(cluster)), PATIENCE_SECONDS)
+    return socket.create_connection(("127.0.0.1", port_of(cluster)), TIMEOUT_SECONDS)
 
 
 def until_the_end(connection: socket.socket) -> bytes:

@@ -42,13 +42,13 @@ class Workers:
         self._numbers = itertools.count(1)
 
     async def work(self, worker: int) -> None:
-        dice = random.Random(worker)
+        rng = random.Random(worker)
         async with AsyncClient(self._endpoints) as client:
             while self.running:
-                kind, write = dice.choice([("register", "write"), ("counter", "increment")])
-                key = f"{kind}:{len(self.history) // (2 * OPS_PER_KEY) + dice.randrange(KEYS_AT_ONCE)}"
-                await self._request(client, worker, dice.choice(["read", write]), key)
-                await asyncio.sleep(dice.uniform(0, THINK_SECONDS_MAX))
+                kind, write = rng.choice([("register", "write"), ("counter", "increment")])
+                key = f"{kind}:{len(self.history) // (2 * OPS_PER_KEY) + rng.randrange(KEYS_AT_ONCE)}"
+                await self._request(client, worker, rng.choice(["read", write]), key)
+                await asyncio.sleep(rng.uniform(0, THINK_SECONDS_MAX))
 
     async def read_everything(self, endpoints: str) -> None:
         async with AsyncClient(endpoints) as client:

@@ -78,7 +78,7 @@ def test_node_that_is_put_back_from_a_copy_is_replaced(cluster: Cluster, tmp_pat
     node.stop()
     shutil.copytree(node.data, tmp_path / "copy")
     cluster.restart(node)
-    wait_until(lambda: healthy(cluster), "the cluster to know the node's newest life")
+    wait_until(lambda: healthy(cluster), "the cluster to know the node's newest boot id")
     node.kill()
     shutil.rmtree(node.data)
     shutil.copytree(tmp_path / "copy", node.data)

@@ -64,7 +64,9 @@ def test_only_addresses_and_known_names_are_served() -> None:
         ("always", "a.crt", True, True),
     ],
 )
-def test_key_names_are_shown_only_to_permitted_callers(key_names: str, certificate: str, local: bool, others: bool) -> None:
+def test_key_names_are_shown_only_to_permitted_callers(
+    key_names: str, certificate: str, local: bool, others: bool
+) -> None:
     """Only permitted callers see key names, and a proxy on the node's machine does not make its callers local."""
     access = ConsoleAccess(
         Config(tls=settings.TlsSection(client_cert=certificate), console=settings.ConsoleSection(key_names=key_names))

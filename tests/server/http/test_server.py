@@ -134,11 +134,11 @@ async def exchange(data: bytes) -> tuple[int, dict[str, str], bytes]:
     async with running() as port:
         client = await port.open()
         client.send(data)
-        answer = await client.response()
-        if answer[1]["connection"] == "close":
+        response = await client.response()
+        if response[1]["connection"] == "close":
             assert await client.closed()
         await client.close()
-        return answer
+        return response
 
 
 async def test_all_four_pages_are_served_on_one_connection() -> None:

@@ -13,7 +13,7 @@ from raftcache.server.system.dev_ca import create_authority, issue_node
 from raftcache.server.system.tls_reload import CertificateReloader
 from tests.framework.fakes.clock import ManualClock
 
-PATIENCE_S = 60
+TIMEOUT_SECONDS = 60
 DAY_MS = 24 * 3600 * 1000
 
 
@@ -45,7 +45,7 @@ class Watched:
 
     async def until(self, name: str) -> dict[str, object]:
         """Waits for such a report, and returns its fields. Others may come before, as files are written one after the other."""
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_SECONDS):
             while True:
                 reported, fields = await self.reports.get()
                 if reported == name:
@@ -88,7 +88,9 @@ async def test_files_are_read_when_asked_though_they_are_the_same(directory: Pat
     watched.certificates.stop()
 
 
-async def test_an_approaching_expiry_is_reported_while_the_node_runs(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_approaching_expiry_is_reported_while_the_node_runs(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Expiry is checked repeatedly and not only at the start, because a node runs for months."""
     monkeypatch.setattr(tls_reload, "POLLS_PER_REMINDER", 2)
     watched = Watched(directory)

@@ -21,7 +21,7 @@ from tests.framework.gateway.memory_node import (
 from tests.framework.network.grpc_errors import details_of
 
 
-async def answer(administration: MemoryAdministration, method: str, request: Message) -> bytes | ErrorStatus:
+async def respond(administration: MemoryAdministration, method: str, request: Message) -> bytes | ErrorStatus:
     full_name = f"/raftcache.admin.v1.AdminService/{method}"
     handler = admin_methods(administration, MemoryNode().gateway())[full_name]
     return await handler(GrpcCall(full_name, request.SerializeToString(), NO_DEADLINE, NobodyPeer(), None))
@@ -29,7 +29,7 @@ async def answer(administration: MemoryAdministration, method: str, request: Mes
 
 async def test_the_cluster_is_described() -> None:
     """GetCluster carries nodes, shards and replicas; what is unknown is unset."""
-    data = await answer(MemoryAdministration(), "GetCluster", admin_pb2.GetClusterRequest())
+    data = await respond(MemoryAdministration(), "GetCluster", admin_pb2.GetClusterRequest())
     assert isinstance(data, bytes)
     cluster = admin_pb2.GetClusterResponse.FromString(data)
     assert (CLUSTER, ["one voter"], False) == (cluster.cluster, list(cluster.problems), cluster.healthy)
@@ -86,7 +86,7 @@ async def test_the_cluster_is_described() -> None:
 async def test_calls_are_passed_to_cluster_admin(method: str, request_: Message, asked: tuple[object, ...]) -> None:
     """Every field of a request arrives at `ClusterAdmin`."""
     administration = MemoryAdministration()
-    assert isinstance(await answer(administration, method, request_), bytes)
+    assert isinstance(await respond(administration, method, request_), bytes)
     assert [asked] == administration.asked
 
 
@@ -94,7 +94,7 @@ async def test_a_refused_change_says_why() -> None:
     """An error that `ClusterAdmin` raises becomes the status of the call."""
     administration = MemoryAdministration()
     administration.error = PreconditionFailed("quorum would be lost", metadata={"failure_tolerance": "0"})
-    refusal = await answer(administration, "RemoveNode", admin_pb2.RemoveNodeRequest(node=1))
+    refusal = await respond(administration, "RemoveNode", admin_pb2.RemoveNodeRequest(node=1))
     assert isinstance(refusal, ErrorStatus)
     assert "quorum would be lost" == refusal.message
     info = details_of(refusal.details)[1]["ErrorInfo"]
@@ -117,7 +117,7 @@ async def test_a_refused_change_says_why() -> None:
 async def test_bad_requests_are_refused(method: str, request_: Message) -> None:
     """An unknown action, a move without a target, a target without a move and an empty key never get through."""
     administration = MemoryAdministration()
-    refusal = await answer(administration, method, request_)
+    refusal = await respond(administration, method, request_)
     assert isinstance(refusal, ErrorStatus)
     assert "INVALID_REQUEST" == details_of(refusal.details)[1]["ErrorInfo"].reason  # type: ignore[attr-defined]
     assert [] == administration.asked

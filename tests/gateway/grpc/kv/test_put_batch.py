@@ -46,7 +46,7 @@ def decorated(draw: st.DrawFn) -> kv_pb2.Operation:
     return item
 
 
-def went_the_short_way(caller: Caller) -> bool:
+def took_the_fast_path(caller: Caller) -> bool:
     return any(isinstance(request.operation, PutMany) for request in caller.node.requests)
 
 
@@ -56,7 +56,7 @@ def test_plain_puts_get_the_same_results_as_if_sent_alone(items: list[kv_pb2.Ope
     """The fast path sends one request per shard and gives the same keys, revisions, headers and results as single puts."""
     together, alone = Caller(MemoryNode()), Caller(MemoryNode())
     results = together.batch(*items)
-    assert went_the_short_way(together)
+    assert took_the_fast_path(together)
     assert len({slot_of(item.put.key) for item in items}) >= len(together.node.requests)
     for item, result in zip(items, results, strict=True):
         expected = alone.put(item.put.key, item.put.value)
@@ -75,7 +75,7 @@ def test_a_batch_with_more_than_plain_puts_takes_the_general_path(
     """One operation that is not a plain put sends its batch down the general path, so none of its fields is overlooked."""
     caller = Caller(MemoryNode())
     assert len(before) + 1 + len(after) == len(caller.batch(*before, one, *after))
-    assert not went_the_short_way(caller)
+    assert not took_the_fast_path(caller)
 
 
 def test_other_encodings_of_a_plain_put_take_the_general_path() -> None:
@@ -84,11 +84,11 @@ def test_other_encodings_of_a_plain_put_take_the_general_path() -> None:
     for put in (key + b"\x12\x00" + value, value + key + b"\x0a\x01k", key + value + b"\xf8\x07\x01"):
         operation = b"\x12" + bytes([len(put)]) + put
         caller = Caller(MemoryNode())
-        answer = caller.answer("Batch", b"\x0a" + bytes([len(operation)]) + operation)
-        assert isinstance(answer, bytes)
-        assert kv_pb2.BatchResponse.FromString(answer).results[0].put.succeeded
+        response = caller.answer("Batch", b"\x0a" + bytes([len(operation)]) + operation)
+        assert isinstance(response, bytes)
+        assert kv_pb2.BatchResponse.FromString(response).results[0].put.succeeded
         assert b"v" == caller.get(b"k").entry.value
-        assert not went_the_short_way(caller)
+        assert not took_the_fast_path(caller)
 
 
 def test_limits_hold_for_plain_puts() -> None:
@@ -111,7 +111,7 @@ def test_plain_puts_are_authorized() -> None:
     caller = Caller(node, replace(node.gateway(GatewaySettings()), authorizer=NotThese()))
     results = caller.batch(put_item(b"a", b"1"), put_item(b"secret", b"1"))
     assert ["", "PERMISSION_DENIED"] == [result.error.reason for result in results]
-    assert not went_the_short_way(caller)
+    assert not took_the_fast_path(caller)
 
 
 def test_an_error_of_a_shard_is_the_error_of_each_of_its_puts() -> None:
@@ -179,9 +179,9 @@ def test_puts_of_a_session_get_the_same_results_as_if_sent_alone() -> None:
     keys = [b"{a}%d" % number for number in range(6)]
     session = opened(caller, keys[0])
     (before,) = caller.batch(*stamped(session, 2, keys[1]))
-    assert not went_the_short_way(caller)
+    assert not took_the_fast_path(caller)
     first = caller.batch(*stamped(session, 4, *keys[3:]))
-    assert went_the_short_way(caller)
+    assert took_the_fast_path(caller)
     asked = len(caller.node.requests)
     repeated = caller.batch(*stamped(session, 4, *keys[3:]))
     assert [each.put.header.revision for each in first] == [each.put.header.revision for each in repeated]
@@ -202,7 +202,7 @@ def test_only_puts_with_one_session_and_acknowledgement_are_merged() -> None:
         for field, number in change.items():
             setattr(items[-1].put.stamp, field, number)
         caller.batch(*items)
-        assert not went_the_short_way(caller), change
+        assert not took_the_fast_path(caller), change
 
 
 def test_puts_of_a_session_are_forwarded_individually() -> None:
@@ -223,7 +223,7 @@ def test_puts_to_several_shards_keep_their_ttl() -> None:
     for item in items:
         item.put.ttl_ms = 60_000
     caller.batch(*items)
-    assert went_the_short_way(caller)
+    assert took_the_fast_path(caller)
     assert len(caller.node.requests) > 1
     assert [60_000] * len(items) == [caller.get(item.put.key).entry.ttl_ms for item in items]
 
@@ -236,7 +236,7 @@ def test_puts_that_are_sent_again_keep_their_ttl() -> None:
         item.put.ttl_ms = 60_000
     caller.node.fail = lambda request: NotLeader("gone") if request.local_only else None
     caller.batch(*items)
-    assert went_the_short_way(caller)
+    assert took_the_fast_path(caller)
     assert [60_000] * len(items) == [caller.get(item.put.key).entry.ttl_ms for item in items]
 
 

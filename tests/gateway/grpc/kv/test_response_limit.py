@@ -38,9 +38,9 @@ class Caller:
         token = len(self.sink.answers)
         call = GrpcCall(f"/raftcache.v1.KvService/{method}", request.SerializeToString(), NO_DEADLINE, self.peer, token)
         self.submit([call])
-        answer = self.sink.answers[token]
-        assert isinstance(answer, bytes), answer
-        return answer
+        response = self.sink.answers[token]
+        assert isinstance(response, bytes), response
+        return response
 
 
 @pytest.mark.parametrize("metadata", [{}, TAKES_MORE])
@@ -49,32 +49,32 @@ def test_a_transaction_gets_a_response_whatever_it_returns(metadata: dict[str, s
     caller = Caller(metadata)
     items = [*map(get_item, KEYS), put_item(b"{t}written", b"1")]
     data = caller.ask("Transaction", kv_pb2.TransactionRequest(then=items))
-    answer = kv_pb2.TransactionResponse.FromString(data)
-    assert (True, 6) == (answer.succeeded, len(answer.results))
-    assert answer.results[5].put.succeeded
-    left_out = [result.error for result in answer.results if result.HasField("error")]
+    response = kv_pb2.TransactionResponse.FromString(data)
+    assert (True, 6) == (response.succeeded, len(response.results))
+    assert response.results[5].put.succeeded
+    left_out = [result.error for result in response.results if result.HasField("error")]
     if metadata:
         assert [] == left_out
     else:
         assert len(data) <= RESPONSE_BYTES_DEFAULT
         assert [("OUTCOME_UNKNOWN", False)] == [(error.reason, error.definite) for error in left_out]
-        assert VALUE == answer.results[0].get.entry.value
+        assert VALUE == response.results[0].get.entry.value
 
 
-@pytest.mark.parametrize("has_room", [True, False])
-def test_large_results_of_a_transaction_are_serialised_in_a_later_turn(has_room: bool) -> None:
+@pytest.mark.parametrize("has_space", [True, False])
+def test_large_results_of_a_transaction_are_serialised_in_a_later_turn(has_space: bool) -> None:
     """Large results count as buffered while they wait, and are serialised at once if that buffer is full."""
     caller, later = Caller(dict.fromkeys(TAKES_MORE, str(32 << 20))), []
-    gateway = caller.node.gateway(GatewaySettings(in_flight_bytes_max=(64 if has_room else 4) << 20))
+    gateway = caller.node.gateway(GatewaySettings(in_flight_bytes_max=(64 if has_space else 4) << 20))
     gateway = replace(gateway, budget=SharedBudget(gateway.clock, later.append))
     request = kv_pb2.TransactionRequest(then=[*map(get_item, KEYS * 2)]).SerializeToString()
     submit = KvService(gateway).attach(caller.sink)
     submit([GrpcCall("/raftcache.v1.KvService/Transaction", request, NO_DEADLINE, caller.peer, 99)])
-    assert (has_room, has_room) == (99 not in caller.sink.answers, gateway.in_flight.bytes > 0)
+    assert (has_space, has_space) == (99 not in caller.sink.answers, gateway.in_flight.bytes > 0)
     while later:
         later.pop(0)()
-    answer = kv_pb2.TransactionResponse.FromString(caller.sink.answers[99])
-    assert ([VALUE] * 10, 0) == ([result.get.entry.value for result in answer.results], gateway.in_flight.bytes)
+    response = kv_pb2.TransactionResponse.FromString(caller.sink.answers[99])
+    assert ([VALUE] * 10, 0) == ([result.get.entry.value for result in response.results], gateway.in_flight.bytes)
 
 
 def test_a_batch_response_fits_the_callers_limit() -> None:

@@ -98,8 +98,8 @@ def test_nothing_is_released_after_the_stream_ends() -> None:
     st.lists(
         st.one_of(
             st.tuples(st.just("admit"), st.integers(0, 2), st.booleans()),
-            st.tuples(st.just("hand over"), st.just(0), st.just(False)),
-            st.tuples(st.just("answer"), st.integers(0, 50), st.just(False)),
+            st.tuples(st.just("release"), st.just(0), st.just(False)),
+            st.tuples(st.just("respond"), st.integers(0, 50), st.just(False)),
         ),
         max_size=60,
     )
@@ -112,7 +112,7 @@ def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, 
     handed: dict[Slot, list[int]] = {}
     number = 0
 
-    def hand_over() -> None:
+    def release_ready() -> None:
         for request in order.take_ready():
             assert isinstance(request.token, tuple)
             in_flight.append((request, request.token[1]))
@@ -123,7 +123,7 @@ def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, 
             free_writes = [request for request, writes in kinds if writes and not request.ordered]
             assert not free_writes or len(kinds) == 1, f"a write of slot {slot} could be tried again behind another"
 
-    def answer(position: int) -> None:
+    def respond(position: int) -> None:
         request, _ = in_flight.pop(position % len(in_flight))
         order.on_reply(request.slot)
 
@@ -133,12 +133,12 @@ def test_effects_on_a_slot_are_in_the_order_of_admission(steps: list[tuple[str, 
             slot = Slot(argument)
             admitted.setdefault(slot, []).append(number)
             order.admit((write if writes else read)(slot, (number, writes)))
-        elif what == "hand over":
-            hand_over()
+        elif what == "release":
+            release_ready()
         elif in_flight:
-            answer(argument)
-    hand_over()
+            respond(argument)
+    release_ready()
     while in_flight:
-        answer(0)
-        hand_over()
+        respond(0)
+        release_ready()
     assert handed == admitted

@@ -252,14 +252,14 @@ def test_results_buffered_for_unfinished_batches_are_bounded() -> None:
     assert 0 == gateway.in_flight.bytes
     found = []
     for token in ("first", "second"):
-        answer = caller.sink.answers[token]
-        assert isinstance(answer, bytes)
-        found.append([result.error.reason for result in kv_pb2.BatchResponse.FromString(answer).results])
+        response = caller.sink.answers[token]
+        assert isinstance(response, bytes)
+        found.append([result.error.reason for result in kv_pb2.BatchResponse.FromString(response).results])
     assert [["", "", ""], ["OVERLOADED", "OVERLOADED", ""]] == found
 
 
 def twelve_records(*, unfinished_bytes_max: int) -> tuple[MemoryNode, Gateway, Caller]:
-    """Of 1,000 bytes each, over three shards, which from now on answer when they are told."""
+    """Writes twelve records of 1,000 bytes over three shards, which from then on respond only when told to."""
     node = MemoryNode(shards=3)
     gateway = node.gateway(GatewaySettings(in_flight_bytes_max=unfinished_bytes_max))
     caller = Caller(node, gateway)
@@ -284,10 +284,12 @@ def test_pages_buffered_for_unfinished_scans_are_bounded() -> None:
     node.held = slow
     node.release()
     assert 0 == gateway.in_flight.bytes
-    answers = [caller.sink.answers[token] for token in tokens]
-    pages = [kv_pb2.ScanResponse.FromString(answer) for answer in answers if isinstance(answer, bytes)]
+    responses = [caller.sink.answers[token] for token in tokens]
+    pages = [kv_pb2.ScanResponse.FromString(response) for response in responses if isinstance(response, bytes)]
     refused = [
-        details_of(answer.details)[1]["ErrorInfo"].reason for answer in answers if isinstance(answer, ErrorStatus)
+        details_of(response.details)[1]["ErrorInfo"].reason
+        for response in responses
+        if isinstance(response, ErrorStatus)
     ]  # type: ignore[attr-defined]
     assert {12} == {len(page.entries) for page in pages}
     assert {"OVERLOADED"} == set(refused)
@@ -299,9 +301,9 @@ def test_a_scan_alone_may_hold_more_than_the_bound() -> None:
     caller.submit([call_of("Scan", kv_pb2.ScanRequest().SerializeToString(), "alone")])
     for _ in range(3):
         node.release(1)
-    answer = caller.sink.answers["alone"]
-    assert isinstance(answer, bytes)
-    assert 12 == len(kv_pb2.ScanResponse.FromString(answer).entries)
+    response = caller.sink.answers["alone"]
+    assert isinstance(response, bytes)
+    assert 12 == len(kv_pb2.ScanResponse.FromString(response).entries)
     assert 0 == gateway.in_flight.bytes
 
 
@@ -397,10 +399,10 @@ def test_bad_requests_are_refused_before_the_node(
 
 def test_the_cross_slot_message_explains_tags(caller: Caller) -> None:
     """The refusal of a transaction over two slots names the keys and says what to do."""
-    answer = caller.answer("Transaction", kv_pb2.TransactionRequest(then=[get_item(b"a"), get_item(b"b")]))
-    assert isinstance(answer, ErrorStatus)
+    response = caller.answer("Transaction", kv_pb2.TransactionRequest(then=[get_item(b"a"), get_item(b"b")]))
+    assert isinstance(response, ErrorStatus)
     for part in ("b'a'", "b'b'", "braces"):
-        assert part in answer.message
+        assert part in response.message
 
 
 def test_an_expired_call_is_not_submitted() -> None:
@@ -427,9 +429,9 @@ def test_deadlines_have_a_default_and_a_maximum() -> None:
 def test_errors_of_the_node_become_statuses(caller: Caller) -> None:
     """An error in a reply ends the call with its reason, shard and facts; in a batch it stands in the operation's place."""
     caller.node.fail = lambda _: NotLeader("elsewhere", metadata={"leader_address": OTHER_ADDRESS})
-    answer = caller.answer("Put", kv_pb2.PutRequest(key=b"foo"))
-    assert isinstance(answer, ErrorStatus)
-    info = details_of(answer.details)[1]["ErrorInfo"]
+    response = caller.answer("Put", kv_pb2.PutRequest(key=b"foo"))
+    assert isinstance(response, ErrorStatus)
+    info = details_of(response.details)[1]["ErrorInfo"]
     assert ("NOT_LEADER", OTHER_ADDRESS, "3") == (
         info.reason,  # type: ignore[attr-defined]
         info.metadata["leader_address"],  # type: ignore[attr-defined]

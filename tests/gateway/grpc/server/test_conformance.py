@@ -65,9 +65,9 @@ async def test_a_refused_stream_is_to_send_no_more(monkeypatch: pytest.MonkeyPat
     fields, _ = await client.answer(whole)
     assert "12" == fields["grpc-status"]
     client.send(frames.frame(frames.PING, 0, 0, b"the next"))
-    answer = await client.frame()
-    assert answer is not None
-    assert frames.PING == answer.kind
+    response = await client.frame()
+    assert response is not None
+    assert frames.PING == response.kind
     await client.close()
     await bench.stop(0.2)
 
@@ -88,7 +88,9 @@ async def test_compressed_requests_that_are_damaged_leave_nothing_behind(bench: 
 @pytest.mark.parametrize("padding", [0, 10, 255])
 @pytest.mark.parametrize("first", [1, 5_000, 16_000, 30_000, 60_000, 65_535])
 @pytest.mark.parametrize("size", [66_000, 80_000, 105_305, 131_000, 250_000])
-async def test_a_message_larger_than_the_window_arrives_wherever_it_is_split(size: int, first: int, padding: int) -> None:
+async def test_a_message_larger_than_the_window_arrives_wherever_it_is_split(
+    size: int, first: int, padding: int
+) -> None:
     """A sender that has used up its window gets more, wherever the message is split or padded (RFC 9113 §6.1, §6.9)."""
     bench = await serving()
     client = await WireClient.connect(bench.port)
@@ -195,8 +197,8 @@ async def test_the_blocking_client_of_grpcio_is_served(bench: ServerHarness) -> 
         with grpc.insecure_channel(f"127.0.0.1:{bench.port}") as channel:
             kv = kv_pb2_grpc.KvServiceStub(channel)
             kv.Put(kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=60)
-            answers = kv.Pipeline(iter([kv_pb2.PipelineRequest(request_id=n) for n in range(20)]), timeout=60)
-            numbers = [response.request_id for response in answers]
+            responses = kv.Pipeline(iter([kv_pb2.PipelineRequest(request_id=n) for n in range(20)]), timeout=60)
+            numbers = [response.request_id for response in responses]
             value: bytes = kv.Get(kv_pb2.GetRequest(key=b"k"), timeout=60).entry.value
             return value, numbers
 
@@ -307,7 +309,7 @@ async def test_last_responses_reach_a_client_that_reads_slowly(pause: float) -> 
     )
     client.send(frames.window_update(0, 1 << 24))
     message = kv_pb2.GetRequest(key=b"k").SerializeToString()
-    with client.call_all():  # with answers under way that nobody reads, the server would not read further calls
+    with client.call_all():  # with responses in flight that nobody reads, the server would not read further calls
         for _ in range(gets):
             client.call(message, request_fields(GET.encode()))
     await until(lambda: len(bench.node.requests) == 1 + gets)
@@ -334,9 +336,9 @@ async def test_keepalive_pings_of_an_idle_client_are_acknowledged() -> None:
     client = await WireClient.connect(bench.port)
     for number in range(50):
         client.send(frames.frame(frames.PING, 0, 0, b"%08d" % number))
-        answer = await client.until(frames.PING)
-        assert answer is not None, f"hung up on after {number} pings"
-        assert (frames.ACK, b"%08d" % number) == (answer.flags, answer.payload)
+        response = await client.until(frames.PING)
+        assert response is not None, f"hung up on after {number} pings"
+        assert (frames.ACK, b"%08d" % number) == (response.flags, response.payload)
     fields, _ = await client.answer(client.call())
     assert "0" == fields["grpc-status"]
     await client.close()

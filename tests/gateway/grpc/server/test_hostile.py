@@ -32,7 +32,7 @@ MEMORY_MAX = 64 << 20
 
 @dataclass
 class Scene:
-    """A gRPC server, somebody who behaves, and how many calls of theirs were answered."""
+    """A gRPC server, a well-behaved client, and the number of its calls that got a response."""
 
     bench: ServerHarness
     answered: int = 0
@@ -54,7 +54,7 @@ async def scene(*, behaved: bool = True, limits: ClientLimits | None = None) -> 
         while not stopping.is_set():
             fields, data = await client.answer(client.call())
             assert "0" == fields["grpc-status"]
-            # Without it 64 KiB of answers close the connection's window, and this client waits for itself.
+            # Without it 64 KiB of responses close the connection's window, and this client waits for itself.
             client.send(frames.window_update(0, len(data)))
             found.answered += 1
             await asyncio.sleep(0)
@@ -301,7 +301,7 @@ async def test_data_dribble_cve_2019_9511() -> None:
 async def test_internal_data_buffering_cve_2019_9517() -> None:
     """A client that opens all windows and never reads its socket is disconnected, and its responses are dropped."""
     async with scene(limits=ClientLimits(held_bytes_max=4 << 20)) as found:
-        # A receive buffer that may grow takes all 18 MB of answers on some machines: then the server holds none.
+        # A receive buffer that may grow takes all 18 MB of responses on some machines: then the server holds none.
         client = await found.attacker({frames.INITIAL_WINDOW_SIZE: (1 << 31) - 1}, receive_buffer=64 << 10)
         client.send(frames.window_update(0, (1 << 31) - 1 - 65_535))
         put = kv_pb2.PutRequest(key=b"k", value=bytes(20 << 10)).SerializeToString()
@@ -309,7 +309,7 @@ async def test_internal_data_buffering_cve_2019_9517() -> None:
         send_data(client, stream_id, frame_message(put))
         await client.answer(stream_id)
         client.writer.transport.pause_reading()  # type: ignore[attr-defined]
-        # All are asked before the first is answered: once answers wait to be written, the server reads no more of this client.
+        # All requests precede the first response: once responses wait to be written, the server reads no more of this client.
         found.bench.node.hold = True
         for _ in range(900):
             client.call(kv_pb2.GetRequest(key=b"k").SerializeToString(), request_fields(b"/raftcache.v1.KvService/Get"))

@@ -92,9 +92,9 @@ async def test_error_details_are_decoded(example: Path, bench: ServerHarness) ->
 @pytest.mark.slow
 async def test_a_pipeline_keeps_its_order(example: Path, bench: ServerHarness) -> None:
     """Each get on the stream sees the put that was sent before it."""
-    code, answers, _ = await run(example, bench, "pipeline", "100")
+    code, responses, _ = await run(example, bench, "pipeline", "100")
     assert 0 == code
-    assert [(str(number), str(number)) for number in range(1, 101)] == [(a["request_id"], a["got"]) for a in answers]
+    assert [(str(number), str(number)) for number in range(1, 101)] == [(a["request_id"], a["got"]) for a in responses]
 
 
 @pytest.mark.slow

@@ -77,7 +77,7 @@ class Bench:
 
     @property
     def goes_on(self) -> bool:
-        """Whether the connection is still there: a ping is answered."""
+        """Whether the connection is still there: a ping is acknowledged."""
         self.receive(F(frames.PING, 0, 0, b"go on?  "))
         return (frames.PING, frames.ACK, 0, b"go on?  ") in self.told()
 

@@ -204,7 +204,7 @@ async def test_connections_beyond_the_limit_are_not_served(kind: str) -> None:
             await kv.Put(kv_pb2.PutRequest(key=b"b", value=b"v"))
     assert caught.value.code() is grpc.StatusCode.UNAVAILABLE
     if kind == "http2":  # grpcio's hangs up without a word
-        assert "(limits.connections_max: 1): ask another node" in (caught.value.details() or "")
+        assert "(limits.connections_max: 1): use another node" in (caught.value.details() or "")
     await put(bench, b"c")
     await bench.stop()
     assert [b"a", b"c"] == [request.operation.key for request in bench.node.requests]  # type: ignore[union-attr]
@@ -256,9 +256,9 @@ async def test_a_stream_works_both_ways_at_once(bench: ServerHarness) -> None:
     call = bench.kv.Pipeline()
     for request in batches(1, 2, 3):
         await call.write(request)
-        answer = await call.read()
-        assert isinstance(answer, kv_pb2.PipelineResponse)
-        assert request.request_id == answer.request_id
+        response = await call.read()
+        assert isinstance(response, kv_pb2.PipelineResponse)
+        assert request.request_id == response.request_id
     await call.done_writing()
     assert await call.read() is grpc.aio.EOF
 
@@ -293,7 +293,7 @@ async def test_a_cancelled_stream_is_cleaned_up(bench: ServerHarness) -> None:
     call.cancel()
     await until(lambda: bench.clients.in_flight == 0)
     bench.node.release()
-    assert 1 == len(bench.node.requests), "the read that waited was handed over"
+    assert 1 == len(bench.node.requests), "the read that waited was submitted"
     assert "read /raftcache.v1.KvService/Pipeline" not in {task.get_name() for task in asyncio.all_tasks()}
 
 
@@ -321,7 +321,7 @@ async def test_a_client_that_reads_nothing_stops_the_stream_and_may_hang_up(benc
         assert 1 == bench.clients.in_flight
         # Cancels the call, too, if a write was under way.
         writer.cancel()
-    # Answers that the transport's buffers took, and one window.
+    # Responses that the transport's buffers took, and one window.
     assert len(bench.node.requests) < 100
     call.cancel()
     await until(lambda: bench.clients.in_flight == 0)
@@ -438,9 +438,9 @@ async def test_stop_finishes_what_is_in_flight(bench: ServerHarness) -> None:
         assert not stopping.done()
         bench.node.release()
         assert (await call).succeeded
-        answer = await stream.read()
-        assert isinstance(answer, kv_pb2.PipelineResponse)
-        assert 1 == answer.request_id
+        response = await stream.read()
+        assert isinstance(response, kv_pb2.PipelineResponse)
+        assert 1 == response.request_id
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stream.read()
         assert (grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE") == (caught.value.code(), reason_of(caught.value))

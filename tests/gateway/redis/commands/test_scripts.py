@@ -81,7 +81,7 @@ def test_scripts_count_once_when_their_leader_dies() -> None:
     on_call = handlers[b"redis.leader_call"]
     handlers[b"redis.leader_call"] = lambda message, _: on_call(message, unsent.append)
     wire.send(*[f"EVALSHA {name} 1 n"] * 20)
-    servers.until(lambda: any(isinstance(answer, bytes) for answer in unsent))
+    servers.until(lambda: any(isinstance(response, bytes) for response in unsent))
     leader.crash()
     assert list(range(1, 21)) == wire.replies(20)
 

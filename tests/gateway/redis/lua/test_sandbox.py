@@ -21,7 +21,7 @@ from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisSer
 LONG = pytest.mark.long
 LOOP = "function() while true do end end"
 LIBRARIES = "_G redis string table math coroutine cjson cmsgpack bit"
-# Answers the same in a sandbox in which nothing has been changed.
+# A script whose result stays the same as long as nothing in the sandbox has changed.
 PROBE = script(
     f"local r = {{}} for name in ('{LIBRARIES}'):gmatch('%S+') do r[#r + 1] = type(next(_G[name])) .. type(_G[name].KEYS) end "
     "return {r, ('a'):rep(2), cjson.encode{1}, type(redis.call('get', KEYS[1])), ARGV, (pcall(function() return x end))}",
@@ -134,15 +134,15 @@ def test_a_script_gets_no_response_after_its_deadline() -> None:
     """A loop of calls uses little CPU time of its own, and would keep the other scripts waiting."""
     outcomes, calls = [], []
 
-    def answer(question: list[bytes]) -> list[bytes]:
-        calls.append(question)
+    def respond(request: list[bytes]) -> list[bytes]:
+        calls.append(request)
         return [b"+PONG\r\n"]
 
     clock = SimpleNamespace(monotonic_ns=lambda: len(calls))
     interpreter = LuaInterpreter(
         clock, lambda: None, pytest.fail, cpu_ms=250, memory_bytes=16 << 20, message_bytes_max=1 << 20
     )
-    interpreter.run(ScriptRun([b"while true do redis.pcall('ping') end", b"2", b"0"], 0, 3, answer, outcomes.append))
+    interpreter.run(ScriptRun([b"while true do redis.pcall('ping') end", b"2", b"0"], 0, 3, respond, outcomes.append))
     interpreter.turn()
     assert (3, DeadlineExpired) == (calls.count([b"call", b"2", b"ping"]), type(outcomes[0]))
 
