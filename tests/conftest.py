@@ -1,10 +1,11 @@
-"""What holds for all tests.
+"""Settings, hooks and fixtures that apply to all tests.
 
-Random tests print what replays them (`print_blob`) and have no deadline: a timing is never a pass criterion. They try the same
-cases on every day: `make test` a quarter of those that `make check` tries. To search for new ones, and many more: HYPOTHESIS_PROFILE=long make test.
+Hypothesis tests print what replays them (`print_blob`) and have no deadline, because a timing is never a pass
+criterion. They try the same cases on every run; `make test` tries a quarter of those that `make check` tries. To search
+for new cases, and many more, run `HYPOTHESIS_PROFILE=long make test`.
 
-`make test` runs two workers. What starts processes of its own runs in one of them, one test after the other: two clusters at
-a time would take each other's processor, and what they show is what happens when time passes.
+`make test` runs two workers. All tests that start processes run in one of them, one after the other. Two clusters at a
+time would compete for the CPU, and these tests depend on real time.
 """
 
 import fcntl
@@ -42,13 +43,15 @@ STARTS_PROCESSES = (
     "jepsen-style/tests",
 )
 STARTS_NONE = ("jepsen-style/tests/checkers",)
-"""Below the others, and pure: the other worker's."""
+"""Folders inside `STARTS_PROCESSES` whose tests start no process, and so may run in the other worker."""
 
 
-# The workers read the groups in a hook of the same name, and come first in all but wrappers.
+# pytest-xdist reads the groups in a hook of the same name. Only a wrapper runs before that hook.
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
-    """Names the one group and puts it first: a worker takes a group as a whole, and this one takes longest."""
+    """Puts all tests that start processes into one xdist group, and sorts that group first because it takes longest. In
+    the compiled build, it also skips the tests marked `interpreted`.
+    """
     for item in items:
         if BUILD == "compiled" and item.get_closest_marker("interpreted"):
             item.add_marker(pytest.mark.skip(reason="it replaces code that this build compiles"))
@@ -59,12 +62,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> Iterator[None]:
 
 
 def pytest_report_header() -> str:
-    """Says which build is tested."""
+    """Returns the line of pytest's header that says whether the compiled or the interpreted build is tested."""
     return f"raftcache: the {BUILD} build"
 
 
 def pytest_collection_finish() -> None:
-    """Thousands of collected tests stay to the end. The garbage collector need not walk them again and again."""
+    """Freezes the collected tests, so that the garbage collector does not scan thousands of long-lived objects again
+    and again.
+    """
     gc.collect()
     gc.freeze()
 
@@ -83,8 +88,8 @@ def next_level(monkeypatch: pytest.MonkeyPatch) -> int:
 def only_worker_with_processes() -> Iterator[None]:
     """Fails the tests that start processes if two workers run them.
 
-    Asks what happens, not how pytest-xdist names groups, which has changed twice, once without a word. The lock belongs to
-    this process alone, so a worker that takes over from one that crashed gets it.
+    It uses a file lock, and so does not depend on how pytest-xdist names groups, which has changed twice. The lock ends
+    with its process, so a worker that replaces a crashed one gets it.
     """
     run = os.environ.get("PYTEST_XDIST_TESTRUNUID")
     if run is None:

@@ -1,1 +1,21 @@
-"""What the tests share: clusters, fakes, models and clients."""
+"""The code that tests share: clusters, fakes, models and clients. It contains no tests.
+
+Clusters, from the smallest to the most real:
+- `raft`: Raft groups in memory, with invariants that are checked after every step.
+- `nodes`: clusters of whole nodes in one thread, on simulated disks and an in-memory network.
+- `processes`: clusters of real processes, and the clients and programs that run beside them.
+
+Support for the tests of one part:
+- `cli`: a fake admin service, and a shell that runs the `raftcache` command.
+- `client`: a scripted driver for the Python client, and programs that use the client.
+- `costs`: the costliest requests, and nodes that measure what a request costs.
+- `eviction`: request traces and reference implementations of the eviction policies.
+- `fakes`: in-memory replacements for the disk, the clock, threads and LMDB.
+- `gateway`: gRPC and Redis gateways over nodes in the test's own process.
+- `network`: peers, HTTP/2 clients and servers that a test controls frame by frame.
+- `statemachine`: one shard's state machine in memory, and generated commands for it.
+- `storage`: drivers and models for the write-ahead log and the stored state.
+- `deploy_tools`: the paths of `deploy/`, and a way to run its linters.
+- `documents`: runs the code blocks of a document.
+- `spans`: a tracer that records its spans.
+"""

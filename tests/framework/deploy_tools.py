@@ -10,7 +10,7 @@ BIN = Path(sys.executable).parent
 
 
 def run(*command: str | Path) -> str:
-    """Output of a command that must succeed and must have nothing to say against us."""
+    """Runs a command in the repository's root, asserts that it succeeds, and returns its output."""
     done = subprocess.run([str(word) for word in command], capture_output=True, text=True, check=False, cwd=TOP)
     assert done.returncode == 0, f"{' '.join(map(str, command))}:\n{done.stdout}{done.stderr}"
     return done.stdout + done.stderr

@@ -16,7 +16,7 @@ from tests.framework.processes.ports import free_ports
 
 BLOCK = re.compile(r"^```(sh|python|js)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 PORTS = 50
-"""The pages use 7400 to 7449."""
+"""The number of ports that the documents use: 7400 to 7449."""
 LONG_TIMEOUTS = f"""
 set -eu
 raftcache() {{  # "needs attention" passes by itself
@@ -31,7 +31,7 @@ raftcache() {{  # "needs attention" passes by itself
 
 
 class Reader:
-    """Somebody who types what a page says."""
+    """Runs the code blocks of a document in a scratch directory, with free ports in place of the document's."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -42,7 +42,7 @@ class Reader:
         self._sessions: list[int] = []
 
     def type(self, language: str, code: str) -> str:
-        """Runs a block; returns what it says. Fails the test if it fails."""
+        """Runs one code block, and returns its output. Fails the test if the block fails."""
         code = re.sub(r"\b74(\d\d)\b", lambda found: str(self._base + int(found[1])), code)
         if language == "sh":
             code = re.sub(r"^(sudo|make setup) .*$", "", code, flags=re.MULTILINE)
@@ -72,7 +72,7 @@ class Reader:
         return output.read_text()
 
     def leave(self) -> None:
-        """No node outlives the test."""
+        """Stops every node and process that the blocks have started."""
         self._run("raftcache", "dev", "stop", "--all")
         for session in self._sessions:
             with suppress(ProcessLookupError):

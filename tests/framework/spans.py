@@ -7,6 +7,6 @@ from raftcache.telemetry.tracing import _OtelTracer, _provider
 
 
 def recorded(ratio: float = 1.0) -> tuple[_OtelTracer, InMemorySpanExporter]:
-    """A tracer whose spans can be read."""
+    """Returns a tracer that samples `ratio` of the traces, and the exporter that collects its spans."""
     exporter = InMemorySpanExporter()
     return _OtelTracer(_provider(SimpleSpanProcessor(exporter), ratio, {"node": "1"})), exporter

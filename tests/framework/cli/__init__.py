@@ -1,1 +1,5 @@
-"""What the tests of the command line share."""
+"""Support for the tests of the command line.
+
+- `fake_admin`: a fake node whose admin service returns the responses that a test sets.
+- `shell`: runs the `raftcache` command in an environment of its own.
+"""

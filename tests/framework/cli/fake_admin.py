@@ -13,15 +13,15 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.grpc.server.status import error_status_of
 
 A, B, C = 4065183404355984058, 1651903361495519483, 4543011734490518702
-"""Ids of nodes, as large as they are."""
+"""Node ids of a realistic size."""
 CLUSTER = 17237436991929493444
-"""What jq makes of it as a number ends in 494000."""
+"""A cluster id that a JSON number cannot hold exactly: jq would round it to end in 494000."""
 PREVIOUS_BUILD = "0.4.0.dev"
-"""What the nodes run: older than this tree, and with the same formats."""
+"""The version that the fake nodes report. It is older than this tree, and has the same formats."""
 
 
 def small_cluster() -> admin_pb2.GetClusterResponse:
-    """Three nodes, the catalog and one shard; healthy."""
+    """Returns the description of a healthy cluster with three nodes, the catalog and one shard."""
     cluster = admin_pb2.GetClusterResponse(cluster=CLUSTER, epoch=3, failure_tolerance=1, healthy=True, feature_level=1)
     for number, (node, name) in enumerate(((A, "n1"), (B, "n2"), (C, "n3"))):
         cluster.nodes.add(
@@ -54,7 +54,7 @@ def small_cluster() -> admin_pb2.GetClusterResponse:
 
 
 class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
-    """Remembers what it was asked. A context manager."""
+    """An admin service that records its requests and returns preset responses. It serves inside a `with` block."""
 
     def __init__(self) -> None:
         self.asked: list[Message] = []
@@ -63,12 +63,12 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
         self.clusters: list[admin_pb2.GetClusterResponse] = [small_cluster()]
         """The responses to GetCluster, in order; the last one is repeated."""
         self.error: RaftCacheError | None = None
-        """Of every call but GetCluster."""
+        """If set, every call but GetCluster fails with this error."""
         self.cluster_error: RaftCacheError | None = None
         self.job = admin_pb2.Job()
         """The response to GetJob."""
         self.held: threading.Event | None = None
-        """If set: what every call but GetCluster waits for."""
+        """If set, every call but GetCluster waits for this event."""
         self._server = grpc.server(ThreadPoolExecutor(2), options=[("grpc.so_reuseport", 0)])
         admin_pb2_grpc.add_AdminServiceServicer_to_server(self, self._server)
         self.address = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
@@ -82,7 +82,7 @@ class FakeAdmin(admin_pb2_grpc.AdminServiceServicer):
 
     @property
     def changes(self) -> list[Message]:
-        """What was asked beyond looking."""
+        """All recorded requests but those of GetCluster."""
         return [request for request in self.asked if not isinstance(request, admin_pb2.GetClusterRequest)]
 
     def _answer(self, request: Message, context: Any, answer: Callable[[], Any], error: RaftCacheError | None) -> Any:

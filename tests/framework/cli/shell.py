@@ -1,4 +1,4 @@
-"""Runs the `raftcache` command as a user does, in a process of its own."""
+"""Runs the `raftcache` command as a user does, in an environment of its own."""
 
 import json
 import os
@@ -17,16 +17,18 @@ from raftcache.cli.toolkit.pids import identity_of
 Run = Callable[..., Result]
 
 SECONDS = 90.0
-"""For a command that starts processes, on a machine that does something else as well."""
+"""The timeout of a command that starts processes. It allows for a busy machine."""
 
 
 @dataclass
 class Shell:
-    """Commands in an environment of their own: in this process, which is quick, or as processes."""
+    """Runs `raftcache` commands with a private state directory, either in this process, which is quick, or as child
+    processes.
+    """
 
     home: Path
     pids: set[int] = field(default_factory=set)
-    """Of all nodes that were ever seen."""
+    """The process ids of all nodes that this shell has seen."""
 
     @property
     def environ(self) -> dict[str, str]:
@@ -37,18 +39,18 @@ class Shell:
         return [sys.executable, "-m", "raftcache.cli", *arguments]
 
     def run(self, *arguments: str, stdin: bytes | str = b"") -> Result:
-        """A command in this process."""
+        """Runs a command in this process, and returns its result."""
         gone = dict.fromkeys(set(os.environ) - set(self.environ))
         return CliRunner().invoke(main, list(arguments), input=stdin, env={**gone, "XDG_STATE_HOME": str(self.home)})
 
     def __call__(self, *arguments: str, stdin: bytes = b"", status: int = 0) -> bytes:
-        """Standard output of a command in this process that must end with `status`."""
+        """Runs a command in this process, asserts that it exits with `status`, and returns its standard output."""
         done = self.run(*arguments, stdin=stdin)
         assert done.exit_code == status, f"{arguments} ended with {done.exit_code}:\n{done.output}\n{done.exception!r}"
         return done.stdout_bytes
 
     def process(self, *arguments: str, stdin: bytes = b"", status: int = 0) -> bytes:
-        """The same of a command that is a process."""
+        """Runs a command as a child process, asserts that it exits with `status`, and returns its standard output."""
         done = subprocess.run(
             self.command(*arguments), input=stdin, capture_output=True, env=self.environ, timeout=SECONDS, check=False
         )
@@ -56,19 +58,19 @@ class Shell:
         return done.stdout
 
     def start(self, tag: str, *arguments: str) -> dict[str, Any]:
-        """A detached development cluster on random ports, and what is said when it is ready."""
+        """Starts a detached development cluster, and returns the JSON that the command prints when it is ready."""
         command = ("dev", "--tag", tag, "--detach", *arguments, "-o", "json")
         ready: dict[str, Any] = json.loads(self.process(*command))
         self.pids |= {node["pid"] for node in ready["nodes"]}
         return ready
 
     def nodes(self, tag: str) -> dict[str, dict[str, Any]]:
-        """The nodes of a development cluster by name; their processes are remembered."""
+        """Returns the nodes of a development cluster by name, and adds their process ids to `pids`."""
         (cluster,) = json.loads(self("dev", "ps", "--tag", tag, "-o", "json"))["clusters"]
         self.pids |= {node["pid"] for node in cluster["nodes"] if node["pid"]}
         return {node["name"]: node for node in cluster["nodes"]}
 
 
 def alive(pids: set[int]) -> set[int]:
-    """Those that still run."""
+    """Returns those of the process ids that still run."""
     return {pid for pid in pids if identity_of(pid) is not None}

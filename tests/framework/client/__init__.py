@@ -1,1 +1,9 @@
-"""What the tests of the Python client share."""
+"""Support for the tests of the Python client.
+
+- `scripted_driver`: runs the client's flows against scripted responses, without a network.
+- `transport_calls`: builds single calls for a transport, and classifies their failures.
+- `shared_cluster`: the size and the timeout of the real cluster that the client's tests share.
+- `fork_main`: a program that uses one client across forks.
+- `gevent_main`: a program that uses the client under gevent.
+- `typed_program`: a program that checks the client's type annotations.
+"""

@@ -1,7 +1,7 @@
-"""A program with a client for all of it, which forks: `python -m tests.framework.client.fork_main ENDPOINTS KEY TRANSPORT`. Run as a child process
-by a test, because a test's own process must not fork.
+"""A program that uses one global client across forks: `python -m tests.framework.client.fork_main ENDPOINTS KEY
+TRANSPORT`. A test runs it as a child process, because a test's own process must not fork.
 
-Prints what each process counted to. A child that hangs or fails is told by its exit status.
+Each process prints the value that it counted to. If a child hangs or fails, the program exits with an error.
 """
 
 import asyncio

@@ -39,7 +39,7 @@ def main() -> None:
 
     assert GREENLETS + 1 == gevent.get_hub().threadpool.apply(first.incr, (f"{KEY}/count",))
 
-    # The greenlet that reads the watch's connection lives on in the child, and must leave the socket to the parent.
+    # The greenlet that reads the watch's connection survives in the child, and must leave the socket to the parent.
     with first.watch(f"{KEY}/count") as watch:
         child = os.fork()
         if child == 0:

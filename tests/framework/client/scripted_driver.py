@@ -1,7 +1,8 @@
-"""A driver without a network: flows against a script, in time that the test owns.
+"""Runs the client's flows against scripted responses, in simulated time and without a network.
 
-ShardMap and OpenSession are answered by themselves, unless the script says otherwise; everything else gets the script's next
-answer. What the flow did is in `calls` and `pauses`.
+A *flow* is a generator that yields the calls and pauses of one client operation. ShardMap and OpenSession get default
+responses, unless the test sets others. Every other call gets the next response of the script. What the flow did is
+recorded in `calls` and `pauses`.
 """
 
 import threading
@@ -79,12 +80,12 @@ class Scripted:
         self.open_session: Answer = None
         """The response to OpenSession; None: session 100, 101, ..."""
         self.calls: list[ClientCall] = []
-        """Without those for the shard map."""
+        """The calls that the flow made, without those for the shard map and for sessions."""
         self.pauses: list[float] = []
         self.maps = 0
         """How often the shard map was asked for."""
         self.on_wait: Callable[[], None] = lambda: None
-        """What happens while a flow waits."""
+        """Called whenever a flow waits for an event."""
         checked = ClientOptions(**{"endpoints": SEEDS, **options})
         sessions = WriteSessions(threading.Event) if checked.sessions else None
         self.core = ClientCore(checked, sessions, self.clock, Random(1))
@@ -114,7 +115,7 @@ class Scripted:
             flow.close()
 
     def do(self, step: Step) -> Any:
-        """Does one step."""
+        """Carries out one step of a flow, and returns the value to send back into the flow."""
         match step:
             case ClientCall():
                 return self._call(step)
@@ -130,7 +131,7 @@ class Scripted:
         return None
 
     def _call(self, call: ClientCall) -> Any:
-        # What is sent is bytes: the flow may change its message afterwards.
+        # Record a copy: the flow may change its message after sending it.
         sent = type(call.message)()
         sent.CopyFrom(call.message)
         call = replace(call, message=sent)

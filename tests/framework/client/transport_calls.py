@@ -1,4 +1,4 @@
-"""Single calls through a transport of the client, and what became of them."""
+"""Builds single calls for a transport of the client, and classifies their failures."""
 
 from typing import Any
 
@@ -9,12 +9,12 @@ from raftcache.client.model.options import ClientOptions
 from raftcache.v1 import kv_pb2
 
 METHOD = UnaryMethod("/raftcache.v1.KvService/Get", bytes)
-"""Responses are bytes here."""
+"""The Get method, with responses left as undecoded bytes."""
 TIMEOUT_SECONDS = 30.0
 
 
 def call(endpoint: str, *, seconds: float = TIMEOUT_SECONDS, key: bytes = b"k") -> ClientCall:
-    """A request."""
+    """Returns a Get call to `endpoint` with a timeout of `seconds`."""
     return ClientCall(endpoint, METHOD, kv_pb2.GetRequest(key=key), seconds)
 
 
@@ -22,7 +22,7 @@ OPTIONS = ClientOptions(endpoints=("a:1",))
 
 
 def outcome(failure: Any) -> tuple[bool, bool]:
-    """Whether it is definite, and worth another attempt."""
+    """Returns whether a `CallFailure` is definite (it had no effect), and whether it may be retried."""
     assert isinstance(failure, CallFailure), failure
     return failure.definite, failure.retryable
 

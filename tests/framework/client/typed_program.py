@@ -1,4 +1,6 @@
-"""A program that uses the client, for type checkers: `make types` holds them to what they are to find out. It is never run."""
+"""A program that asserts the types that type checkers must infer for the client's API. `make types` checks it; it is
+never run.
+"""
 
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import Future
@@ -12,7 +14,7 @@ MIXED = [ops.get("a"), ops.put("b", b"2")]
 
 
 def with_threads(rc: raftcache.Client, any_operations: list[Operation[Any]]) -> None:
-    """Single operations, lists of one kind, mixed lists."""
+    """Asserts the result types of the blocking client, for single operations, uniform lists and mixed lists."""
     assert_type(rc.get("a", consistency="stale"), Entry | None)
     assert_type(rc.incr("a"), int)
     assert_type(rc.scan(prefix="a"), Iterator[Entry])
@@ -31,7 +33,7 @@ def with_threads(rc: raftcache.Client, any_operations: list[Operation[Any]]) -> 
 
 
 async def with_asyncio(rc: raftcache.AsyncClient) -> None:
-    """The same, awaited."""
+    """Asserts the result types of the asyncio client."""
     assert_type(await rc.get("a"), Entry | None)
     assert_type(rc.scan(), AsyncIterator[Entry])
     assert_type(await rc.batch([ops.put("a", b"1")]), list[PutResult | RaftCacheError])
@@ -42,5 +44,5 @@ async def with_asyncio(rc: raftcache.AsyncClient) -> None:
 
 
 def annotated() -> TxnResult:
-    """A result without parameters is one of any operations."""
+    """Shows that `TxnResult` is a valid annotation without type parameters."""
     raise NotImplementedError

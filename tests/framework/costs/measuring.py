@@ -1,4 +1,4 @@
-"""What a load costs a real node: its costliest turn of the event loop, and its peak memory."""
+"""Measures what a load costs a real node: the costliest iteration of its event loop, and its peak memory."""
 
 import contextlib
 import json
@@ -20,7 +20,9 @@ BUG_EVENTS = ("request_failed", "replies_lost", "replica_stopped")
 
 @dataclass(frozen=True)
 class Cost:
-    """Of one load. The first three are the largest values that one turn of the event loop had."""
+    """The cost of one load. `cpu_ns`, `calls` and `record_bytes` are the largest values of any one event-loop
+    iteration.
+    """
 
     cpu_ns: int
     calls: int
@@ -33,7 +35,7 @@ class Cost:
 
 @contextlib.contextmanager
 def metered_cluster(root: Path, *, counts_calls: bool, settings: dict[str, object] | None = None) -> Iterator[Cluster]:
-    """A cluster of one node with `MEMORY_BYTES`, for `cost_of`."""
+    """Runs a cluster of one metered node, limited to `MEMORY_BYTES`, for use with `cost_of`."""
     cluster = Cluster(
         root, nodes=1, shards=SHARDS, settings={"limits.memory_bytes_max": MEMORY_BYTES} | (settings or {})
     )
@@ -48,7 +50,9 @@ def metered_cluster(root: Path, *, counts_calls: bool, settings: dict[str, objec
 
 
 def cost_of(cluster: Cluster, act: Callable[[], object]) -> Cost:
-    """Runs `act`, waits until the node has done all that it left behind, and returns what that cost. `act` may restart the node."""
+    """Runs `act`, waits until the node has finished all resulting work, and returns the cost. `act` may restart the
+    node.
+    """
     (node,) = cluster.nodes
     _read_meter(node)
     samples, done = [_anonymous_bytes(node)], threading.Event()
@@ -70,7 +74,7 @@ def cost_of(cluster: Cluster, act: Callable[[], object]) -> Cost:
 
 
 def bugs_of(node: Node) -> list[dict[str, object]]:
-    """The lines of the node's log that report a bug."""
+    """Returns the lines of the node's log that report a bug."""
     return [line for line in node.history() if line.get("event") in BUG_EVENTS]
 
 

@@ -22,7 +22,9 @@ TIMER_SECONDS = 0.001
 
 
 class Meter:
-    """The largest CPU time, number of function calls and `KeyTable.work_bytes` of one turn, each since the last report."""
+    """Measures the iterations (turns) of the event loop, and keeps the largest CPU time, number of function calls and
+    `KeyTable.work_bytes` since the last report.
+    """
 
     def __init__(self, server: Node, report: Path, is_open: Callable[[], bool], *, counts_calls: bool) -> None:
         self._is_open = is_open

@@ -1,10 +1,12 @@
 """Every Redis command with the largest and most repetitive arguments that the limits allow.
 
-`TEMPLATES` has one line for each command and subcommand. `loads_of` turns a line into loads: the command alone, pipelined, in MULTI and
-in a script. `combined_loads` adds those whose cost comes from several commands or clients together. The test beside this module runs
-them at reduced sizes and counts their work. `benchmarks/cpu/request_costs.py` runs them at full size on a real node.
+`TEMPLATES` has one line for each command and subcommand. `loads_of` turns a line into loads: the command alone,
+pipelined, in MULTI and in a script. `combined_loads` adds those whose cost comes from several commands or clients
+together. `tests/costs/test_redis_commands.py` runs them at reduced sizes and counts their work.
+`benchmarks/cpu/request_costs.py` runs them at full size on a real node.
 
-In a template, a word in lower case is a placeholder (see `_argument`), and `...` repeats the words in brackets before it.
+In a template, a word in lower case is a placeholder (see `_argument`), and `...` repeats the words in brackets before
+it.
 """
 
 import hashlib
@@ -150,13 +152,13 @@ class Sizes:
     call_arguments: int = 50_000
     key_bytes: int = 400
     name_bytes: int = 1024
-    """Of a channel or pattern."""
+    """The length of the longest channel name or pattern."""
     value_bytes: int = 1 << 20
     call_bytes: int = 4 << 20
     argument_bytes: int = 20 << 20
     command_bytes: int = 64 << 20
     script_arguments: int = 7_990
-    """Of a command that a script calls. Lua passes no more to a function."""
+    """The most arguments of a command that a script calls. Lua passes no more to a function."""
     repeats: int = 150
     """How often a command is repeated in a pipeline, a MULTI or a script: more often than one connection may have in flight."""
 
@@ -168,12 +170,12 @@ class Sizes:
 
 @dataclass
 class Load:
-    """What one client sends in one piece."""
+    """The commands that one client sends in one piece, and the setup that they need."""
 
     name: str
     commands: list[Command]
     before: list[Command] = field(default_factory=list)
-    """What another client does first."""
+    """The commands that another client sends first."""
     listeners: list[list[Command]] = field(default_factory=list)
     """What further clients send before the load. They stay connected while it runs."""
     cluster_port: bool = False
@@ -189,7 +191,7 @@ def encoded(commands: list[Command]) -> bytes:
 
 
 def encoded_for_listener(commands: list[Command]) -> bytes:
-    """Returns the same as `encoded`, but the client keeps its subscriptions."""
+    """Returns the commands in Redis' protocol, followed by a PING with `END`. The client keeps its subscriptions."""
     return b"".join([hiredis.pack_command(tuple(each)) for each in [*commands, [b"PING", END]]])
 
 

@@ -34,14 +34,14 @@ from tests.framework.processes.cluster import Node
 LIMITS = LimitsSection()
 TIMEOUT_SECONDS = 120
 ANY_REPLY = ((REPLY_BYTES_FIELD.decode(), str(1 << 30)),)
-"""Metadata that asks for answers of any size."""
+"""Call metadata that allows responses of any size."""
 LARGE_VALUE = bytes(LIMITS.value_bytes_max - 8192)
-"""It leaves room for appends."""
+"""A value of almost the largest size, so that appends to it still succeed."""
 LARGE = b"{large}0"
 """The first of the keys that have `LARGE_VALUE`."""
 SMALL_KEYS = 2 * LIMITS.scan_entries_max
 TRANSACTION_KEYS = COMMAND_VALUE_BYTES_CEILING // LIMITS.value_bytes_max
-"""So many large values fit into one transaction."""
+"""The number of large values that fit into one transaction."""
 
 METHODS: dict[str, MethodDescriptor] = {
     f"{service.name}/{method.name}": method
@@ -54,16 +54,16 @@ METHODS: dict[str, MethodDescriptor] = {
 
 @dataclass(frozen=True)
 class Sizes:
-    """How far the loads go. The defaults are the limits."""
+    """The sizes of the loads. The defaults are the node's limits."""
 
     calls: int = 1_000
-    """At once on one connection; also the operations of a batch that are costly each."""
+    """The number of concurrent calls on one connection, and of costly operations in one batch."""
     message_bytes: int = LIMITS.batch_bytes_max - 1024
     large_keys: int = LEASE_KEYS_MAX
     depth: int = 2
     """How many levels of nested messages have their fields enlarged."""
     watchers: int = 13_000
-    """Of all keys, on one stream of the node of `measuring`."""
+    """The number of watchers of all keys on one stream."""
 
 
 @dataclass(frozen=True)
@@ -72,9 +72,11 @@ class Load:
 
     name: str
     send: Callable[[], Counter[str]]
-    """Sends them, waits for the answers, and counts those by status."""
+    """Sends the requests, waits for the responses, and returns their counts by status."""
     expected: str = "OK"
-    """At least one answer has this status, or the load has missed its aim. Empty: any."""
+    """At least one response must have this status, or the load did not reach the code that it aims at. Empty: any
+    status.
+    """
 
 
 class Caller:
@@ -148,7 +150,7 @@ def encoded(method: str, /, **fields: Any) -> bytes:
 
 
 def read(call: Any, count: int) -> Counter[str]:
-    """Reads so many responses of a stream, or up to its end, and cancels it."""
+    """Reads up to `count` responses of a stream, cancels it, and returns the counts by status."""
     statuses: Counter[str] = Counter()
     try:
         for _ in zip(range(count), call, strict=False):

@@ -1,1 +1,6 @@
-"""Request traces and reference policies for the tests of eviction."""
+"""Support for the tests of eviction.
+
+- `cache`: uses an evicting namespace of an in-process cluster as a cache.
+- `traces`: seeded sequences of requested keys.
+- `reference_policies`: textbook LRU and W-TinyLFU, to compare hit ratios with.
+"""

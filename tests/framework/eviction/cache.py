@@ -12,7 +12,9 @@ ROUNDS_PER_TICK = 20
 
 
 def limits(policy: str, count: int = 1, *, keys_max: int = UNLIMITED, bytes_max: int = UNLIMITED) -> SetNamespaces:
-    """Gives a shard the whole of the namespace `CACHE`. Only one with a higher `count` replaces it."""
+    """Returns the operation that gives a shard the whole quota of the namespace `CACHE`. Only one with a higher `count`
+    replaces it.
+    """
     namespace = Namespace(CACHE, "cache", bytes_max, keys_max, Eviction[policy.upper()])
     shares = (QuotaShare(Namespace()), QuotaShare(namespace, bytes_max, keys_max))
     return SetNamespaces(QuotaAllocation((1 << 32, count), 1 << 32, CACHE + 1, shares))
@@ -25,7 +27,7 @@ def table_of(node: InProcessNode) -> KeyTable:
 
 
 class Cache:
-    """See the module."""
+    """Uses one evicting namespace of an in-process cluster as a cache: reads keys, and writes those that miss."""
 
     def __init__(self, nodes: InProcessCluster, policy: str, **limit: int) -> None:
         self.nodes = nodes
@@ -39,7 +41,7 @@ class Cache:
 
     @property
     def table(self) -> KeyTable:
-        """The leader's."""
+        """The key table of the shard's leader."""
         return table_of(self.nodes.lead())
 
     def put(self, keys: list[bytes], value: bytes = b"v", *, ttl_ms: int = 0, run: bool = True) -> PendingRequest:
@@ -47,7 +49,7 @@ class Cache:
         return self.nodes.ask(self.nodes.lead(), puts, shard=SHARD, run=run)
 
     def read(self, keys: list[bytes], *, stale_at: InProcessNode | None = None) -> list[bool]:
-        """Which of them are hits."""
+        """Reads the keys, and returns for each whether it was a hit."""
         node, consistency = (stale_at, Consistency.STALE) if stale_at else (self.nodes.lead(), Consistency.LINEARIZABLE)
         asked = [self.nodes.ask(node, Get(key, CACHE), consistency=consistency, run=False) for key in keys]
         self.nodes.run()
@@ -56,7 +58,7 @@ class Cache:
         return [result.entry is not None for result in results]
 
     def held(self, keys: list[bytes]) -> list[bytes]:
-        """Those that are stored. This counts as no use."""
+        """Returns those of the keys that are stored, without counting as an access to them."""
         table = self.table
         return [key for key in keys if table.stored(key, CACHE) is not None]
 

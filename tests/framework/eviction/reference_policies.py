@@ -1,10 +1,10 @@
-"""LRU and W-TinyLFU by the book: exact counts, one process, and a key is evicted at once. They share no code with the product."""
+"""Textbook LRU and W-TinyLFU, with exact counts and immediate eviction. They share no code with the product."""
 
 from collections import Counter, OrderedDict
 
 
 def lru(requests: list[bytes], capacity: int) -> list[bool]:
-    """Which requests are hits."""
+    """Returns for each request whether it is a hit in an LRU cache of `capacity` keys."""
     cache: OrderedDict[bytes, None] = OrderedDict()
     hits = []
     for key in requests:
@@ -17,7 +17,11 @@ def lru(requests: list[bytes], capacity: int) -> list[bool]:
 
 
 def w_tiny_lfu(requests: list[bytes], capacity: int) -> list[bool]:
-    """The same with a window of 1 %, 80 % of the rest protected, and counts up to 15, halved after ten times the capacity."""
+    """Returns for each request whether it is a hit in a W-TinyLFU cache of `capacity` keys.
+
+    The window is 1 % of the capacity, and 80 % of the rest is protected. Counts go up to 15, and are halved after ten
+    times `capacity` requests.
+    """
     window_max = max(1, capacity // 100)
     main_max = capacity - window_max
     window, probation, protected = (OrderedDict[bytes, None]() for _ in range(3))

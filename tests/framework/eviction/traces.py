@@ -9,7 +9,7 @@ SKEW = 0.9
 
 
 def zipf(keys: int, rng: random.Random) -> Iterator[int]:
-    """A few keys get most requests."""
+    """Yields key numbers with a Zipf distribution: a few keys get most requests."""
     order = rng.sample(range(keys), keys)
     weights = list(itertools.accumulate(rank**-SKEW for rank in range(1, keys + 1)))
     while True:
@@ -17,7 +17,7 @@ def zipf(keys: int, rng: random.Random) -> Iterator[int]:
 
 
 def scan(keys: int, rng: random.Random) -> Iterator[int]:
-    """A tenth of the keys is hot. Now and then a scan reads all others once."""
+    """Yields key numbers of which a tenth are hot, interrupted by scans that read all other keys once."""
     hot = zipf(keys // 10, rng)
     while True:
         yield from itertools.islice(hot, keys)
@@ -28,13 +28,13 @@ def scan(keys: int, rng: random.Random) -> Iterator[int]:
 
 
 def shifting(keys: int, rng: random.Random) -> Iterator[int]:
-    """As `zipf`, but other keys become the popular ones, again and again."""
+    """Yields key numbers with a Zipf distribution whose popular keys change after every `2 * keys` requests."""
     while True:
         yield from itertools.islice(zipf(keys, rng), 2 * keys)
 
 
 def loops(keys: int, rng: random.Random) -> Iterator[int]:
-    """Four programs each read their own keys in a circle: 0.5, 4.5, 25 and 70 % of them."""
+    """Yields the key numbers of four programs that each loop over their own keys: 0.5, 4.5, 25 and 70 % of all."""
     borders = [0, keys // 200, keys // 20, 3 * keys // 10, keys]
     circles = [itertools.cycle(range(lo, hi)) for lo, hi in itertools.pairwise(borders)]
     while True:
@@ -47,5 +47,5 @@ TRACES: dict[str, Callable[[int, random.Random], Iterator[int]]] = {
 
 
 def trace(name: str, *, keys: int, requests: int) -> list[bytes]:
-    """The same keys at every call."""
+    """Returns the first `requests` keys of the named trace. Every call returns the same keys."""
     return [b"key:%d" % number for number in itertools.islice(TRACES[name](keys, random.Random(SEED)), requests)]

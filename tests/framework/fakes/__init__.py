@@ -1,1 +1,9 @@
-"""In-memory replacements for the disk, the clock, threads and LMDB."""
+"""In-memory replacements for the disk, the clock, threads and LMDB.
+
+- `disk`: a disk that loses unsynced data in a crash, and fails on request.
+- `clock`: a clock that a test advances by hand.
+- `background`: runs background work at once instead of in a thread.
+- `observer`: an `Observer` that ignores everything.
+- `records`: a state machine's records in a dict.
+- `state`: a `StateStore` without LMDB and without threads.
+"""

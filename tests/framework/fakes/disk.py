@@ -1,8 +1,8 @@
 """An in-memory disk that loses what was not synced, for the simulator and the storage tests.
 
-The model is hostile on purpose (weaker than ext4 with its journal). "The platter" is what survives a power cut.
+The model is hostile on purpose (weaker than ext4 with its journal). *Durable storage* is what survives a power cut.
 - Writes go to *dirty* pages of 4 KiB. A crash keeps any subset of them, each whole, not at all, or torn between sectors
-  of 512 bytes. `fdatasync` moves all of a file's dirty pages and its size to the platter.
+  of 512 bytes. `fdatasync` makes all of a file's dirty pages and its size durable.
 - Changes of names (create, rename, unlink, mkdir, rmdir) are pending until `fsync_directory`. A crash keeps any subset
   in which a change survives only together with the earlier pending ones on the same names.
 - A failed `fdatasync` (EIO) writes a random part and marks the rest clean. Reads go on showing it and later syncs
@@ -44,19 +44,19 @@ class Written:
 
 
 class _Inode:
-    """One file's bytes: on the platter, and in the page cache above it."""
+    """One file's bytes, in durable storage and in the page cache."""
 
     __slots__ = ("dirty", "durable", "durable_size", "journal", "locked_by", "lost", "number", "size", "syncs")
 
     def __init__(self, number: int) -> None:
         self.number = number
         self.durable: dict[int, bytes] = {}
-        """Pages on the platter; a missing one is zeros."""
+        """The pages in durable storage, by number. A missing page is all zeros."""
         self.durable_size = 0
         self.dirty: dict[int, bytearray] = {}
         """Pages written and not yet synced."""
         self.lost: dict[int, bytearray] = {}
-        """Pages that a failed fdatasync marked clean: visible, and not on the platter."""
+        """Pages that a failed fdatasync marked clean. Reads see them, but they are not durable."""
         self.size = 0
         """The file's size as processes see it, which may not be durable."""
         self.locked_by: SimulatedFile | None = None
@@ -82,7 +82,7 @@ class _Inode:
 
     def write_back(self, number: int) -> None:
         self.durable[number] = bytes(self.dirty.pop(number))
-        # A stray write-back past the size that is on the platter carries the size along, as ext4's does.
+        # A write-back beyond the durable size extends that size, as in ext4.
         self.durable_size = max(self.durable_size, min(self.size, (number + 1) * PAGE_BYTES))
 
     def sync(self) -> None:
@@ -115,16 +115,14 @@ class _Inode:
         self.locked_by = None
 
     def survivor(self) -> _Inode:
-        """Returns a copy of the file with only what is on the platter. Those pages are immutable, so they are
-        shared.
-        """
+        """Returns a copy of the file with only its durable pages. They are immutable, and so are shared."""
         copy = _Inode(self.number)
         copy.durable = dict(self.durable)
         copy.size = copy.durable_size = self.durable_size
         return copy
 
     def _tear(self, number: int, random: Random) -> None:
-        """Some sectors of the page reach the platter, the others do not."""
+        """Writes a random subset of the page's sectors to durable storage."""
         old = self.durable.get(number, _ZERO_PAGE)
         new = self.dirty[number]
         for start in range(0, PAGE_BYTES, SECTOR_BYTES):
@@ -254,15 +252,16 @@ _Namespace = dict[str, _Inode | None]
 
 
 class SimulatedDisk:
-    """One machine's disk. See the file's docstring for what a crash does to it.
+    """One machine's disk, in memory. It implements `Disk`. A crash loses a random part of the unsynced data and name
+    changes.
 
     Attributes:
-        operations: mutating operations so far; `crash_at` is compared with it.
+        operations: the number of mutating operations so far; `crash_at` is compared with it.
         crash_at: the operation (counted from 0) that raises `crash_error` instead of happening.
-        crash_error: `SimulatedCrash`; the simulator has one of its own, which no handler of the code under test catches.
-        capacity_bytes: writes beyond it raise ENOSPC. None: endless.
-        generation: +1 per crash; files opened before it are unusable.
-        journals: whether files remember their writes, for `writes_to`.
+        crash_error: `SimulatedCrash` by default. The simulator sets one that the product never catches.
+        capacity_bytes: writes beyond it raise ENOSPC. None: unlimited.
+        generation: grows by one with each crash; files that were opened before are unusable.
+        journals: whether files record their writes, for `writes_to`.
         damaged: the paths that `damage` or `flip_bit` have ever changed.
     """
 
@@ -365,9 +364,9 @@ class SimulatedDisk:
     # --- Faults ---
 
     def crash(self, random: Random, *, power_cut: bool = False) -> None:
-        """The machine stops and starts again: open files are gone, and of what was not synced a random part.
+        """Simulates a crash of the machine: open files become unusable, and a random part of the unsynced data is lost.
 
-        With `power_cut` nothing un-synced survives at all.
+        With `power_cut`, all unsynced data is lost.
         """
         keep = 0.0 if power_cut else random.choice((0.0, 0.2, 0.5, 0.8, 1.0))
         dropped: set[str] = set()
@@ -388,7 +387,7 @@ class SimulatedDisk:
         self._faults.clear()
 
     def kill(self) -> None:
-        """The process ends, the machine goes on (kill -9): nothing is lost, and nothing becomes durable by it."""
+        """Simulates kill -9 of the process: open files become unusable. No data is lost, and none becomes durable."""
         for inode in self._files():
             inode.locked_by = None
         self.generation += 1
@@ -406,7 +405,9 @@ class SimulatedDisk:
         return copy
 
     def inject(self, operation: str, error: int, *, path_part: str = "", skip: int = 0, times: int = 1) -> None:
-        """Make the next calls of `operation` ("pwrite", "fdatasync", "rename" ...) on matching paths fail with `error`."""
+        """Makes `times` calls of `operation` ("pwrite", "fdatasync", "rename" ...) fail with the errno `error`, after
+        `skip` calls have passed. Only paths that contain `path_part` count.
+        """
         self._faults.append(_Fault(operation, error, path_part, skip, times))
 
     def clear_faults(self) -> None:
@@ -414,16 +415,18 @@ class SimulatedDisk:
         self._faults.clear()
 
     def paths(self) -> list[str]:
-        """All files, as the processes see them."""
+        """Returns the paths of all files that processes can see, durable or not."""
         return sorted(path for path, inode in self._visible.items() if inode is not None)
 
     def size_of(self, path: str) -> int:
-        """Bytes in a file, as the processes see it."""
+        """Returns a file's size in bytes as processes see it."""
         inode = self._visible[path]
         return 0 if inode is None else inode.size
 
     def survives(self, path: str, start: int, end: int) -> bool:
-        """Whether bytes `[start, end)` of the file are on the platter as they are read, under a name that is there too."""
+        """Returns whether a power cut now would keep both the file's name and its bytes `[start, end)` as they read
+        now.
+        """
         inode = self._visible.get(path)
         if inode is None or self._durable.get(path) is not inode or end > inode.durable_size:
             return False
@@ -436,7 +439,7 @@ class SimulatedDisk:
         return True
 
     def content(self, path: str) -> bytes:
-        """A whole file, as the processes see it. Never fails."""
+        """Returns a whole file as processes see it. Injected errors do not apply."""
         inode = self._file(path)
         return inode.read(inode.size, 0)
 
@@ -445,7 +448,7 @@ class SimulatedDisk:
         return self._file(path).journal
 
     def damage(self, path: str, content: bytes | None) -> None:
-        """Replaces the file's content, both on the platter and for readers. None deletes the file."""
+        """Replaces the file's content, both in durable storage and for readers. None deletes the file."""
         inode = self._file(path)
         self.damaged.add(path)
         if content is None:
@@ -462,7 +465,7 @@ class SimulatedDisk:
             inode.size = inode.durable_size = len(content)
 
     def flip_bit(self, path: str, offset: int, bit: int) -> None:
-        """Bit rot: one bit of what is on the platter changes, and with it what a reader sees."""
+        """Flips one bit of the file, both in durable storage and for readers."""
         inode = self._file(path)
         self.damaged.add(path)
         assert 0 <= offset < inode.size, f"offset {offset} is outside of {path} ({inode.size} bytes)"
@@ -475,7 +478,9 @@ class SimulatedDisk:
                 cached[number][start] ^= 1 << bit
 
     def step(self, operation: str, path: str) -> None:
-        """Count a mutating operation, and fail it where asked to. Called by this disk's files."""
+        """Counts a mutating operation, and raises the crash or error that is scheduled for it. This disk's files call
+        it.
+        """
         if self.crash_at is not None and self.operations >= self.crash_at:
             raise self.crash_error(f"operation {self.operations}: {operation} {path}")
         self.operations += 1
@@ -493,7 +498,7 @@ class SimulatedDisk:
                 raise OSError(fault.error, os.strerror(fault.error), path)
 
     def size_limit_of(self, inode: _Inode) -> int:
-        """How long `inode` may become within the capacity."""
+        """Returns the largest size in bytes to which the file may grow within the disk's capacity."""
         if self.capacity_bytes is None:
             return 1 << 50
         return _pages(inode.size) * PAGE_BYTES + max(0, self.capacity_bytes - self.used_bytes())

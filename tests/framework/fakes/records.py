@@ -8,18 +8,18 @@ from collections.abc import Iterator
 
 
 class MemoryRecords:
-    """Records in a dict; the order is made up when somebody scans.
+    """A state machine's records in a dict, whose keys are sorted on demand.
 
-    Puts and deletes are constant time. A scan after a put of a *new* key or a delete sorts all keys again, which is
-    cheap for the simulator's thousands and wrong for millions.
+    Puts and deletes take constant time. A scan after a put of a *new* key or a delete sorts all keys again, which is
+    cheap for the simulator's thousands and too slow for millions.
     """
 
     def __init__(self, contents: dict[bytes, bytes] | None = None) -> None:
         self._data: dict[bytes, bytes] = {} if contents is None else dict(contents)
         self._order: list[bytes] | None = None
-        """The keys in order, or None where a key came or went since it was made."""
+        """The sorted keys, or None if a key was added or deleted since they were sorted."""
         self._undo: dict[bytes, bytes | None] = {}
-        """Per key written since the last flush: what was there then. Bounded by the keys written in between."""
+        """For each key written since the last flush, its value at that flush."""
 
     def __len__(self) -> int:
         return len(self._data)
@@ -61,11 +61,11 @@ class MemoryRecords:
         return self._order
 
     def flush(self) -> None:
-        """From here on, `rollback` comes back to this state."""
+        """Makes the present records the state that `rollback` returns to."""
         self._undo.clear()
 
     def rollback(self) -> None:
-        """Back to the last flush (or to the beginning)."""
+        """Undoes all writes since the last flush, or since the beginning."""
         for key, value in self._undo.items():
             if value is None:
                 self._data.pop(key, None)
@@ -75,5 +75,5 @@ class MemoryRecords:
         self._order = None
 
     def copy(self) -> "MemoryRecords":
-        """An independent copy of what is visible now, all of it flushed: a checkpoint, in the simulator."""
+        """Returns an independent, flushed copy of the present records. The simulator uses it as a checkpoint."""
         return MemoryRecords(self._data)

@@ -1,9 +1,10 @@
-"""The simulator's parts of a `StateStore`: records in memory, state files as logical streams on a `Disk`, no threads.
+"""The simulator's parts of a `StateStore`: records in memory, state files as logical streams on a `Disk`, and no
+threads.
 
-The live records die with the process, as production's do by rule. Everything else - drafts, publication, marker,
-pruning, sending, receiving - is the code that production runs, on a disk that loses what was not synced.
+The live records are lost with the process, as in production. Drafts, publication, the marker of a clean shutdown,
+pruning, sending and receiving are production code, on a disk that loses what was not synced.
 
-Deterministic: jobs are done at once, and their continuations come through `post`, in order.
+It is deterministic: background work is done at once, and its continuations come through `post`, in order.
 """
 
 from collections.abc import Callable, Iterator
@@ -22,7 +23,7 @@ from tests.framework.fakes.records import MemoryRecords
 
 
 def simulated_state_store(directory: str, *, disk: Disk, post: Post, free_bytes_min: int = 0) -> StateStore:
-    """A `StateStore` for one replica in the simulator."""
+    """Returns a `StateStore` for one replica that keeps its live records in memory and uses no threads."""
     return StateStore(
         directory,
         disk=disk,
@@ -35,7 +36,9 @@ def simulated_state_store(directory: str, *, disk: Disk, post: Post, free_bytes_
 
 
 class MemoryLive:
-    """`StateEngine` in a dict. A clean shutdown writes it to a file, so that the marker's path is simulated too."""
+    """A `StateEngine` that keeps the live records in a dict. A clean shutdown writes them to a file, so that resuming
+    is simulated too.
+    """
 
     format = LOGICAL_FORMAT
 
@@ -97,7 +100,7 @@ class MemoryLive:
         return False
 
     def sweep(self) -> None:
-        """Nothing is left behind in memory."""
+        """Does nothing: records in memory leave no files behind."""
 
     def _open(self) -> MemoryRecords:
         assert self._records is not None, "the live records are closed"
@@ -105,7 +108,7 @@ class MemoryLive:
 
 
 class MemoryCopy:
-    """`LiveCopy` of a `MemoryLive`."""
+    """A `LiveCopy` of records in memory, which is streamed into a checkpoint."""
 
     def __init__(self, records: MemoryRecords) -> None:
         self._records = records
@@ -115,11 +118,13 @@ class MemoryCopy:
             write(chunk)
 
     def release(self) -> None:
-        """Nothing is held but memory."""
+        """Does nothing: the copy holds only memory."""
 
 
 class InlineVerifier:
-    """`StateVerifier` in the same process; the logical stream is its native format, so it converts nothing."""
+    """A `StateVerifier` that runs in the calling process. Its files are logical streams already, so it converts
+    nothing.
+    """
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk

@@ -27,7 +27,7 @@ REPLIES: dict[str, type[Message]] = {
 
 
 class Caller:
-    """Calls the service and waits for nothing: the node in memory answers at once."""
+    """Calls the key-value service synchronously. That works because a `MemoryNode` responds at once."""
 
     def __init__(self, node: MemoryNode, gateway: Gateway | None = None) -> None:
         self.node = node
@@ -41,7 +41,7 @@ class Caller:
         return self.sink.answers[token]
 
     def refused(self, method: str, request: Message | bytes, **options: int) -> str:
-        """The reason that the call is refused for."""
+        """Makes a call that must fail, and returns the error's reason."""
         answer = self.answer(method, request, **options)
         assert isinstance(answer, ErrorStatus), f"{method} was answered"
         reason: str = details_of(answer.details)[1]["ErrorInfo"].reason  # type: ignore[attr-defined]
@@ -77,7 +77,7 @@ def get_item(key: bytes) -> kv_pb2.Operation:
 
 
 def pages_of(caller: Caller, **fields: object) -> list[kv_pb2.ScanResponse]:
-    """All pages of a scan."""
+    """Runs a scan to its end, and returns all pages."""
     pages: list[kv_pb2.ScanResponse] = []
     token = b""
     while not pages or token:

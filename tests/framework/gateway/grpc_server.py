@@ -25,19 +25,21 @@ SETTINGS = GatewaySettings(
     pipeline_operations_max=100,
     pipeline_bytes_max=1 << 20,
 )
-"""Small, so that tests reach the limits."""
+"""Gateway settings with small limits, so that tests reach them."""
 
 
 @dataclass
 class ServerHarness:
-    """What a test works with. `start` it, `stop` it."""
+    """A gRPC server over a `MemoryNode`, a channel to it, and a record of what it reported. A test calls `start` and
+    `stop`.
+    """
 
     kind: str = "http2"
-    """`grpc.server`."""
+    """The server implementation, as in the setting `grpc.server`."""
     limits: ClientLimits = field(default_factory=ClientLimits)
     node: MemoryNode = field(default_factory=lambda: MemoryNode(clock=SystemClock()))
     gateway: Gateway | None = None
-    """None: one over the node, with small limits."""
+    """The gateway to serve. None: one over `node`, with small limits."""
     administration: MemoryAdministration = field(default_factory=MemoryAdministration)
     port: int = 0
     ended: list[tuple[str, str]] = field(default_factory=list)
@@ -81,13 +83,13 @@ class ServerHarness:
 
     @property
     def connections(self) -> list[ServedConnection]:
-        """Those that are open; of the HTTP/2 server."""
+        """The open connections. Only the HTTP/2 server has this list."""
         assert isinstance(self.server, ClientListener), self.server
         return list(self.server.connections)
 
 
 async def serving(kind: str = "http2", *, tls: ClientPortTls | None = None, **what: Any) -> ServerHarness:
-    """A gRPC server that has started; `what` are parameters of `ServerHarness`."""
+    """Returns a started gRPC server. `what` are parameters of `ServerHarness`."""
     bench = ServerHarness(kind, **what)
     await bench.start(tls)
     return bench

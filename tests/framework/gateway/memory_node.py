@@ -1,6 +1,6 @@
-"""A node in memory, as the gateway sees one: real state machines, no log, no network.
+"""A fake node for the tests of the gateway: real state machines, but no log and no network.
 
-Replies come at once, or, with `hold`, when `release` says so: what is in flight can then be looked at.
+It replies at once. If `hold` is set, it replies only on `release`, so that a test can inspect the requests in flight.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -36,7 +36,9 @@ EPOCH = 5
 
 
 class MemoryNode:
-    """`Submitter` and `Routes` over one state machine for each of `shards` shards, numbered from 1."""
+    """A fake node that implements `Submitter` and `Routes` with one state machine for each shard. Shards are numbered
+    from 1.
+    """
 
     def __init__(self, *, shards: int = 3, clock: Clock | None = None, limits: KvLimits | None = None) -> None:
         self.namespaces = initial_namespaces()
@@ -57,16 +59,16 @@ class MemoryNode:
             )
             self.machines[ShardId(number)] = StateMachine(records, self.limits)
         self.submitted: list[list[Request]] = []
-        """Every list that was handed over."""
+        """The list of requests of each call to `submit`."""
         self.hold = False
         self.held: list[tuple[Request, ReplySink]] = []
         self.fail: Callable[[Request], RaftCacheError | None] = lambda _: None
-        """What to answer in place of a result."""
+        """Returns the error with which a request fails, or None to carry it out."""
         self.led_elsewhere: set[ShardId] = set()
 
     @property
     def requests(self) -> list[Request]:
-        """All requests that were handed over."""
+        """All submitted requests, in order."""
         return [request for requests in self.submitted for request in requests]
 
     # --- Submit -------------------------------------------------------------------------------------------------------
@@ -78,7 +80,7 @@ class MemoryNode:
             self.release()
 
     def release(self, count: int | None = None) -> None:
-        """Answers what is held, the first `count` of it, in order."""
+        """Replies to the first `count` held requests, or to all of them, in order."""
         now, self.held = self.held[:count], [] if count is None else self.held[count:]
         by_sink: dict[ReplySink, list[Reply]] = {}
         for request, sink in now:
@@ -153,17 +155,17 @@ class MemoryNode:
 
     @staticmethod
     def watches() -> WatchHub:
-        """It has no log to watch."""
+        """Raises `Unavailable`, because this node has no log to watch."""
         raise Unavailable("this node keeps no history")
 
     def gateway(self, settings: GatewaySettings | None = None) -> Gateway:
-        """A gateway over this node."""
+        """Returns a new gateway over this node."""
         return Gateway(self, self, self.clock, self.limits, settings or GatewaySettings())
 
 
 @contextmanager
 def slow_key(node: MemoryNode, key: bytes) -> Iterator[None]:
-    """What is asked of `key` meanwhile is answered at the end."""
+    """Holds back the requests for `key` until the block ends. Other requests pass."""
     submit, waiting = node.submit, list[tuple[Request, ReplySink]]()
 
     def partly(requests: Sequence[Request], sink: ReplySink) -> None:
@@ -180,7 +182,7 @@ def slow_key(node: MemoryNode, key: bytes) -> Iterator[None]:
 
 
 class NobodyPeer:
-    """A caller of whom nothing is known."""
+    """An anonymous gRPC caller, without identities or metadata."""
 
     address = "nowhere"
     identities: Sequence[str] = ()
@@ -189,12 +191,12 @@ class NobodyPeer:
 
 
 class CollectingSink:
-    """A gRPC server that keeps the answers."""
+    """A `CallSink` that stores each response under its call's token."""
 
     def __init__(self) -> None:
         self.answers: dict[object, bytes | ErrorStatus] = {}
         self.pieces: list[int] = []
-        """How many answers came at once, each time."""
+        """The number of responses in each call to `deliver`."""
 
     def deliver(self, answers: list[CallResponse]) -> None:
         self.pieces.append(len(answers))
@@ -204,7 +206,7 @@ class CollectingSink:
 
 
 def call_of(method: str, message: bytes, token: object = None, *, deadline_ns: int = NO_DEADLINE) -> GrpcCall:
-    """A call of the key-value service."""
+    """Returns a call of the key-value service's `method` from an anonymous caller."""
     return GrpcCall(f"/raftcache.v1.KvService/{method}", message, deadline_ns, NobodyPeer(), token)
 
 

@@ -18,7 +18,7 @@ SETTINGS = GatewaySettings(
 
 
 class Client:
-    """The gRPC server's and the client's side of one stream."""
+    """Plays both the gRPC server and the client of one `Pipeline` stream, and records the responses."""
 
     def __init__(self, node: MemoryNode, *, gateway: Gateway | None = None, deadline_ns: int = NO_DEADLINE) -> None:
         self.node = node
@@ -26,7 +26,7 @@ class Client:
         self.ends: list[ErrorStatus | None] = []
         self.resumed = 0
         self.reads = True
-        """Whether the client takes what is sent."""
+        """Whether the client reads its responses. If not, they count as unsent."""
         self.stream: PipelineStream = KvService(gateway or node.gateway(SETTINGS)).open(
             call_of("Pipeline", b"", deadline_ns=deadline_ns), self
         )

@@ -21,7 +21,7 @@ class Certificate:
 
 
 class Authority:
-    """A certificate authority that lives as long as a test."""
+    """A certificate authority with a fresh key, for one test."""
 
     def __init__(self) -> None:
         self._key = ec.generate_private_key(ec.SECP256R1())
@@ -35,7 +35,7 @@ class Authority:
         self.chain = certificate.sign(self._key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
 
     def issue(self, name: str) -> Certificate:
-        """A certificate for `name`, for the loopback address, and for either end of a connection."""
+        """Returns a certificate for `name` and the loopback address, valid for both ends of a connection."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
         names = x509.SubjectAlternativeName([x509.DNSName(name), x509.IPAddress(ip_address("127.0.0.1"))])

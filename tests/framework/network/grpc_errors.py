@@ -1,4 +1,4 @@
-"""What a refused call tells: the facts of google.rpc.Status, read as any client of any language would."""
+"""Decodes the `google.rpc.Status` details of a failed call, as a client in any language would."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -18,12 +18,12 @@ class Refusal:
     reason: str = ""
     facts: dict[str, str] = field(default_factory=dict)
     field_: str = ""
-    """Of BadRequest: the part of the request that is at fault."""
+    """The field of the request that the BadRequest detail blames."""
     retry_after_ms: int | None = None
 
 
 def refusal_of(error: grpc.RpcError) -> Refusal:
-    """What the error of a call says."""
+    """Returns the status code, message and details of a failed call."""
     refusal = Refusal(error.code(), error.details() or "")
     for key, value in error.trailing_metadata() or ():
         if key == DETAILS_TRAILER:
@@ -44,7 +44,7 @@ def _read(packed: object, refusal: Refusal) -> None:
 
 
 def refused(call: Callable[[], object]) -> Refusal:
-    """Makes a call that must fail. Raises: `AssertionError` where it succeeds."""
+    """Makes a call that must fail, and returns its error. Raises `AssertionError` if it succeeds."""
     try:
         answer = call()
     except grpc.RpcError as error:
@@ -53,7 +53,7 @@ def refused(call: Callable[[], object]) -> Refusal:
 
 
 def details_of(data: bytes) -> tuple[status_pb2.Status, dict[str, object]]:
-    """The status in `data`, and its details by the names of their types."""
+    """Decodes a `google.rpc.Status`, and returns it with its details by type name."""
     status = status_pb2.Status.FromString(data)
     found: dict[str, object] = {}
     for packed in status.details:

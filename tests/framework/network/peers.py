@@ -38,7 +38,7 @@ from tests.framework.fakes.disk import SimulatedDisk
 
 CLUSTER = ClusterId(7)
 TIMEOUT_S = 20
-"""Only a test that would fail waits this long."""
+"""The timeout of every wait. Only a failing test waits this long."""
 ECHO_RPC = 1
 IDENTIFY_RPC = 16
 CLOCK = SystemClock()
@@ -158,7 +158,7 @@ class Node:
 
 
 async def outcome(ask: Callable[[Callable[[bytes | RaftCacheError], None]], None]) -> bytes:
-    """Turns a callback into a result or an exception."""
+    """Calls `ask` with a callback, and returns the bytes or raises the error that the callback gets."""
     future: asyncio.Future[bytes | RaftCacheError] = asyncio.get_running_loop().create_future()
     ask(future.set_result)
     async with asyncio.timeout(TIMEOUT_S):
@@ -169,7 +169,7 @@ async def outcome(ask: Callable[[Callable[[bytes | RaftCacheError], None]], None
 
 
 class ManualPeer:
-    """One end of a connection, played by the test: it reads only when told to, and writes whatever it is told."""
+    """One end of a peer connection that a test drives. It reads only on request, and can write any bytes."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -178,7 +178,7 @@ class ManualPeer:
         self.hello: Hello | None = None
 
     async def read_frame(self) -> tuple[FrameType, bytes] | None:
-        """The next frame; None at the end of the stream."""
+        """Returns the next frame, or None at the end of the stream."""
         async with asyncio.timeout(TIMEOUT_S):
             while (frame := self._parser.next_frame()) is None:
                 try:
@@ -191,7 +191,7 @@ class ManualPeer:
         return frame[0], bytes(frame[1])
 
     async def read_messages(self) -> list[tuple[ShardId, Message]]:
-        """The messages of the next RAFT frame; other frames are skipped."""
+        """Returns the messages of the next RAFT frame, and skips other frames."""
         while (frame := await self.read_frame()) is not None:
             if frame[0] is FrameType.RAFT:
                 return decode_section(frame[1])
@@ -257,7 +257,7 @@ def no_snapshots(*_: object, **__: object) -> SnapshotSink:
 
 
 class Rig:
-    """Some nodes on loopback that know each other's addresses."""
+    """Starts peer networks on loopback that know each other's addresses, and opens manual connections to them."""
 
     def __init__(self, tasks: asyncio.TaskGroup) -> None:
         self.book: dict[NodeId, Address] = {}
@@ -303,7 +303,7 @@ class Rig:
         return node
 
     async def connect(self, node: Node) -> ManualPeer:
-        """A bare connection to a node, on which nothing was said yet."""
+        """Opens a connection to a node, without a handshake."""
         peer = ManualPeer(*await asyncio.open_connection(*node.address))
         self.peers.append(peer)
         return peer
@@ -319,7 +319,7 @@ class Rig:
         return peer
 
     async def pair(self, settings: PeerSettings = FAST) -> tuple[Node, Node]:
-        """Two nodes, the first linked to the second."""
+        """Starts two nodes, and returns them once the first is connected to the second."""
         one, two = await self.node(1, settings), await self.node(2, settings)
         one.network.send(two.number, ShardId(0), heartbeat())
         one.network.flush()
@@ -331,7 +331,7 @@ class Rig:
 
 @asynccontextmanager
 async def rig() -> AsyncIterator[Rig]:
-    """Everything is closed at the end, whatever the test did."""
+    """Yields a `Rig`, and closes all its nodes and connections at the end."""
     async with asyncio.TaskGroup() as tasks:
         made = Rig(tasks)
         try:
@@ -345,13 +345,13 @@ async def rig() -> AsyncIterator[Rig]:
 
 
 async def settle() -> None:
-    """Lets the loop do what is due already."""
+    """Lets the event loop run the callbacks that are due already."""
     for _ in range(5):
         await asyncio.sleep(0)
 
 
 async def until_blocked(node: Node) -> None:
-    """Lets the loop run until the kernel takes no more for node 2."""
+    """Lets the event loop run until the socket to the node's first peer accepts no more bytes."""
     status = node.network.status()[0]
     sent = -1
     async with asyncio.timeout(60):
@@ -363,7 +363,7 @@ async def until_blocked(node: Node) -> None:
 
 @asynccontextmanager
 async def listen_manually(play: Callable[[ManualPeer], Awaitable[None]]) -> AsyncIterator[Address]:
-    """A listener whose connections are played by `play`, and which reads little ahead of it."""
+    """Yields the address of a listener that calls `play` for each connection. Its receive buffers are small."""
     peers: list[ManualPeer] = []
     failures: list[BaseException] = []
 
@@ -377,7 +377,7 @@ async def listen_manually(play: Callable[[ManualPeer], Awaitable[None]]) -> Asyn
             peer.cut()
 
     with socket.create_server(("127.0.0.1", 0)) as sock:
-        # What the kernel would read ahead must be small beside what the tests keep waiting.
+        # The kernel's buffer must be small compared with the data that the tests queue.
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
         server = await asyncio.start_server(connected, sock=sock, limit=1 << 16)
         try:

@@ -6,7 +6,9 @@ from raftcache.transport.codec import encode_head, encode_heartbeat, encode_hear
 
 
 def section(*messages: tuple[ShardId, Message]) -> bytes:
-    """A whole section. (A connection's `Outbox` builds its sections piecemeal.)"""
+    """Returns the messages encoded as one section, the payload of a RAFT frame. Production builds sections
+    incrementally, in `Outbox`.
+    """
     heartbeats: list[bytes] = []
     replies: list[bytes] = []
     buffers: list[bytes] = []

@@ -1,4 +1,4 @@
-"""A client that speaks HTTP/2 by hand, well or badly, over a socket: what no proper client would send can be sent."""
+"""An HTTP/2 client that writes frames by hand, so that a test can send what no correct client would."""
 
 import asyncio
 import socket
@@ -28,7 +28,7 @@ class Frame:
 
 
 def request_fields(path: bytes = SHARD_MAP, *more: tuple[bytes, bytes]) -> Fields:
-    """A gRPC request's header list."""
+    """Returns the header list of a gRPC request to `path`, followed by `more`."""
     return (
         (b":method", b"POST"),
         (b":scheme", b"http"),
@@ -42,7 +42,7 @@ def request_fields(path: bytes = SHARD_MAP, *more: tuple[bytes, bytes]) -> Field
 
 @dataclass
 class WireClient:
-    """One connection. Reads on its own only when asked to."""
+    """One HTTP/2 connection that a test drives frame by frame. It reads only on request."""
 
     reader: asyncio.StreamReader
     writer: asyncio.StreamWriter
@@ -55,7 +55,9 @@ class WireClient:
     async def connect(
         cls, port: int, settings: dict[int, int] | None = None, *, limit: int = 1 << 24, receive_buffer: int = 0
     ) -> "WireClient":
-        """A connection that has said hello. `receive_buffer`: bytes that the kernel keeps for it; 0: it grows as it likes."""
+        """Opens a connection, and sends the preface and `settings`. `receive_buffer` is the socket's buffer in bytes; 0
+        leaves it to the kernel.
+        """
         reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=limit)
         if receive_buffer:
             writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
@@ -71,27 +73,27 @@ class WireClient:
 
     @contextmanager
     def call_all(self) -> Iterator[None]:
-        """What is sent inside arrives at once: the server reads all of it before it answers."""
+        """Sends everything inside the block in one write, so that the server reads all of it before it responds."""
         self._together = parts = list[bytes]()
         yield
         self._together = None
         self.send(b"".join(parts))
 
     def open(self, fields: Fields | None = None, *, end: bool = False) -> int:
-        """HEADERS; the stream's id."""
+        """Opens a stream with a HEADERS frame, and returns its id."""
         stream_id, self.next_id = self.next_id, self.next_id + 2
         block = self.encoder.encode(fields or request_fields())
         self.send(frames.headers(stream_id, block, end_stream=end, frame_bytes_max=16_384))
         return stream_id
 
     def call(self, message: bytes = b"", fields: Fields | None = None) -> int:
-        """A whole unary call."""
+        """Sends a whole unary call, and returns its stream id."""
         stream_id = self.open(fields)
         self.send(frames.frame(frames.DATA, frames.END_STREAM, stream_id, frame_message(message)))
         return stream_id
 
     async def frame(self) -> Frame | None:
-        """The next frame; None at the end of the connection."""
+        """Returns the next frame, or None at the end of the connection."""
         async with asyncio.timeout(60):
             try:
                 head = await self.reader.readexactly(frames.FRAME_HEADER_BYTES)
@@ -108,17 +110,17 @@ class WireClient:
         return None
 
     async def goaway(self) -> int | None:
-        """The error code of the next GOAWAY; None if the connection ends without."""
+        """Returns the error code of the next GOAWAY, or None if the connection ends first."""
         found = await self.until(frames.GOAWAY)
         return None if found is None else int.from_bytes(found.payload[4:8], "big")
 
     async def reset_code(self, stream_id: int) -> int | None:
-        """The error code of the stream's RST_STREAM."""
+        """Returns the error code of the stream's RST_STREAM, or None if the connection ends first."""
         found = await self.until(frames.RST_STREAM, stream_id)
         return None if found is None else int.from_bytes(found.payload, "big")
 
     async def answer(self, stream_id: int) -> tuple[dict[str, str], bytes]:
-        """Reads to the end of the stream: the fields of head and trailers, and the DATA."""
+        """Reads to the end of the stream, and returns its header and trailer fields and its data."""
         fields: dict[str, str] = {}
         data = b""
         while (found := await self.frame()) is not None:
@@ -134,7 +136,9 @@ class WireClient:
         return fields, data
 
     async def round_trip(self) -> bool:
-        """Whether a ping is answered: by then everything sent before has been dealt with."""
+        """Sends a PING, and returns whether it was acknowledged. If so, the server has handled everything sent
+        before.
+        """
         self.send(frames.frame(frames.PING, 0, 0, b"finished"))
         while (found := await self.until(frames.PING)) is not None:
             if found.payload == b"finished":

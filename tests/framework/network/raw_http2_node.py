@@ -1,5 +1,5 @@
-"""A node that speaks HTTP/2 with this project's own server role, and does on each request what a test tells it to: also what no
-proper node does.
+"""A fake node on this project's HTTP/2 server connection. A test decides how it treats each request, including what no
+correct node does.
 """
 
 import asyncio
@@ -17,14 +17,14 @@ TIMEOUT_SECONDS = 30.0
 
 
 class Peer(asyncio.Protocol):
-    """One connection to the node."""
+    """The fake node's end of one client connection."""
 
     def __init__(self, node: "WireNode") -> None:
         self.node = node
         self.http2 = Http2ServerConnection(node.limits, 0)
         self.transport: asyncio.Transport | None = None
         self.reads: list[int] = []
-        """Requests that came whole with each piece of data."""
+        """For each read from the socket, the number of requests that it completed."""
         self.resets: list[int] = []
         self.events: list[Http2Event] = []
         self.open_max = 0
@@ -59,7 +59,7 @@ class Peer(asyncio.Protocol):
         self.http2.sender.respond(stream, OK_RESPONSE, frame_message(body))
 
     def raw(self, data: bytes) -> None:
-        """Sends what it is told to."""
+        """Queues arbitrary bytes for sending."""
         self.http2.sender.out.append(data)
 
     def flush(self) -> None:
@@ -78,13 +78,13 @@ On = Callable[[Peer, HeadersReceived | DataReceived], None]
 
 
 class WireNode:
-    """The node; `on_event` is told of each piece of a request."""
+    """A fake HTTP/2 node that calls `on_event` for the headers and for each piece of data of a request."""
 
     def __init__(self, on_event: On, limits: Http2Limits, hello: bytes | None) -> None:
         self.on_event = on_event
         self.limits = limits
         self.hello = hello
-        """Said in the place of HTTP/2's; None: as it should be."""
+        """The bytes to send instead of speaking HTTP/2, or None for a normal connection."""
         self.peers: list[Peer] = []
         self.heads: list[Fields] = []
         self.endpoint = ""
@@ -115,7 +115,7 @@ silent = when_complete(lambda peer, stream: None)
 async def wire_node(
     on_event: On = answering, *, limits: Http2Limits | None = None, hello: bytes | None = None
 ) -> AsyncIterator[WireNode]:
-    """A node on a free port of this machine."""
+    """Runs a `WireNode` on a free loopback port."""
     node = WireNode(on_event, limits or Http2Limits(), hello)
     server = await asyncio.get_running_loop().create_server(lambda: Peer(node), "127.0.0.1", 0)
     node.endpoint = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"

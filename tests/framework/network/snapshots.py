@@ -21,7 +21,7 @@ def offer(to: int = 21, index: int = 900) -> InstallSnapshot:
 
 
 class Source:
-    """Some bytes, in chunks; can wait, and can fail."""
+    """A snapshot source that returns `data` in chunks, and fails after `fails_after` bytes if that is set."""
 
     def __init__(self, data: bytes, *, digest: bytes = b"digest", fails_after: int | None = None) -> None:
         self.size = len(data)
@@ -40,12 +40,14 @@ class Source:
 
 @dataclass
 class Receiver:
-    """Takes every snapshot that is offered, and remembers what became of each."""
+    """Accepts or refuses the snapshots that are offered, and records what became of each."""
 
     refuse: RaftCacheError | None = None
     full_after: int | None = None
     verdict: bool | None = True
-    """None: keeps the sender waiting; `finished` has the callback."""
+    """The result to report for a complete snapshot. None keeps the sender waiting; `Sink.finished` then has the
+    callback.
+    """
     offers: list[tuple[NodeId, ShardId, InstallSnapshot, int, bytes]] = field(default_factory=list)
     sinks: list["Sink"] = field(default_factory=list)
     changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -82,7 +84,7 @@ class Sink:
         self.owner.changed.set()
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
-        """After every chunk, for a moment."""
+        """Pauses the sender after every chunk, until the next iteration of the event loop."""
         asyncio.get_running_loop().call_soon(resume)
         return True
 

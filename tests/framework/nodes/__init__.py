@@ -1,1 +1,12 @@
-"""Whole clusters in one thread, on simulated disks and an in-memory network."""
+"""Whole clusters in one thread, on simulated disks and an in-memory network.
+
+- `cluster`: `InProcessCluster`, which runs production nodes under a test's control.
+- `balanced_cluster`: such a cluster with empty nodes for the balancer to use.
+- `job_cluster`: such a cluster with a spare node, for the tests of jobs.
+- `slow_disk_cluster`: such a cluster for the tests of slow and full disks.
+- `watch_cluster`: such a cluster for the tests of watches.
+- `watch_stream`: the client end of a `Watch` stream to one of its nodes.
+- `replica_state`: reads a replica's state, and takes its checkpoints.
+- `metadata`: builds cluster metadata without any nodes.
+- `model_cluster`: runs the real balancer over a numeric model of a cluster.
+"""

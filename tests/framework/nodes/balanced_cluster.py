@@ -6,7 +6,9 @@ from tests.framework.nodes.cluster import CATALOG, InProcessCluster, administer,
 
 
 def cluster(*settings: str, shards: int = 1, spares: int = 1, **overrides: object) -> InProcessCluster:
-    """Three nodes, of which the first leads the catalog, and empty ones."""
+    """Returns a cluster of three nodes, of which the first leads the catalog, plus `spares` empty nodes. Each setting
+    is "name value".
+    """
     nodes = InProcessCluster(3, shards=shards, **overrides)
     nodes.make_leader(nodes[1], CATALOG)
     for _ in range(spares):

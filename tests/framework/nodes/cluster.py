@@ -1,13 +1,13 @@
-"""Whole nodes in one thread, on simulated disks and a network in memory, moved by hand: no time passes but by `tick`.
+"""Whole nodes in one thread, on simulated disks and an in-memory network. Time passes only by `tick`.
 
-    nodes = Nodes(3)                    three hosts, initialised as one cluster with one shard
-    leader = nodes.lead(SHARD)          ticks until somebody leads
-    asked = nodes.ask(leader, Put(...)) submits; `asked.reply` is there once `run` came to rest
+    nodes = InProcessCluster(3)         three nodes, initialised as one cluster with one shard
+    leader = nodes.lead(SHARD)          ticks until the shard has a leader
+    asked = nodes.ask(leader, Put(...)) submits a request; `asked.reply` is set once it has completed
 
 Rules of this file:
-- production code above the seams; what is faked is the scheduler, the network, the clock and the observer;
-- `run` does what is possible now, in a fixed order, until nothing is left; the same calls give the same run;
-- whatever a test holds back (a sync, a request, a message, a snapshot) it names, and nothing else is delayed.
+- the nodes run production code; only the scheduler, the network, the disk, the clock and the observer are fakes;
+- `run` does all work that is possible now, in a fixed order; the same calls give the same run;
+- nothing is delayed unless a test holds it back explicitly: a sync, a request, a message or a snapshot.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ Result = TypeVar("Result")
 
 
 class ProcessEnded(BaseException):
-    """The process ended itself."""
+    """Raised when a node ends its own process because of a fatal error."""
 
 
 class Recorder(NoObserver):
@@ -92,7 +92,9 @@ class Recorder(NoObserver):
 
 
 class Scheduler:
-    """Runs what the engine puts off; with `hold` the work off the loop stays undone until `release`."""
+    """A fake event loop and worker thread for one node. While `hold` is set, `step` leaves blocking work, such as
+    syncs, undone.
+    """
 
     def __init__(self) -> None:
         self.soon: deque[Callable[[], None]] = deque()
@@ -126,7 +128,7 @@ class Scheduler:
 
 @dataclass(slots=True)
 class RecordedRpc:
-    """A request between nodes on its way."""
+    """An RPC between two nodes, with the callback that gets its response."""
 
     origin: InProcessNode
     target: NodeId
@@ -144,7 +146,7 @@ class RecordedRpc:
 
 
 class Network:
-    """One node's end; the mail lies in `InProcessCluster`."""
+    """One node's end of the in-memory network. The messages in transit are queued in `InProcessCluster.mail`."""
 
     def __init__(self, nodes: InProcessCluster, owner: InProcessNode) -> None:
         self._nodes = nodes
@@ -269,7 +271,7 @@ class Network:
 
 @dataclass(slots=True, eq=False)
 class PendingRequest:
-    """One request and what came of it. A sink."""
+    """One client request and its reply. It is the request's `ReplySink`."""
 
     request: Request
     replies: list[Reply] = field(default_factory=list)
@@ -290,7 +292,7 @@ class PendingRequest:
 
 @dataclass(eq=False)
 class InProcessNode:
-    """One node: its disk outlives its processes."""
+    """One node of an `InProcessCluster`. Its disk and clock outlive its processes."""
 
     nodes: InProcessCluster
     node: NodeId
@@ -301,11 +303,13 @@ class InProcessNode:
     observer: Recorder = field(default_factory=Recorder)
     scheduler: Scheduler = field(default_factory=Scheduler)
     generation: int = 0
+    """Grows by one at each start and each end of a process, so that responses to an ended process can be dropped."""
     server: Node | None = None
+    """The production `Node` of the running process, or None while the node is down."""
     disk_free: int = 1 << 40
     memory_free: int = 1 << 40
     busy: bool = False
-    """All of its time is CPU time."""
+    """Whether the node reports all elapsed time as CPU time."""
     fatal_reason: str = ""
     name: str = ""
     realm: str = ""
@@ -379,7 +383,7 @@ class InProcessNode:
         raise ProcessEnded(reason)
 
     def crash(self, *, power_cut: bool = True) -> None:
-        """The process ends, and what was not synced is lost."""
+        """Ends the process as a crash of the machine does: unsynced data is lost."""
         self.generation += 1
         self.server = None
         self.disk.crash(self.nodes.random, power_cut=power_cut)
@@ -388,13 +392,13 @@ class InProcessNode:
                 done(False)
 
     def kill(self) -> None:
-        """The process ends, the machine goes on: what was written is there, synced or not."""
+        """Ends the process as kill -9 does: written data stays, synced or not."""
         self.generation += 1
         self.server = None
         self.disk.kill()
 
     def stop(self) -> None:
-        """A clean shutdown."""
+        """Shuts the process down cleanly."""
         self.engine.close()
         self.generation += 1
         self.server = None
@@ -407,7 +411,9 @@ class InProcessNode:
 
 
 class InProcessCluster:
-    """See the module."""
+    """A deterministic cluster of production nodes in one thread. A test advances its time, cuts its links, crashes its
+    nodes and submits requests. `nodes[1]` is the first node.
+    """
 
     def __init__(
         self,
@@ -430,16 +436,16 @@ class InProcessCluster:
         self.mail: deque[tuple[NodeId, NodeId, Callable[[InProcessNode], None]]] = deque()
         self.calls: list[RecordedRpc] = []
         self.hold_calls: Callable[[RecordedRpc], bool] = lambda call: False
-        """Requests between nodes that stay in `held` until the test lets them go."""
+        """Selects the RPCs that stay in `held` until the test calls `let_go`."""
         self.lose_answers: Callable[[RecordedRpc], bool] = lambda call: False
         self.held: list[RecordedRpc] = []
         self.answer_bytes_max = 0
-        """The largest answer between nodes so far."""
+        """The size of the largest RPC response so far."""
         self.transfers: list[tuple[NodeId, Callable[[bool], None]]] = []
-        """Snapshots begun, and whom to tell when the connection breaks."""
+        """The target node and the completion callback of each snapshot transfer that has begun."""
         self.paces: list[Callable[[], int]] = []
         self.no_new_connections: set[tuple[NodeId, NodeId]] = set()
-        """Senders and receivers between which the link works, and the connections of snapshots fail."""
+        """Pairs of sender and receiver between which messages pass, but new connections for snapshots fail."""
         self.hold_snapshots = False
         self.held_snapshots: list[Callable[[], None]] = []
         for _ in range(count):
@@ -454,7 +460,7 @@ class InProcessCluster:
         return iter(self.nodes.values())
 
     def add(self) -> InProcessNode:
-        """One more node, running, in no cluster."""
+        """Starts and returns a new node that has not joined the cluster."""
         number = NodeId(len(self.nodes) + 1)
         disk = SimulatedDisk(random.Random(number))
         node = InProcessNode(self, number, disk, ManualClock(wall_ms=1_000_000), PORT_BASE + number, self.settings)
@@ -463,7 +469,7 @@ class InProcessCluster:
         return node
 
     def init(self, shards: int, *, feature_level: int = BASE) -> ClusterMetadata:
-        """All nodes become one cluster."""
+        """Initialises all nodes as one cluster, and returns its first metadata."""
         entries = [node.server.entry for node in self if node.server is not None]
         plan = initial_metadata(ClusterId(77), entries, shards, feature_level=feature_level)
         for node in self:
@@ -504,7 +510,7 @@ class InProcessCluster:
             self.let_go(call)
 
     def let_go(self, call: RecordedRpc) -> None:
-        """The request sets out."""
+        """Sends an RPC to its target, or fails it if the target is down or cut off."""
         target = self.nodes.get(call.target)
         if target is None or target.server is None or self.is_cut(call.origin.node, call.target):
             refused = Unavailable(f"node {call.target} is not connected")
@@ -526,7 +532,7 @@ class InProcessCluster:
     # --- Time ---
 
     def run(self) -> None:
-        """Everything that can be done without time passing."""
+        """Runs callbacks and delivers messages until nothing is left that can be done without time passing."""
         for _ in range(ROUNDS_MAX):
             moved = False
             for node in list(self):
@@ -551,7 +557,7 @@ class InProcessCluster:
         raise AssertionError("the nodes do not come to rest")
 
     def tick(self, count: int = 1) -> None:
-        """Time passes, one tick after the other."""
+        """Advances all nodes by `count` ticks, and runs all resulting work after each."""
         for _ in range(count):
             for node in self:
                 node.clock.advance_ns(self.settings.tick_ns)
@@ -576,7 +582,7 @@ class InProcessCluster:
         raise AssertionError(f"waited {ticks} ticks for {what}")
 
     def lead(self, shard: ShardId = SHARD) -> InProcessNode:
-        """The node that leads the shard, once the leader has committed in its term."""
+        """Ticks until the shard has a leader that has committed in its term, and returns that node."""
 
         def leader() -> InProcessNode | None:
             leading = [node for node in self if node.server is not None and node.leads(shard)]
@@ -589,7 +595,7 @@ class InProcessCluster:
         return found
 
     def make_leader(self, node: InProcessNode, shard: ShardId = SHARD) -> InProcessNode:
-        """Hands leadership of the shard to `node`."""
+        """Transfers the shard's leadership to `node`, waits until it has committed in its term, and returns it."""
         leader = self.lead(shard)
         if leader is not node:
             leader.engine.leader_transfers.transfer(leader.replica(shard), node.replica(shard).replica_id)
@@ -600,12 +606,14 @@ class InProcessCluster:
         return node
 
     def away(self, node: InProcessNode) -> None:
-        """The node crashes, and is away for so long that nobody keeps the log for it."""
+        """Crashes the node, and ticks until leaders no longer keep log entries for it."""
         node.crash()
         self.tick(2 * self.settings.election_timeout_ticks + 2)
 
     def level(self, shard: ShardId = SHARD) -> bool:
-        """Whether all running replicas of the shard hold the same state."""
+        """Returns whether all running replicas of the shard have caught up: they have the same applied index and state
+        hash.
+        """
         states = set()
         for node in self:
             replica = node.engine.local(shard) if node.server is not None and node.server.engine is not None else None
@@ -661,7 +669,7 @@ class InProcessCluster:
 
 @contextlib.contextmanager
 def at_end_nothing_in_flight(nodes: InProcessCluster) -> Iterator[None]:
-    """Whatever happened inside: in the end every request was answered and nothing is counted any more."""
+    """Asserts at the end of the block that no running node still counts a pending request or its bytes."""
     yield
     for node in nodes:
         if node.server is not None and node.server.engine is not None:
@@ -670,7 +678,7 @@ def at_end_nothing_in_flight(nodes: InProcessCluster) -> Iterator[None]:
 
 
 def replica_ids(nodes: InProcessCluster, shard: ShardId = SHARD) -> dict[NodeId, ReplicaId]:
-    """Where the replicas of the shard are, by the newest directory."""
+    """Returns the shard's replica on each node, according to the newest cluster metadata."""
     directory = max(
         (node.engine.metadata for node in nodes if node.server and node.server.engine), key=lambda d: d.epoch
     )
@@ -678,7 +686,7 @@ def replica_ids(nodes: InProcessCluster, shard: ShardId = SHARD) -> dict[NodeId,
 
 
 def administer(nodes: InProcessCluster, call: Coroutine[object, object, Result], *, ticks: int = 400) -> Result:
-    """Runs an operator's call to its end, while time passes as it needs."""
+    """Runs an admin coroutine to its end, ticking the cluster as needed, and returns its result."""
 
     passed = 0
 
@@ -697,7 +705,8 @@ def administer(nodes: InProcessCluster, call: Coroutine[object, object, Result],
         raise AssertionError("the call does not end")
 
     with asyncio.Runner() as runner:
-        # The call's own pauses last as long by the nodes' clocks as they say: on a fast machine their deadlines would pass first.
+        # Run the call's timers on the simulated time, so that its pauses agree with the nodes' deadlines on any
+        # machine.
         runner.get_loop().time = lambda: passed * nodes.settings.tick_ns / 1e9  # type: ignore[method-assign]
         return runner.run(drive())
 
@@ -710,7 +719,7 @@ def change(
     target: InProcessNode | None = None,
     shard: ShardId = SHARD,
 ) -> str:
-    """Asks `asked` for a change of replicas; what it says."""
+    """Requests a replica change through the node `asked`, and returns the description in the response."""
     assert asked.server is not None
     to = target.node if target is not None else None
     return administer(
@@ -719,17 +728,17 @@ def change(
 
 
 def join(nodes: InProcessCluster, node: InProcessNode, through: InProcessNode) -> None:
-    """Takes a new node in."""
+    """Joins `node` to the cluster through the member `through`."""
     assert through.server is not None
     administer(nodes, through.administration.node_join(node.address))
 
 
 def settled(nodes: InProcessCluster, asked: InProcessNode, shard: ShardId = SHARD) -> bool:
-    """Whether no change is in progress, as `asked` knows."""
+    """Returns whether the metadata on the node `asked` shows no change in progress for the shard."""
     return asked.engine.metadata.shards[shard].change is None
 
 
 def voters(node: InProcessNode, shard: ShardId = SHARD) -> set[NodeId]:
-    """The nodes whose replicas vote, by the group's own log."""
+    """Returns the nodes of the shard's voters, according to the Raft configuration of the replica on `node`."""
     found = {node.engine.registry.node_of(replica) for replica in node.replica(shard).raft.configuration.voters}
     return {each for each in found if each is not None}

@@ -8,7 +8,9 @@ FIRST, SPARE, ASKED = NodeId(1), NodeId(4), NodeId(5)
 
 
 def cluster(*, empty: bool = False) -> InProcessCluster:
-    """The first of three nodes leads everything. The fourth is spare. Operators ask the fifth, which shares the second's host."""
+    """Returns a cluster of five nodes. The first of three founders leads every shard, and the fourth node is a spare.
+    Jobs are submitted through the fifth, which shares the second's host.
+    """
     nodes = InProcessCluster(3)
     for shard in (CATALOG, SHARD):
         nodes.make_leader(nodes[FIRST], shard)
@@ -27,7 +29,9 @@ def submit(nodes: InProcessCluster, spec: JobSpec) -> None:
 def empty_node(
     nodes: InProcessCluster, *, name: str = "n3", at: InProcessNode | None = None, realm: str = ""
 ) -> InProcessNode:
-    """With `at`, that node dies, and this one gets its address."""
+    """Starts and returns an empty node that has not joined. If `at` is given, that node crashes and the new one takes
+    its address.
+    """
     new = nodes.add()
     new.crash()
     new.name, new.realm = name, realm

@@ -1,4 +1,6 @@
-"""A cluster on paper: the real survey and planner over nodes that are a few numbers. A move takes one round."""
+"""A numeric model of a cluster, over which the real statistics and the real balancer run. A replica move takes one
+round.
+"""
 
 from collections import Counter
 from collections.abc import Callable
@@ -27,13 +29,15 @@ DISK_BYTES = 1 << 40
 
 
 def in_three_zones(node: int) -> Locality:
-    """Two nodes a host, four racks a zone."""
+    """Returns the node's locality in a layout of three zones, four racks per zone and two nodes per host."""
     host = node // 2
     return Locality(f"z{host % 3}", f"r{host // 3 % 4}", f"h{host}")
 
 
 class PaperCluster:
-    """See the module. Every decision is checked before it is carried out."""
+    """A cluster whose nodes and shards are only numbers. Each round runs the real balancer, checks its decisions, and
+    carries them out.
+    """
 
     def __init__(
         self, nodes: int, shards: int, site: Callable[[int], Locality] = lambda _: Locality(), **settings: int
@@ -58,7 +62,7 @@ class PaperCluster:
         self.nodes = [NodeId(node) for node in range(len(self.nodes) + by)]
 
     def run(self, rounds: int = 1) -> list[Decision]:
-        """All that was decided in so many rounds."""
+        """Runs `rounds` rounds of the balancer, and returns its decisions."""
         decided = []
         for _ in range(rounds):
             decisions = [each for each in plan(self.picture()) if each is not None]
@@ -71,7 +75,7 @@ class PaperCluster:
         return decided
 
     def settle(self) -> list[Decision]:
-        """Until nothing has been decided for longer than the planner waits."""
+        """Runs rounds until the balancer has been idle for longer than its delays, and returns its decisions."""
         decided: list[Decision] = []
         for _ in range(100):
             if not (steps := [each for each in self.run(7) if not isinstance(each, CannotAct)]):
@@ -80,7 +84,9 @@ class PaperCluster:
         raise AssertionError(f"it does not come to rest: {decided[-5:]}")
 
     def carried(self, measure: Counter[int] | None = None, *, led: bool = False) -> list[int]:
-        """By each running node: its replicas, or the shards that it leads; their number, or their `measure`."""
+        """Returns, for each running node, the number of its replicas, or with `led` of the shards that it leads. With
+        `measure`, it sums that per-shard value instead.
+        """
         sums: Counter[int] = Counter()
         for shard, voters in self.voters.items():
             for node in voters[: 1 if shard else 0] if led else voters:
@@ -88,7 +94,7 @@ class PaperCluster:
         return [sums[node] for node in self.nodes if node not in self.down]
 
     def picture(self) -> ClusterView:
-        """After one more round of reports."""
+        """Collects one more round of load reports, and returns the balancer's view of the cluster."""
         self._now_ms += ROUND_MS
         self._lost_ms.update(dict.fromkeys(self.lagging, ROUND_MS // 2))
         led: dict[NodeId, list[ShardLoad]] = {node: [] for node in self.nodes}

@@ -10,7 +10,7 @@ HOME_TICKS = (WORST_WINDOW_NS + TENURE_NS) // SETTINGS.tick_ns + 2 * UNWILLING_T
 
 
 def cluster(**options: object) -> tuple[InProcessCluster, InProcessNode]:
-    """Three nodes that sync in a thread, and the one that is preferred for shard 1: it leads all."""
+    """Returns three nodes that sync in a thread, and the preferred leader of shard 1, which leads all shards."""
     nodes = InProcessCluster(3, shards=2, sync_inline_below_ns=-1, **options)  # type: ignore[arg-type]
     home = nodes[nodes[1].engine.metadata.shards[SHARD].replicas[0].node]
     for shard in SHARDS:

@@ -1,4 +1,4 @@
-"""A `Watch` stream to one of the `InProcessCluster`, without a gRPC server."""
+"""A `Watch` stream to a node of an `InProcessCluster`, without a gRPC server."""
 
 from typing import Any
 
@@ -13,7 +13,7 @@ GATEWAY = MemoryNode().gateway()
 
 
 class Stream:
-    """The client's end. Is a `StreamSink`."""
+    """The client end of a `Watch` stream. It implements `StreamSink`."""
 
     def __init__(self, node: InProcessNode, gateway: Any = GATEWAY) -> None:
         self.node = node
@@ -44,7 +44,7 @@ class Stream:
         return self
 
     def read(self) -> list[WatchResponse]:
-        """Takes all that can come without time passing. Returns all responses so far."""
+        """Reads all responses that can arrive without time passing, and returns all responses so far."""
         self.node.nodes.run()
         while self.unread:
             taken, self.unread = self.unread, []

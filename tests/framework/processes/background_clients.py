@@ -1,7 +1,7 @@
-"""Clients of several kinds that run beside a test and remember what they were told.
+"""Clients of several kinds that run beside a test.
 
-Each counts what was acknowledged and what went wrong; none hides anything. They are used in a `with` block, and what they
-remember is read afterwards.
+Each records its acknowledged writes and counts all its errors. A test runs them in a `with` block, and reads the
+records afterwards.
 """
 
 from __future__ import annotations
@@ -24,27 +24,27 @@ from tests.framework.processes.nodejs import NODE
 
 PROGRESS_SECONDS = 180.0
 PACE_SECONDS = 0.01
-"""Between two things that one thread does. Clients at full speed take the processors from the nodes that are to start."""
+"""The pause between two operations of one thread. Clients at full speed would take the CPU from starting nodes."""
 NODEJS_OUTSTANDING = 2
-"""Calls of the Node.js client at a time: few, for the same reason."""
+"""The number of concurrent calls of the Node.js client. It is small, to leave CPU time for starting nodes."""
 
 
 class Beside:
-    """Threads that each do one thing again and again until the block ends."""
+    """The base class of the background clients: threads that each repeat `turn` until the `with` block ends."""
 
     def __init__(self, threads: int, name: str) -> None:
         self.acknowledged: dict[bytes, bytes] = {}
-        """What was written, as acknowledged; no key is written twice."""
+        """The keys and values of all acknowledged writes. No key is written twice."""
         self.errors: Counter[str] = Counter()
         self.done = [0] * threads
-        """Turns of each thread, well or badly ended."""
+        """The number of operations that each thread has finished, successfully or not."""
         self._stopping = threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(number,), name=f"{name} {number}") for number in range(threads)
         ]
 
     def turn(self, thread: int, number: int) -> None:
-        """One thing. What it raises is counted."""
+        """Does the operation `number` of the thread. Client errors that it raises are counted in `errors`."""
         raise NotImplementedError
 
     def _run(self, thread: int) -> None:
@@ -59,7 +59,7 @@ class Beside:
             self._stopping.wait(PACE_SECONDS)
 
     def progress(self, turns: int = 1) -> None:
-        """Waits until every thread has ended so many more turns that began after this call."""
+        """Waits until every thread has finished `turns` more operations that began after this call."""
         goals = [done + 1 + turns for done in self.done]
         wait_until(
             lambda: all(done >= goal for done, goal in zip(self.done, goals, strict=True)),
@@ -81,7 +81,7 @@ class Beside:
 
 
 class PutClient(Beside):
-    """`raftcache.Client` as a program uses it: one client, all endpoints, default settings, some threads."""
+    """Puts keys from several threads through one `raftcache.Client` with all endpoints and default settings."""
 
     def __init__(self, cluster: Cluster, *, threads: int = 2) -> None:
         super().__init__(threads, "put")
@@ -98,7 +98,7 @@ class PutClient(Beside):
 
 
 class PlainPuts(Beside):
-    """Bare gRPC stubs through any nodes but one. Nothing is ever sent again."""
+    """Puts keys through plain gRPC stubs, without retries, on all nodes but an avoided one."""
 
     def __init__(self, cluster: Cluster, *, threads: int = 2) -> None:
         super().__init__(threads, "plain")
@@ -106,7 +106,7 @@ class PlainPuts(Beside):
         self._avoided: Node | None = None
 
     def avoid(self, node: Node | None) -> None:
-        """From the return on, no call is under way through `node`."""
+        """Stops using `node`, and returns once no call through it is in flight."""
         self._avoided = node
         self.progress()
 
@@ -120,7 +120,9 @@ class PlainPuts(Beside):
 
 
 class Counting(Beside):
-    """Increments of a few counters by one client with sessions: each is to be counted once, whatever happens."""
+    """Increments a few counters through one client with sessions. Each increment must count exactly once, whatever
+    fails.
+    """
 
     def __init__(self, cluster: Cluster, *, threads: int = 3, counters: int = 4, timeout: float = 60.0) -> None:
         super().__init__(threads, "count")
@@ -137,7 +139,7 @@ class Counting(Beside):
             self.counted[key] += 1
 
     def stored(self) -> dict[bytes, int]:
-        """What the cluster has counted."""
+        """Reads the counters from the cluster, and returns their values."""
         found = {}
         for key in self.counted:
             entry = self._client.get(key)
@@ -149,7 +151,7 @@ class Counting(Beside):
 
 
 class NodejsLoad:
-    """`client.mjs --load`: a process of another language, which prints each key when its write is acknowledged."""
+    """Runs the Node.js example as `client.mjs --load`, and records the writes that it reports as acknowledged."""
 
     def __init__(self, example: Path, cluster: Cluster) -> None:
         assert NODE, "the test is to be marked with needs_node"
@@ -184,14 +186,14 @@ class NodejsLoad:
         )
 
     def stop(self) -> int:
-        """Asks it to end as a person would (SIGTERM), reads the rest of its output, and returns its exit status."""
+        """Sends SIGTERM, reads the rest of the output, and returns the exit status."""
         self.process.terminate()
         status = self.process.wait(120)
         self._reader.join()
         return status
 
     def close(self) -> None:
-        """Leaves no process behind."""
+        """Kills the process if it still runs, and closes its files."""
         if self.process.poll() is None:
             self.process.kill()
             self.process.wait()

@@ -31,7 +31,7 @@ PICTURES = Path(__file__).parents[3] / "build" / "screenshots"
 
 
 class Browser:
-    """One tab."""
+    """One tab of a headless Chromium."""
 
     def __init__(self, port: int, profile: Path) -> None:
         self._port = port
@@ -59,7 +59,7 @@ class Browser:
         self.run("document.querySelector(arguments[0]).click()", selector)
 
     def errors(self) -> list[str]:
-        """Exceptions, failed requests and violations of the page's policy since the last call."""
+        """Returns the exceptions, failed requests and policy violations of the page since the last call."""
         return [each["message"] for each in self._post("/se/log", type="browser") if each["level"] == "SEVERE"]
 
     def photograph(self, name: str) -> None:
@@ -82,7 +82,7 @@ class Browser:
 
 @contextmanager
 def chromium(directory: Path) -> Iterator[Browser]:
-    """No process outlives the block."""
+    """Starts chromedriver and yields a `Browser`. All their processes are killed at the end."""
     port, log = free_port(), directory / "driver.log"
     command = [program("chromedriver"), f"--port={port}"]
     with log.open("w") as output, subprocess.Popen(command, stdout=output, start_new_session=True) as driver:

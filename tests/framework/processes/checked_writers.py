@@ -1,4 +1,4 @@
-"""Writers that remember what they were told, so that a test can hold the cluster to it."""
+"""Writers that record their acknowledged writes, so that a test can check that none is lost."""
 
 import itertools
 import random
@@ -35,7 +35,7 @@ class Writers:
         self._value_bytes = value_bytes
         self._seed = seed
         self._pace_seconds = pace_seconds
-        """A pause after each write, so that nodes find the processors free to start."""
+        """The pause after each write, which leaves CPU time for starting nodes."""
         self._stopping = threading.Event()
         self._threads = [
             threading.Thread(target=self._run, args=(number,), name=f"writer {number}") for number in range(threads)
@@ -54,7 +54,7 @@ class Writers:
         return self.acknowledged
 
     def progress(self, writes: int) -> None:
-        """Waits until so many more were acknowledged."""
+        """Waits until `writes` more writes were acknowledged."""
         goal = len(self.acknowledged) + writes
         wait_until(lambda: len(self.acknowledged) >= goal, f"{writes} more acknowledged writes: {self.errors}")
 
@@ -68,7 +68,7 @@ class Writers:
         rng = random.Random(self._seed * 1000 + writer)
         number = 0
         while not self._stopping.is_set():
-            # A client gives up on a node that stands still after one call; here that is left out, for it only takes time.
+            # Skip paused nodes: a call to one would only wait for its timeout.
             node = rng.choice([node for node in self._cluster.nodes if node.starts and not node.paused])
             key, value = b"w%d-%d" % (writer, number), rng.randbytes(self._value_bytes)
             number += 1
@@ -84,13 +84,13 @@ class Writers:
                 self._stopping.wait(self._pace_seconds)
 
     def longest_gap(self) -> float:
-        """Seconds between two acknowledgements, of all writers together, at most."""
+        """Returns the longest time in seconds in which no writer got an acknowledgement."""
         times = sorted(self.times)
         return max((b - a for a, b in itertools.pairwise(times)), default=0.0)
 
 
 def lost(cluster: Cluster, acknowledged: dict[bytes, bytes]) -> list[bytes]:
-    """The acknowledged keys that a linearizable read through some node does not return as written."""
+    """Returns the acknowledged keys that a linearizable read does not return with the written value."""
     keys = list(acknowledged)
     missing = []
     stub = cluster.kv(next(node for node in cluster.nodes if node.running))

@@ -46,7 +46,7 @@ def wait_until(
 
 @dataclass
 class Node:
-    """One node: its settings outlive its processes."""
+    """One node that runs as a real process. Its ports, settings and directory outlive its processes."""
 
     name: str
     directory: Path
@@ -55,12 +55,12 @@ class Node:
     admin_port: int
     settings: dict[str, object] = field(default_factory=dict)
     arguments: list[str] = field(default_factory=list)
-    """Further ones for `serve`."""
+    """Further command-line arguments for `raftcache serve`."""
     process: subprocess.Popen[bytes] | None = None
     release: Path | None = None
     """The directory or wheel of another build that the next process runs; None: this tree."""
     module: str = "raftcache.cli"
-    """What Python runs."""
+    """The module that `python -m` runs as the `raftcache` command."""
     starts: int = 0
     paused: bool = False
 
@@ -89,7 +89,7 @@ class Node:
         return self.directory / "ready.json"
 
     def start(self, *, wait: bool = True) -> None:
-        """A new process on the data as it is."""
+        """Starts a new process on the existing data directory. With `wait`, it returns once the node listens."""
         assert not self.running, f"{self.name} runs already"
         self.directory.mkdir(parents=True, exist_ok=True)
         self.ready_file.unlink(missing_ok=True)
@@ -148,7 +148,7 @@ class Node:
             os.kill(self.process.pid, number)
 
     def kill(self) -> None:
-        """kill -9, and wait until it is gone."""
+        """Sends SIGKILL, and waits until the process has ended."""
         if self.process is not None:
             self.send(signal.SIGKILL)
             self.process.wait()
@@ -162,13 +162,13 @@ class Node:
         self.paused = False
 
     def stop(self, seconds: float = 120.0) -> int:
-        """SIGTERM, a clean shutdown; returns the exit status."""
+        """Shuts the node down with SIGTERM, and returns its exit status."""
         assert self.process is not None, f"{self.name} was never started"
         self.send(signal.SIGTERM)
         return self.process.wait(seconds)
 
     def history(self) -> list[dict[str, object]]:
-        """Every event in the log, in order, of all its processes."""
+        """Returns all events that the node's processes have logged, in order."""
         found = []
         for line in self.log.read_text(errors="replace").splitlines():
             with contextlib.suppress(ValueError):
@@ -176,11 +176,11 @@ class Node:
         return found
 
     def events(self, name: str) -> list[dict[str, object]]:
-        """The lines of the log with this event."""
+        """Returns the logged events with this name."""
         return [record for record in self.history() if record.get("event") == name]
 
     def http(self, path: str) -> tuple[int, str]:
-        """Status and body of a page of the admin port."""
+        """Gets a path of the admin port, and returns the status and the body."""
         try:
             with urllib.request.urlopen(f"http://{self.admin_address}{path}", timeout=60) as answer:
                 return answer.status, answer.read().decode()
@@ -189,7 +189,9 @@ class Node:
                 return refusal.code, refusal.read().decode()
 
     def metric(self, name: str, **labels: str) -> float:
-        """The sum of the samples of this name that have these labels; `name` is the sample's, as in `x_total`, `x_sum`."""
+        """Returns the sum of the samples with this name and these labels. `name` is the sample's, as in `x_total` or
+        `x_sum`.
+        """
         _, text = self.http("/metrics")
         return sum(
             sample.value
@@ -200,7 +202,7 @@ class Node:
 
 
 class Cluster:
-    """Some nodes, the first of which form a cluster."""
+    """A cluster of real node processes on loopback, with gRPC channels to them."""
 
     def __init__(
         self,
@@ -215,14 +217,14 @@ class Cluster:
         self.shards = shards
         self.settings = settings or {}
         self.credentials = credentials
-        """What the channels of this process use; None: no TLS."""
+        """The credentials of the test's channels, or None for no TLS."""
         self.nodes: list[Node] = []
         self._channels: dict[str, grpc.Channel] = {}
         for _ in range(nodes):
             self.add_node()
 
     def add_node(self) -> Node:
-        """One more node, not yet started, on fresh ports and an empty directory."""
+        """Adds and returns a node with fresh ports and an empty directory. It is not started."""
         client, peer, admin = free_ports(3)
         number = len(self.nodes) + 1
         node = Node(f"n{number}", self.root / f"n{number}", client, peer, admin, dict(self.settings))
@@ -240,11 +242,11 @@ class Cluster:
         self.wait_leaders()
 
     def wait_leaders(self, *, seconds: float = LEADER_SECONDS) -> None:
-        """Until every shard has a leader, as any live node sees it."""
+        """Waits until the first running node sees a leader in every shard."""
         self._wait_shards(lambda shard: bool(shard.leader), "a leader in every shard", seconds)
 
     def wait_home(self, *, seconds: float = LEADER_SECONDS) -> None:
-        """Until every shard is led by its preferred replica: nobody moves a leader from then on."""
+        """Waits until every shard is led by its preferred replica. No leader is transferred after that."""
         self._wait_shards(
             lambda shard: shard.leader_node == shard.replicas[0].node, "every leader to be at home", seconds
         )
@@ -260,7 +262,7 @@ class Cluster:
         wait_until(all_so, what, seconds)
 
     def info(self) -> admin_pb2.GetClusterResponse:
-        """The cluster, asked of the first node that runs."""
+        """Returns the response of the first running node to GetCluster."""
         node = next(node for node in self.nodes if node.running)
         return self.admin(node).GetCluster(admin_pb2.GetClusterRequest(), timeout=5)
 
@@ -268,7 +270,7 @@ class Cluster:
         return next(info.node for info in self.info().nodes if info.name == node.name)
 
     def leader_of(self, shard: int) -> Node:
-        """The node that leads `shard` now. Raises: `LookupError`."""
+        """Returns the node that leads `shard` now. Raises `LookupError` if there is none."""
         info = self.info()
         names = {each.node: each.name for each in info.nodes}
         leader = next(each.leader_node for each in info.shards if each.shard == shard)
@@ -294,11 +296,11 @@ class Cluster:
         return admin_pb2_grpc.AdminServiceStub(self.channel(node.address))
 
     def terms(self) -> dict[int, tuple[int, int]]:
-        """Term and leading node of every shard, the catalog included."""
+        """Returns the term and the leader's node id of every shard, including the catalog."""
         return {shard.shard: (shard.term, shard.leader_node) for shard in self.info().shards}
 
     def level(self) -> bool:
-        """Whether every replica of every shard has all that its leader has."""
+        """Returns whether every replica of every shard has caught up with its leader."""
         try:
             info = self.info()
         except grpc.RpcError:
@@ -340,7 +342,7 @@ def running(
     credentials: grpc.ChannelCredentials | None = None,
     release: Path | None = None,
 ) -> Iterator[Cluster]:
-    """A started cluster, gone afterwards."""
+    """Starts a cluster, yields it, and kills its processes at the end."""
     cluster = Cluster(root, nodes=nodes, shards=shards, settings=settings, credentials=credentials)
     for node in cluster.nodes:
         node.release = release

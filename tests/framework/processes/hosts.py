@@ -12,7 +12,9 @@ PORT_STEP = 5
 
 
 class Hosts(Cluster):
-    """Each has ports for one more process than it starts with."""
+    """A cluster whose hosts each run `processes` nodes under a supervisor. Each host reserves ports for more processes
+    than it starts with.
+    """
 
     def __init__(self, root: Path, *, processes: int, hosts: int = 3, shards: int = 4) -> None:
         self._processes = processes
@@ -34,5 +36,5 @@ class Hosts(Cluster):
 
 
 def pids_of(host: Node) -> list[int]:
-    """Of the latest process of each node, in their order."""
+    """Returns the id of the latest process of each node on the host, in the order of the nodes."""
     return [int(Path(path, "lock").read_text()) for path in node_directories(str(host.data)).values()]

@@ -1,4 +1,4 @@
-"""The Node.js example, installed: with the packages that `make setup` put beside it, or in a copy with its own."""
+"""Provides the Node.js example with its packages: in place if `make setup` installed them, or else as a copy."""
 
 import shutil
 import subprocess
@@ -15,7 +15,9 @@ needs_node = pytest.mark.skipif(not (NODE and NPM), reason="node and npm are not
 
 
 def installed_example(root: Path) -> Path:
-    """The directory of `client.mjs`, beside which `../../proto` is. Skips the test where npm gets no packages."""
+    """Returns a directory with `client.mjs` and its packages, two levels below `proto`. Skips the test if npm cannot
+    install them.
+    """
     if (EXAMPLE / "node_modules" / ".installed").exists():
         return EXAMPLE
     assert NPM, "the test is to be marked with needs_node"

@@ -1,4 +1,4 @@
-"""Somebody who types commands against a cluster of real processes, and does what they say."""
+"""Plays an operator who runs a command against a real cluster, and restarts the nodes that the command asks for."""
 
 import subprocess
 import sys
@@ -9,7 +9,9 @@ from tests.framework.processes.releases import ORDER
 
 
 def operate(cluster: Cluster, *words: str, install: Callable[[Node], None] = lambda node: None) -> str:
-    """Runs a command, which must succeed, and returns all that it says. `install` changes a node that it has had stopped."""
+    """Runs a `raftcache` command, which must succeed, and returns its output. Each node that it asks to restart is
+    stopped, passed to `install`, and started.
+    """
     first = next(node for node in cluster.nodes if node.running)
     command = [sys.executable, "-m", "raftcache.cli", *words, "--endpoints", first.address, "--timeout", "180"]
     said, waiting = "", {node.name: node for node in cluster.nodes}

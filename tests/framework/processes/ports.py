@@ -12,9 +12,11 @@ from collections import deque
 from pathlib import Path
 
 FIRST, LAST = 20_000, 32_000
-"""Above `raftcache dev --random-ports`. Outgoing connections begin at 32768 (net.ipv4.ip_local_port_range)."""
+"""The range of ports to use. It lies above `raftcache dev --random-ports` and below outgoing connections, which begin
+at 32768 (net.ipv4.ip_local_port_range).
+"""
 RESERVED_MAX = 1_000
-"""A process gives its older ports back, so that long runs leave some to others."""
+"""The most ports that a process keeps reserved. It releases its oldest ones, so that long runs leave some to others."""
 
 
 class Ports:
@@ -27,7 +29,7 @@ class Ports:
         self._locks = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
 
     def take(self, count: int) -> list[int]:
-        """Consecutive ports. Raises: `RuntimeError` if there are none."""
+        """Reserves and returns `count` consecutive free ports. Raises `RuntimeError` if there are none."""
         row: list[int] = []
         for _ in range(LAST - FIRST):
             port = self._next
@@ -56,10 +58,10 @@ _ports = Ports(FIRST + os.getpid() * 61 % (LAST - FIRST))
 
 
 def free_ports(count: int) -> list[int]:
-    """Consecutive ports that nobody uses, reserved for this process."""
+    """Returns `count` consecutive free ports, reserved for this process."""
     return _ports.take(count)
 
 
 def free_port() -> int:
-    """One of them."""
+    """Returns one free port, reserved for this process."""
     return free_ports(1)[0]

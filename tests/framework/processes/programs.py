@@ -6,5 +6,5 @@ import pytest
 
 
 def program(name: str) -> str:
-    """Its path. Skips the test where it is missing."""
+    """Returns the path of a system program, or skips the test if it is not installed."""
     return shutil.which(name) or pytest.skip(f"no {name}: xargs sudo apt install -y < requirements/debian.txt")

@@ -14,7 +14,7 @@ from tests.framework.processes.ports import free_port
 
 @pytest.fixture
 def redis_cli(tmp_path: Path) -> Iterator[list[str]]:
-    """The command that talks to a fresh Redis."""
+    """Starts a fresh Redis, and yields the `redis-cli` command line that connects to it."""
     if not (shutil.which("redis-server") and shutil.which("redis-cli")):
         pytest.skip("NOT COMPARED with Redis: it is not installed (apt install redis-server)")
     command = ["redis-server", "--port", "0", "--unixsocket", "s", "--save", ""]
@@ -28,7 +28,7 @@ def redis_cli(tmp_path: Path) -> Iterator[list[str]]:
 
 @pytest.fixture
 def redis() -> Iterator[socket.socket]:
-    """A connection to a fresh Redis 7.0."""
+    """Starts a fresh Redis 7.0, and yields a socket that is connected to it."""
     if not shutil.which("redis-server") or b" v=7.0." not in subprocess.check_output(["redis-server", "--version"]):
         pytest.skip("NOT COMPARED WITH REDIS: redis-server 7.0 is not installed")
     port = free_port()

@@ -17,7 +17,7 @@ from tests.framework.processes.ports import free_port
 
 @contextlib.contextmanager
 def serving_redis(root: Path, settings: dict[str, object] | None = None) -> Iterator[Cluster]:
-    """A started cluster in which each node leads a shard."""
+    """Runs a cluster of three nodes with their Redis ports open, in which each node leads one shard."""
     with contextlib.closing(Cluster(root, shards=3, settings=settings)) as cluster:
         for node in cluster.nodes:
             node.settings |= {
@@ -33,7 +33,9 @@ def port_of(cluster: Cluster, listener: str = "redis") -> int:
 
 
 def kill_leader(cluster: Cluster, shard: int) -> Node:
-    """kill -9 of the node that leads `shard`. If the first node does, it hands the shard over before."""
+    """Kills the node that leads `shard` with SIGKILL, and returns it. If the first node leads, it transfers the
+    leadership first and survives.
+    """
     first = victim = cluster.nodes[0]
 
     def led_by_another() -> bool:

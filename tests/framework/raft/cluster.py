@@ -1,19 +1,20 @@
-"""A group of Raft cores in memory: a network that can misbehave, disks that can stall and lose, and virtual ticks.
+"""A group of Raft cores in memory, with a network that can misbehave, disks that can stall and lose writes, and virtual
+ticks.
 
 One `Shell` drives one core as a node would: it takes each `Ready`, writes, sends, syncs, reports `persisted`, sends the
-promises, applies, reports `applied_to`. A `Cluster` connects shells and delivers their messages in order, one at a time.
+votes and acknowledgements, applies, and reports `applied_to`. A `Cluster` connects shells and delivers their messages
+in order, one at a time.
 
 Rules of this file:
-- deterministic: no clock, no global randomness; the same calls give the same run;
-- after *every* call into a core the invariants of `invariants.py` are checked, of the replica and of the group;
-- the disk is explicit. What a core reads (`MemoryLog`) holds everything *written*; `Disk.image` holds what is *synced*.
-  A stalled disk accepts writes and finishes none; a crash keeps the image, plus as many unfinished writes as the test
-  says had reached the platter unacknowledged;
-- a snapshot travels as its `InstallSnapshot` message; the content is looked up under (index, term), which state-machine
+- it is deterministic: no clock, no global randomness; the same calls give the same run;
+- after *every* call into a core, the invariants of `invariants.py` are checked for the replica and for the group;
+- the disk is explicit. What a core reads (`MemoryLog`) holds everything *written*; `Shell.image` holds what is
+  *synced*. A stalled disk accepts writes and finishes none. A crash keeps the image, plus as many unfinished writes as
+  the test says had reached durable storage;
+- a snapshot travels as its `InstallSnapshot` message. Its content is looked up under (index, term), which state-machine
   safety makes unambiguous.
 
-Caveat: restart follows the design, not the shortest path: the state machine always comes back from the checkpoint and is
-replayed from the log.
+Caveat: on restart, the state machine always comes back from the checkpoint and replays the log.
 """
 
 import random
@@ -57,23 +58,26 @@ from tests.framework.raft.invariants import (
 
 BOOT_INDEX = Index(1)
 BOOT_TERM = Term(1)
-"""A group begins with a synthetic snapshot at (1, term 1) that names the first voters."""
+"""The term of the synthetic snapshot at index 1, with which a group begins and which names its first voters."""
 SETTLE_STEPS_MAX = 10_000
-"""More deliveries than any test needs; beyond it messages chase each other for ever."""
+"""More deliveries than any test needs. A group that exceeds it is in an endless exchange of messages."""
 ELECTION_TICKS = 10
+"""The election timeout of all tests. A randomized timeout lies in [10, 19]."""
 TICK_NS = RaftConfig(ReplicaId(1)).tick_ns
-"""The election timeout of all tests; a drawn timeout lies in [10, 19]."""
+"""The length of one tick."""
 
 Applied = tuple[Index, Term, EntryKind, bytes]
 
 
 def ids(*numbers: int) -> tuple[ReplicaId, ...]:
-    """Replica ids, sorted."""
+    """Returns the numbers as sorted replica ids."""
     return tuple(ReplicaId(number) for number in sorted(numbers))
 
 
 def entry(term: int, index: int, data: bytes | None = None, kind: EntryKind = EntryKind.COMMANDS) -> LogEntry:
-    """An entry whose data, unless given, follow from its position: two entries of one position are equal."""
+    """Returns a log entry. Its default data follow from its term and index, so two entries at one position are
+    equal.
+    """
     return LogEntry(
         term=Term(term), index=Index(index), kind=kind, data=b"%d.%d" % (term, index) if data is None else data
     )
@@ -81,7 +85,7 @@ def entry(term: int, index: int, data: bytes | None = None, kind: EntryKind = En
 
 @dataclass(slots=True)
 class Checkpoint:
-    """A state machine at one index: what it names itself, and everything applied to it so far."""
+    """A saved state machine: its index, term and configuration, and all entries applied to it."""
 
     meta: SnapshotMeta
     content: tuple[Applied, ...] = ()
@@ -89,7 +93,7 @@ class Checkpoint:
 
 @dataclass(slots=True)
 class Image:
-    """What is on the platter: it survives a crash whole."""
+    """The contents of a replica's disk: hard state, log and checkpoint."""
 
     hard_state: HardState
     start: SnapshotMeta
@@ -98,11 +102,11 @@ class Image:
     checkpoint: Checkpoint
 
     def last_index(self) -> Index:
-        """The last entry on disk."""
+        """Returns the index of the last entry."""
         return Index(self.start.index + len(self.entries))
 
     def term_at(self, index: Index) -> Term | None:
-        """The term on disk at an index; None where it is compacted or absent."""
+        """Returns the term at an index, or None if the entry is compacted or absent."""
         if index == self.start.index:
             return self.start.term
         if self.start.index < index <= self.last_index():
@@ -110,7 +114,7 @@ class Image:
         return None
 
     def write(self, ready: Ready, snapshots: dict[tuple[Index, Term], tuple[Applied, ...]]) -> None:
-        """Takes over what one `Ready` asks to be durable."""
+        """Stores the hard state, snapshot and entries of one `Ready`."""
         if ready.hard_state is not None:
             self.hard_state = ready.hard_state
         if ready.snapshot is not None:
@@ -128,12 +132,12 @@ class Image:
             self.entries.extend(ready.entries)
 
     def copy(self) -> "Image":
-        """An independent image (entries themselves are never changed)."""
+        """Returns an independent copy. The entries are shared, because they never change."""
         return Image(self.hard_state, self.start, list(self.entries), self.checkpoint)
 
 
 class MemoryLog:
-    """The `LogReader` of the tests: everything written, synced or not."""
+    """A `LogReader` over everything that a replica has written, synced or not."""
 
     def __init__(self, image: Image) -> None:
         self.image = image
@@ -163,7 +167,7 @@ class MemoryLog:
 
 
 class Observer(Protocol):
-    """Whoever wants to hear what happens in a group: the narrator of the scripts, or a test."""
+    """Is told of every call into a core, every `Ready` and every sent message of a group."""
 
     def called(self, shell: "Shell", name: str, argument: Any, before: State, after: State) -> None: ...
 
@@ -174,7 +178,7 @@ class Observer(Protocol):
 
 @dataclass(slots=True)
 class Group:
-    """What the shells of one group share: the checker, the contents of snapshots, and whoever listens."""
+    """What the replicas of one group share: the safety checker, the contents of snapshots, and an optional observer."""
 
     checker: SafetyChecker = field(default_factory=SafetyChecker)
     snapshots: dict[tuple[Index, Term], tuple[Applied, ...]] = field(default_factory=dict)
@@ -202,9 +206,9 @@ class Shell:
         entries: Sequence[LogEntry] | None = None,
         **options: Any,
     ) -> None:
-        """A replica that starts with the synthetic snapshot at (1, term 1) and entries of the terms in `log` from 2 on.
+        """Starts a replica with the synthetic snapshot at (1, term 1), followed by entries with the terms in `log`.
 
-        `empty` starts it as a newcomer instead: no log, no configuration. `options` go into its `RaftConfig`.
+        With `empty`, it starts as a new member without a log or a configuration. `options` go into its `RaftConfig`.
         """
         self.id = ReplicaId(replica)
         self.group = group if group is not None else Group()
@@ -225,10 +229,12 @@ class Shell:
         self.apply_stalled = False
         self.restart()
 
-    # --- Life and disk ----------------------------------------------------------------------------------------------
+    # --- Restarts and disk --------------------------------------------------------------------------------------------
 
     def restart(self, *, promised: bool = False) -> None:
-        """Comes back from what is on disk: checkpoint, log, hard state; by default when it may vote again."""
+        """Restarts from the checkpoint, log and hard state on disk. Unless `promised` is set, its vote embargo has
+        already ended.
+        """
         assert not self.running, f"{self.id} is running"
         self.boots += 1
         self.running, self.pending, self.outbox, self.held = True, deque[Ready](), list[Message](), list[Ready]()
@@ -265,20 +271,20 @@ class Shell:
             check_state(self.observe())
 
     def crash(self, *, reached_the_disk: int = 0) -> None:
-        """Stops at once. Of the writes not yet acknowledged the first `reached_the_disk` turn out to be there."""
+        """Stops the replica at once. Of its unsynced writes, the first `reached_the_disk` survive."""
         for ready in [ready for ready in self.pending if ready.must_sync][:reached_the_disk]:
             self.image.write(ready, self.group.snapshots)
         self.running = False
         self.stalled = self.apply_stalled = False
 
     def lose_state(self) -> None:
-        """Comes back from a log without the checkpoint that it goes on from, nor the members that were part of it."""
+        """Restarts the replica with its log, but without its checkpoint and the configuration stored in it."""
         self.crash()
         self.image.checkpoint = Checkpoint(SnapshotMeta(Index(0), Term(0), Configuration()))
         self.restart()
 
     def checkpoint(self) -> None:
-        """Keeps the state machine as it is now for restarts and followers."""
+        """Saves the present state machine as the checkpoint for restarts and snapshots."""
         index = self.machine[-1][0] if self.machine else self.image.checkpoint.meta.index
         if index <= self.image.checkpoint.meta.index:
             return
@@ -300,7 +306,7 @@ class Shell:
                 image.start = SnapshotMeta(index, term, checkpoint.configuration)
 
     def configuration_at(self, index: Index) -> Configuration:
-        """The configuration that the log puts in force at an index."""
+        """Returns the configuration that is in force at an index."""
         configuration = self.image.checkpoint.meta.configuration
         for item in self.written.entries:
             if item.index <= index and item.kind is EntryKind.CONFIGURATION:
@@ -313,7 +319,7 @@ class Shell:
         """Calls one method of the core and checks every invariant around it."""
         assert self.running, f"{self.id} is down"
         if name == "campaign":
-            # Somebody who heard a leader just now may not vote, not even for itself.
+            # A replica that has just heard from a leader may not vote, not even for itself.
             self.now_ns += ELECTION_TICKS * TICK_NS
         if name in ("campaign", "step", "tick"):
             arguments = (*arguments, self.now_ns)
@@ -351,12 +357,12 @@ class Shell:
         self.call("step", message)
 
     def read(self, number: int) -> None:
-        """Asks for a read index; what is committed anywhere now must be covered by the answer."""
+        """Requests a read index. The checker later verifies that it covers everything that is committed now."""
         self.reads_asked[number] = self.group.checker.commit_max
         self.call("read_index", number)
 
     def run(self) -> list[Message]:
-        """Takes and finishes `Ready`s until there is none, and returns everything that left, in order of leaving."""
+        """Takes and finishes `Ready`s until there is none, and returns all messages that were sent, in order."""
         while self.running and self.raft.has_ready():
             self.take()
             if self.stalled:
@@ -368,7 +374,7 @@ class Shell:
         return sent
 
     def take(self) -> Ready:
-        """Takes one `Ready`, writes it (unsynced) and lets its unconditional messages leave."""
+        """Takes one `Ready`, writes it without syncing, and sends its messages that need no sync."""
         ready: Ready = self.call("ready")
         self.ready_number += 1
         assert ready.number == self.ready_number, f"ready {ready.number} taken as number {self.ready_number}"
@@ -398,7 +404,9 @@ class Shell:
         return ready
 
     def sync(self, count: int | None = None) -> None:
-        """The disk finishes its oldest `count` writes (all by default); each is reported, then its promises leave."""
+        """Finishes the oldest `count` writes, or all. Each is reported to the core, and then its votes and
+        acknowledgements are sent.
+        """
         self._finish_what_needs_no_disk()
         for _ in range(len(self.pending) if count is None else count):
             if self.pending:
@@ -406,7 +414,7 @@ class Shell:
                 self._finish_what_needs_no_disk()
 
     def _finish_what_needs_no_disk(self) -> None:
-        """A `Ready` without a write is finished as soon as all before it are."""
+        """Finishes the oldest pending `Ready`s as long as they need no sync."""
         while self.pending and not self.pending[0].must_sync:
             self._finish(self.pending.popleft())
 
@@ -421,7 +429,7 @@ class Shell:
         self._send(ready.messages_after_persist)
 
     def apply(self) -> None:
-        """Applies what was handed out, and says so."""
+        """Applies the committed entries that the core has handed out, and reports that to the core."""
         if self.apply_stalled or any(ready.snapshot is not None for ready in self.pending) or not self.to_apply:
             return
         while self.to_apply:
@@ -432,15 +440,15 @@ class Shell:
         self.call("applied_to", self.machine[-1][0])
 
     def deliver(self, *messages: Message) -> list[Message]:
-        """Steps messages and returns all that leaves because of them, with a healthy disk."""
+        """Steps the messages, and returns all messages that are sent as a result."""
         for message in messages:
             self.step(message)
         return self.run()
 
-    # --- Short ways for tests of one replica ------------------------------------------------------------------------
+    # --- Shorthands for tests of one replica --------------------------------------------------------------------------
 
     def become_candidate(self) -> "Shell":
-        """Stands for election, its own vote durable (needs `pre_vote=False`)."""
+        """Starts an election, and makes the replica's own vote durable. It needs `pre_vote=False`."""
         self.call("campaign")
         self.run()
         assert self.raft.role in (Role.CANDIDATE, Role.LEADER), f"{self.id} is {self.raft.role.name}"
@@ -465,7 +473,9 @@ class Shell:
         return self
 
     def acknowledge(self, peer: int, index: int | None = None) -> list[Message]:
-        """A follower reports everything up to `index` (by default the whole log) durable."""
+        """Delivers a follower's acknowledgement of `index`, by default of the whole log, and returns the messages sent
+        as a result.
+        """
         position = self.raft.last_index if index is None else Index(index)
         return self.deliver(AppendEntriesReply(self.id, ReplicaId(peer), self.raft.term, position))
 
@@ -476,17 +486,17 @@ class Shell:
         return Index(index)
 
     def terms(self) -> list[Term]:
-        """The terms of the written log after the synthetic snapshot or compaction point."""
+        """Returns the terms of the written entries after the start of the log."""
         return [item.term for item in self.written.entries]
 
     def data(self) -> list[bytes]:
-        """What the clients wrote, as this replica's state machine has it, in order."""
+        """Returns the data of the applied commands, in order."""
         return [data for _, _, kind, data in self.machine if kind is EntryKind.COMMANDS]
 
     # --- Observation ------------------------------------------------------------------------------------------------
 
     def observe(self) -> State:
-        """What the invariants need to know of this replica now."""
+        """Returns the replica's present state, as the invariants need it."""
         raft = self.raft
         last_term = raft.log.term(raft.last_index)
         return State(
@@ -511,7 +521,7 @@ class Shell:
         )
 
     def durable_index(self) -> Index:
-        """The end of the common prefix of the written log and the disk."""
+        """Returns the last index up to which the written log and the synced log agree."""
         index: int = min(self.image.last_index(), self.written.last_index())
         while index > self.written.start.index and self.image.term_at(Index(index)) != self.written.term_at(
             Index(index)
@@ -520,7 +530,7 @@ class Shell:
         return Index(index)
 
     def durable(self) -> Durable:
-        """The disk as the checker sees it."""
+        """Returns the replica's synced state, as the safety checker needs it."""
         image = self.image
         return Durable(self.id, image.hard_state, image.term_at, image.start.index)
 
@@ -663,7 +673,7 @@ class Cluster:
 
     @property
     def shells(self) -> list[Shell]:
-        """All replicas, running or not, in ascending order."""
+        """All replicas, running or not, in the order of their ids."""
         return [shell for _, shell in sorted(self.group.shells.items())]
 
     @property
@@ -672,26 +682,26 @@ class Cluster:
         return [shell for shell in self.shells if shell.running]
 
     def add(self, number: int) -> Shell:
-        """Starts a newcomer: an empty log and no configuration."""
+        """Starts and returns a new member with an empty log and no configuration."""
         return self._start(number, empty=True)
 
     # --- Network ----------------------------------------------------------------------------------------------------
 
     def cut(self, left: int, right: int, *, one_way: bool = False) -> None:
-        """Nothing passes from `left` to `right` (nor back, unless `one_way`)."""
+        """Drops all messages from `left` to `right`, and in the other direction too unless `one_way` is set."""
         self.cut_links.add((ReplicaId(left), ReplicaId(right)))
         if not one_way:
             self.cut_links.add((ReplicaId(right), ReplicaId(left)))
 
     def isolate(self, *numbers: int) -> None:
-        """Each of these replicas is alone."""
+        """Cuts all links of each of these replicas."""
         for number in numbers:
             for other in self.group.shells:
                 if other != number:
                     self.cut(number, other)
 
     def split(self, *sides: Sequence[int]) -> None:
-        """The replicas of different sides cannot reach each other."""
+        """Cuts all links between replicas on different sides."""
         for position, side in enumerate(sides):
             for other_side in sides[position + 1 :]:
                 for left in side:
@@ -699,12 +709,12 @@ class Cluster:
                         self.cut(left, right)
 
     def heal(self) -> None:
-        """All links work again. What was lost stays lost."""
+        """Restores all links. Dropped messages stay lost."""
         self.cut_links.clear()
 
     @contextmanager
     def dropping(self, matches: Predicate) -> Iterator[None]:
-        """Matching messages are lost inside the block."""
+        """Drops matching messages inside the block."""
         self.drops.append(matches)
         try:
             yield
@@ -712,20 +722,20 @@ class Cluster:
             self.drops.remove(matches)
 
     def hold(self, matches: Predicate) -> Held:
-        """From now on keeps matching messages back."""
+        """Holds back matching messages until `release` is called with the result."""
         held = Held(matches)
         self.holds.append(held)
         return held
 
     def release(self, held: Held, *, order: Callable[[list[Message]], list[Message]] | None = None) -> None:
-        """Lets held messages go (reordered by `order`) and keeps no more."""
+        """Queues the held messages, reordered by `order` if given, and ends the hold."""
         held.active = False
         self.holds.remove(held)
         messages = held.messages if order is None else order(held.messages)
         self.queue.extend(messages)
 
     def post(self, messages: Sequence[Message]) -> None:
-        """Takes over what replicas have sent."""
+        """Queues sent messages for delivery, subject to cuts, drops, holds and duplication."""
         for message in messages:
             if (message.from_, message.to) in self.cut_links or any(matches(message) for matches in self.drops):
                 self._lost(message)
@@ -761,7 +771,7 @@ class Cluster:
         self.post(receiver.run())
 
     def collect(self) -> None:
-        """Lets every replica finish what it has ready."""
+        """Lets every running replica finish its `Ready`s, and queues the messages that it sends."""
         for shell in self.running:
             self.post(shell.run())
 
@@ -780,7 +790,7 @@ class Cluster:
     # --- Time and requests ------------------------------------------------------------------------------------------
 
     def tick(self, count: int = 1, only: int | None = None) -> None:
-        """Virtual time passes for all (or one), tick by tick, and everything settles after each."""
+        """Advances all replicas, or `only` one, by `count` ticks, and delivers all messages after each tick."""
         for _ in range(count):
             for shell in self.running:
                 if only is None or shell.id == only:
@@ -788,7 +798,7 @@ class Cluster:
             self.settle()
 
     def tick_until(self, condition: Callable[[], bool], *, ticks_max: int = 400, only: int | None = None) -> int:
-        """Lets time pass until the condition holds; the number of ticks it took."""
+        """Ticks until the condition holds, and returns the number of ticks."""
         for count in range(ticks_max):
             if condition():
                 return count
@@ -796,9 +806,8 @@ class Cluster:
         raise AssertionError(f"not after {ticks_max} ticks: {self.describe()}")
 
     def expire_vote_embargo(self, *numbers: int) -> None:
-        """An election timeout passes for these replicas without a word from a leader, and without their campaigning.
-
-        Their vote embargo is over, so they vote for any candidate.
+        """Lets an election timeout pass on these replicas without their campaigning, so that they no longer refuse
+        votes because of a recent leader.
         """
         for number in numbers:
             shell = self[number]
@@ -807,7 +816,9 @@ class Cluster:
                 shell.tick(ELECTION_TICKS)
 
     def elect(self, number: int) -> Shell:
-        """Makes a replica campaign and win now; the others have stopped waiting for the previous leader."""
+        """Ends the vote embargo of all other replicas, makes this one campaign, asserts that it wins, and returns
+        it.
+        """
         shell = self[number]
         self.expire_vote_embargo(*[other.id for other in self.running if other is not shell])
         shell.call("campaign")
@@ -816,17 +827,19 @@ class Cluster:
         return shell
 
     def leaders(self) -> list[Shell]:
-        """Everyone who believes to lead now, the highest term last."""
+        """Returns all running replicas in the leader role, the highest term last."""
         return sorted((s for s in self.running if s.raft.role is Role.LEADER), key=lambda shell: shell.raft.term)
 
     def leader(self) -> Shell:
-        """The leader of the highest term."""
+        """Returns the leader with the highest term."""
         leaders = self.leaders()
         assert leaders, f"no leader: {self.describe()}"
         return leaders[-1]
 
     def wait_for_leader(self, *, ticks_max: int = 400, among: Sequence[int] | None = None) -> Shell:
-        """Lets time pass until someone (of these) leads and its first entry is committed."""
+        """Ticks until a replica, optionally one of `among`, leads and has committed in its term. Returns that
+        replica.
+        """
 
         def led() -> bool:
             found = [shell for shell in self.leaders() if among is None or shell.id in among]
@@ -836,19 +849,21 @@ class Cluster:
         return [shell for shell in self.leaders() if among is None or shell.id in among][-1]
 
     def propose(self, number: int, data: bytes = b"x") -> Index:
-        """Proposes at a replica and settles; the index."""
+        """Proposes data at a replica, delivers all messages, and returns the entry's index."""
         index = self[number].propose(data)
         self.settle()
         return index
 
     def change(self, number: int, change: Any) -> Index:
-        """Proposes a configuration change at a replica and settles; the index."""
+        """Proposes a configuration change at a replica, delivers all messages, and returns the entry's index."""
         _, index = self[number].call("propose_configuration", change)
         self.settle()
         return Index(index)
 
     def read(self, number: int) -> int:
-        """Asks a replica for a read index and settles; the read's number, to be looked up in `read_states`."""
+        """Requests a read index at a replica, delivers all messages, and returns the read's context in
+        `read_states`.
+        """
         self._contexts += 1
         self[number].read(self._contexts)
         self.settle()
@@ -866,12 +881,12 @@ class Cluster:
         self.settle()
 
     def stall(self, *numbers: int) -> None:
-        """From now on these disks finish no write."""
+        """Stops the disks of these replicas from finishing writes."""
         for number in numbers:
             self[number].stalled = True
 
     def unstall(self, *numbers: int) -> None:
-        """These disks finish everything that was written, and work again."""
+        """Lets the disks of these replicas finish all writes and work again."""
         for number in numbers:
             self[number].stalled = False
             self[number].sync()
@@ -881,7 +896,7 @@ class Cluster:
     # --- Outcome ----------------------------------------------------------------------------------------------------
 
     def describe(self) -> str:
-        """One line for each replica, for messages."""
+        """Returns each replica's role, term, commit index and last index, for assertion messages."""
         return "; ".join(
             f"{shell.id} {'down' if not shell.running else shell.raft.role.name.lower()} term {shell.raft.term} "
             f"commit {shell.raft.commit} last {shell.raft.last_index}"
@@ -889,7 +904,9 @@ class Cluster:
         )
 
     def assert_converged(self, *, without: Sequence[int] = ()) -> None:
-        """Every running replica has the same log end, commit index and applied data, and each voter could lead."""
+        """Asserts that all running replicas have the same log end, commit index and applied data, and that each voter
+        could lead.
+        """
         shells = [shell for shell in self.running if shell.id not in without]
         first = shells[0]
         for shell in shells[1:]:
@@ -908,10 +925,10 @@ class Cluster:
 
 
 def only(messages: Sequence[Message], kind: type, *, to: int | None = None) -> list[Any]:
-    """The messages of one kind (to one replica)."""
+    """Returns the messages of one type, optionally only those to the replica `to`."""
     return [message for message in messages if isinstance(message, kind) and (to is None or message.to == to)]
 
 
 def beat(leader: int, to: int, term: int, commit: int = 0) -> Heartbeat:
-    """A heartbeat as a test writes it."""
+    """Returns a heartbeat built from plain integers."""
     return Heartbeat(ReplicaId(to), ReplicaId(leader), Term(term), Index(commit))

@@ -1,21 +1,21 @@
-"""The promises of Raft as executable statements, in LogCabin's manner: run after every step of every test.
+"""Raft's safety properties as executable checks, in LogCabin's manner. They run after every step of every test.
 
-Three kinds, by what they look at:
-- **state**: one observation of one replica is legal by itself;
-- **step**: what one call may change, and what it may never change;
-- **checker**: what the whole group has promised so far. The `SafetyChecker` remembers what no single replica does: who led which
-  term, who voted for whom (across restarts), every entry ever seen, every entry ever committed.
+There are three kinds:
+- **state** invariants check one observation of one replica;
+- **step** invariants check what one call has changed;
+- **group** invariants check the whole history of the group. The `SafetyChecker` remembers what no single replica does:
+  who led which term, who voted for whom (across restarts), and every entry that was ever seen or committed.
 
 Rules of this file:
-- pure statements over plain values: no Raft object comes in here, so each invariant has a test of its own that feeds it
-  a broken value and sees it trip (`test_invariants.py`; a checker that cannot fail proves nothing);
-- an invariant that trips raises `InvariantViolated`, whose message begins with the invariant's name and carries the numbers.
+- the checks are pure and take plain values, never a Raft object. So each has a test in `tests/raft/test_invariants.py`
+  that feeds it a broken value and sees it fail;
+- a failed check raises `InvariantViolated`, whose message begins with the invariant's name and carries the numbers.
 
 Sources: Raft (extended version) Figure 3 for election safety, leader append-only, log matching, leader completeness and
 state-machine safety; LogCabin's `RaftConsensusInvariants.cc` for the form.
 
-Caveat: log matching is checked by induction. Every entry is registered under (index, term) together with the term of the
-entry before it; if no registration ever disagrees, two logs that hold the same (index, term) are equal up to there.
+Caveat: log matching is checked by induction. Every entry is registered under (index, term) together with the term of
+the entry before it. If no registration ever disagrees, two logs that hold the same (index, term) are equal up to there.
 """
 
 from collections.abc import Callable, Iterable
@@ -26,7 +26,7 @@ from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntr
 
 
 class InvariantViolated(AssertionError):
-    """A promise of Raft is broken. `name` is the function that noticed."""
+    """A safety property of Raft is violated. `name` is the check that noticed."""
 
     def __init__(self, name: str, message: str) -> None:
         super().__init__(f"{name}: {message}")
@@ -65,17 +65,17 @@ class State:
 
 
 def members_of(configuration: Configuration) -> set[ReplicaId]:
-    """Everyone whom the leader replicates to."""
+    """Returns all replicas that the leader replicates to: voters, outgoing voters and learners."""
     return set(configuration.voters) | set(configuration.voters_outgoing) | set(configuration.learners)
 
 
 def voters_of(configuration: Configuration) -> set[ReplicaId]:
-    """Everyone whose vote counts in one half or the other."""
+    """Returns the voters of both halves of a joint configuration."""
     return set(configuration.voters) | set(configuration.voters_outgoing)
 
 
 def is_quorum(configuration: Configuration, replicas: Iterable[ReplicaId]) -> bool:
-    """A majority of every non-empty half, counted the slow and obvious way (thesis §4.3)."""
+    """Returns whether the replicas include a majority of every non-empty half of the configuration (thesis §4.3)."""
     present = set(replicas)
     halves = [half for half in (configuration.voters, configuration.voters_outgoing) if half]
     return all(2 * len(present & set(half)) > len(half) for half in halves)
@@ -126,8 +126,9 @@ def check_candidate_votes_for_itself(state: State) -> None:
 
 
 def check_configuration_shape(state: State) -> None:
-    """Members are sorted and unique; nobody both votes and learns; staged learners are outgoing voters; whoever has a state
-    knows voters."""
+    """Members are sorted and unique, no learner votes, staged learners are outgoing voters, and a replica with a state
+    knows its voters.
+    """
     c = state.configuration
     if state.applied > 0 and not c.voters:
         raise InvariantViolated(
@@ -218,7 +219,7 @@ STATE_INVARIANTS: tuple[Callable[[State], None], ...] = (
 
 @dataclass(frozen=True, slots=True)
 class Step:
-    """Two observations of one replica in one life, around one call."""
+    """The observations of one replica before and after one call, without a restart between them."""
 
     before: State
     after: State
@@ -352,7 +353,7 @@ STEP_INVARIANTS: tuple[Callable[[Step], None], ...] = (
 )
 
 
-# --- SafetyChecker: what the whole group has promised -------------------------------------------------------------------------
+# --- Group: the history of all replicas together ----------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -366,7 +367,7 @@ class Durable:
     compacted_to: Index = Index(0)
 
     def holds(self, index: Index, term: Term) -> bool:
-        """The entry (index, term) is on this disk, as an entry or inside a checkpoint."""
+        """Returns whether the entry (index, term) is on this disk, in the log or inside a checkpoint."""
         return index <= self.compacted_to or self.term_at(index) == term
 
 
@@ -382,7 +383,9 @@ class CommittedEntry:
 
 @dataclass(slots=True)
 class SafetyChecker:
-    """The memory that no replica has. Every method may raise `InvariantViolated`."""
+    """Records the leaders, votes, entries and commits of a whole group across restarts, and checks each new one against
+    them. Every method may raise `InvariantViolated`.
+    """
 
     leaders: dict[Term, ReplicaId] = field(default_factory=dict)
     votes: dict[tuple[ReplicaId, Term], ReplicaId] = field(default_factory=dict)
@@ -399,7 +402,7 @@ class SafetyChecker:
             raise InvariantViolated("check_election_safety", f"{other} and {replica} both lead term {term}")
 
     def check_followed_leader_was_elected(self, follower: ReplicaId, term: Term, leader: ReplicaId) -> None:
-        """Whoever is followed in a term is the one that was seen to win it."""
+        """A replica follows only the leader that won the term."""
         elected = self.leaders.get(term)
         if leader != NO_REPLICA and elected is not None and elected != leader:
             raise InvariantViolated(
@@ -407,7 +410,7 @@ class SafetyChecker:
             )
 
     def check_vote_is_given_once(self, replica: ReplicaId, term: Term, candidate: ReplicaId) -> None:
-        """No replica votes for two candidates in one term, in this life or another."""
+        """No replica votes for two candidates in one term, even across restarts."""
         earlier = self.votes.setdefault((replica, term), candidate)
         if earlier != candidate:
             raise InvariantViolated(
@@ -498,7 +501,7 @@ class SafetyChecker:
         )
 
     def check_acknowledgement_is_durable(self, index: Index, last_durable: Index, sender: ReplicaId) -> None:
-        """An acknowledgement leaves only when what it speaks of is on disk."""
+        """An acknowledgement is sent only when the acknowledged entries are on disk."""
         if index > last_durable:
             raise InvariantViolated(
                 "check_acknowledgement_is_durable", f"{sender} acknowledges {index}, durable to {last_durable}"
@@ -542,12 +545,12 @@ GROUP_INVARIANTS = tuple(sorted(name for name in vars(SafetyChecker) if name.sta
 
 
 def check_state(state: State) -> None:
-    """All invariants of one observation."""
+    """Checks all invariants of one observation of a replica."""
     for invariant in STATE_INVARIANTS:
         invariant(state)
 
 
 def check_step(step: Step) -> None:
-    """All invariants of one call."""
+    """Checks all invariants of one call into a replica."""
     for invariant in STEP_INVARIANTS:
         invariant(step)

@@ -5,12 +5,12 @@ from raftcache.raft.messages import EntryKind, LogEntry, SnapshotMeta
 
 
 def entry(index: int, term: int, size: int = 1) -> LogEntry:
-    """An entry of `size` payload bytes."""
+    """Returns an entry with `size` bytes of data."""
     return LogEntry(Term(term), Index(index), EntryKind.COMMANDS, b"x" * size)
 
 
 class Storage:
-    """A `LogReader` over a list: everything written, whether synced or not."""
+    """A `LogReader` over a list that holds everything written, synced or not."""
 
     def __init__(self, start: int = 0, term: int = 0, entries: list[LogEntry] | None = None) -> None:
         self.start, self.start_term = Index(start), Term(term)
@@ -44,7 +44,7 @@ class Storage:
         return None
 
     def write(self, entries: list[LogEntry], snapshot: SnapshotMeta | None, keeps_log: bool) -> None:
-        """What storage does with one write."""
+        """Stores a `Ready`'s snapshot and entries, replacing any conflicting entries."""
         if snapshot is not None and not keeps_log:
             self.start, self.start_term, self.held = snapshot.index, snapshot.term, []
         if entries:
@@ -53,5 +53,5 @@ class Storage:
             self.held += entries
 
     def copy(self) -> "Storage":
-        """As it would be found after a crash."""
+        """Returns an independent copy, such as a restart would find."""
         return Storage(self.start, self.start_term, list(self.held))

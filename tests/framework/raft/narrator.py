@@ -29,12 +29,12 @@ from tests.framework.raft.invariants import State
 
 
 def position(index: int, term: int | None) -> str:
-    """(index, term), the way the scripts write it."""
+    """Returns "(index,term)", as the scripts write a log position."""
     return f"({index},{term if term is not None else '?'})"
 
 
 def configuration_words(configuration: Configuration) -> str:
-    """Who votes and who learns, in words."""
+    """Returns the voters and learners of a configuration, in words."""
     words = "voters " + " ".join(map(str, configuration.voters))
     if configuration.voters_outgoing:
         words += " jointly with " + " ".join(map(str, configuration.voters_outgoing))
@@ -46,7 +46,7 @@ def configuration_words(configuration: Configuration) -> str:
 
 
 def entry_words(item: LogEntry) -> str:
-    """One entry as a reader wants to see it."""
+    """Returns an entry's position and content, in words."""
     match item.kind:
         case EntryKind.COMMANDS:
             return f"{position(item.index, item.term)} {item.data.decode()}"
@@ -57,22 +57,22 @@ def entry_words(item: LogEntry) -> str:
 
 
 class Narrator:
-    """Collects the lines of one command; `drain` hands them out."""
+    """An `Observer` that describes the events of a Raft group in sentences. `drain` returns them."""
 
     def __init__(self) -> None:
         self.lines: list[str] = []
         self.names: dict[int, str] = {}
-        """Reads by their number, as the script calls them."""
+        """The script's name for each read, by its context number."""
         self._reasons: dict[tuple[ReplicaId, ReplicaId, Term, bool], str] = {}
         self._unanswered: dict[tuple[ReplicaId, ReplicaId], tuple[ReplicaId, ReplicaId, ReplicaId | None]] = {}
-        """Voters that were asked and have not said anything, with the leader whom they follow."""
+        """The vote requests without a response so far, each with the leader that the voter follows."""
 
     def say(self, line: str) -> None:
-        """One more sentence."""
+        """Adds one sentence."""
         self.lines.append(line)
 
     def drain(self) -> list[str]:
-        """The sentences since the last call."""
+        """Returns the sentences since the last call."""
         for voter, candidate, reason in self._unanswered.values():
             if reason is not None:
                 why = "it leads" if reason == voter else f"it heard leader {reason}"
@@ -84,7 +84,9 @@ class Narrator:
     # --- Observer ---------------------------------------------------------------------------------------------------
 
     def called(self, shell: Shell, name: str, argument: Any, before: State, after: State) -> None:
-        """A call into a core: role, term, leader, commit, configuration and leader transfer changes."""
+        """Describes how a call into a core changed its role, term, leader, commit index, configuration or leader
+        transfer.
+        """
         if isinstance(argument, RequestVote) and name == "step":
             key = (shell.id, argument.from_, argument.term, argument.pre)
             self._reasons[key] = self._voting_reason(before, argument)
@@ -103,7 +105,7 @@ class Narrator:
                 self.say(f"{shell.id} cancels the leader transfer to {before.transferee}")
 
     def taken(self, shell: Shell, ready: Ready) -> None:
-        """A `Ready`: what goes to disk, and what may be read."""
+        """Describes what a `Ready` writes, and which reads it releases or drops."""
         if ready.snapshot is not None:
             self.say(f"{shell.id} installs the snapshot at {position(ready.snapshot.index, ready.snapshot.term)}")
         if ready.entries:
@@ -120,7 +122,7 @@ class Narrator:
             self.say(f"{shell.id} drops read {self._name(context)}")
 
     def sent(self, shell: Shell, message: Message) -> None:
-        """A message leaves: votes, refusals, snapshots, the word to stand."""
+        """Describes a sent vote, rejection, snapshot or TimeoutNow."""
         match message:
             case VoteReply():
                 self._unanswered.pop((shell.id, message.to), None)
@@ -159,7 +161,7 @@ class Narrator:
         return self.names.get(number, str(number))
 
     def _voting_reason(self, voter: State, request: RequestVote) -> str:
-        """Why the paper lets this voter say yes or no."""
+        """Returns the reason, by the paper's rules, for which the voter grants or refuses this vote."""
         mine, theirs = (voter.last_term, voter.last_index), (request.last_term, request.last_index)
         if request.term < voter.term:
             return f"its term {voter.term} is newer"

@@ -44,7 +44,7 @@ GOLDEN_MARK = "    "
 
 
 class Script:
-    """One run of one script."""
+    """Runs one script on a Raft group in memory, and renders it with the events that really happened."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -59,7 +59,7 @@ class Script:
         self.refused: str | None = None
 
     def render(self) -> str:
-        """Runs the script; its text with what really happened."""
+        """Runs the script, and returns its text with the events below each command."""
         lines: list[str] = []
         for line in self.text.splitlines():
             if line.startswith(GOLDEN_MARK):
@@ -77,7 +77,7 @@ class Script:
 
     @property
     def cluster(self) -> Cluster:
-        """The group, made when the first command needs it."""
+        """The Raft group. It is created when the first command needs it."""
         if self._cluster is None:
             size = self.setup.pop("size")
             assert isinstance(size, int), size
@@ -86,7 +86,7 @@ class Script:
         return self._cluster
 
     def execute(self, command: str) -> None:
-        """One command."""
+        """Runs one command, and then delivers all messages unless the command says otherwise."""
         verb, *words = command.split()
         if verb != "expect":
             self.refused = None
@@ -275,7 +275,9 @@ class Script:
         assert actual == right, f"{what} of {number} is {actual}"
 
     def _matcher(self, words: list[str]) -> Callable[[Message], bool]:
-        """`AppendEntries 1 -> 2`, `all 1 -> 2`, `VoteReply`: which messages are meant."""
+        """Returns a predicate for the messages that words such as `AppendEntries 1 -> 2`, `all 1 -> 2` or `VoteReply`
+        select.
+        """
         before, _, condition = " ".join(words).partition(" once log ")
         kind, *link = before.split()
         numbers = [int(word) for word in link if word != "->"]
@@ -294,7 +296,7 @@ class Script:
 
 
 def explanation_of(text: str) -> list[str]:
-    """The leading comment of a script: what it teaches."""
+    """Returns the lines of a script's leading comment."""
     lines = []
     for line in text.splitlines():
         if not line.startswith("#"):
@@ -304,5 +306,5 @@ def explanation_of(text: str) -> list[str]:
 
 
 def scripts() -> list[Path]:
-    """All scripts, by name."""
+    """Returns the paths of all scripts, sorted by name."""
     return sorted((Path(__file__).parents[2] / "raft" / "scripts").glob("*.txt"))

@@ -1,4 +1,4 @@
-"""One core by itself, driven by hand: every `Ready` is taken, written and persisted at the test's word."""
+"""One Raft core without peers. The test decides when each `Ready` is taken, written and persisted."""
 
 import random
 from typing import TypeVar
@@ -30,7 +30,9 @@ TICK_NS = RaftConfig(ReplicaId(1)).tick_ns
 
 
 class Solo:
-    """Replica 1 of `configuration`. `start` is where its checkpoint and its log begin."""
+    """The Raft core of replica 1, with its log in memory. `start` is the index and term of its checkpoint, where its
+    log begins.
+    """
 
     def __init__(
         self,
@@ -56,13 +58,13 @@ class Solo:
             configurations=[],
             applied=Index(start[0] if applied is None else applied),
             random=random.Random(1),
-            # What an earlier life may have promised is over.
+            # The vote embargo after a start has already ended.
             now_ns=-TIMEOUT * TICK_NS,
             vote_floor=None if vote_floor is None else (Term(vote_floor[0]), Index(vote_floor[1])),
         )
 
     def tick(self) -> None:
-        """A tick's time passes."""
+        """Advances the time by one tick."""
         self.now_ns += TICK_NS
         self.raft.tick(self.now_ns)
 
@@ -76,13 +78,13 @@ class Solo:
         self.raft.campaign(self.now_ns)
 
     def take(self) -> Ready:
-        """One `Ready`, written but not persisted."""
+        """Takes one `Ready` and writes it, without reporting it as persisted."""
         ready = self.raft.ready()
         self.storage.write(ready.entries, ready.snapshot, ready.snapshot_keeps_log)
         return ready
 
     def turn(self) -> list[Message]:
-        """Takes and persists until nothing is owed; all messages, in order of leaving."""
+        """Takes, persists and applies all `Ready`s, and returns their messages in the order of sending."""
         sent: list[Message] = []
         while self.raft.has_ready():
             ready = self.take()
@@ -93,7 +95,7 @@ class Solo:
         return sent
 
     def lead(self) -> None:
-        """Becomes leader, by the votes of everybody, and takes the turn."""
+        """Wins an election with the votes of all voters, and finishes the resulting `Ready`s."""
         self.campaign()
         self.turn()
         for pre in (True, False):
@@ -104,7 +106,7 @@ class Solo:
             self.turn()
 
     def acknowledge(self, *peers: int) -> None:
-        """These followers have everything."""
+        """Delivers an acknowledgement of the whole log from each of these followers."""
         for peer in peers:
             self.step(AppendEntriesReply(self.raft.id, ReplicaId(peer), self.raft.term, self.raft.last_index))
 
@@ -112,7 +114,7 @@ class Solo:
 def append(
     term: int, previous: tuple[int, int], entries: list[LogEntry] | None = None, *, commit: int = 0, from_: int = 2
 ) -> AppendEntries:
-    """An AppendEntries to replica 1 after (index, term) `previous`."""
+    """Returns an AppendEntries to replica 1 whose entries follow the (index, term) `previous`."""
     index, previous_term = previous
     return AppendEntries(
         ReplicaId(1), ReplicaId(from_), Term(term), Index(index), Term(previous_term), Index(commit), entries or []
@@ -120,28 +122,28 @@ def append(
 
 
 def heartbeat(term: int, *, commit: int = 0, position: int = 0, from_: int = 2) -> Heartbeat:
-    """A heartbeat to replica 1."""
+    """Returns a heartbeat to replica 1."""
     return Heartbeat(ReplicaId(1), ReplicaId(from_), Term(term), Index(commit), position)
 
 
 def beaten(term: int, *, from_: int, position: int = 0) -> HeartbeatReply:
-    """A follower's answer to a heartbeat of replica 1."""
+    """Returns a follower's response to a heartbeat of replica 1."""
     return HeartbeatReply(ReplicaId(1), ReplicaId(from_), Term(term), position)
 
 
 def ask_vote(
     term: int, last: tuple[int, int], *, from_: int = 2, pre: bool = False, transfer: bool = False
 ) -> RequestVote:
-    """A candidate's request to replica 1; its log ends at (index, term) `last`."""
+    """Returns a vote request to replica 1 from a candidate whose log ends at the (index, term) `last`."""
     index, last_term = last
     return RequestVote(ReplicaId(1), ReplicaId(from_), Term(term), Index(index), Term(last_term), pre, transfer)
 
 
 def of(kind: type[M], messages: list[Message]) -> list[M]:
-    """The messages of one kind."""
+    """Returns the messages of one type."""
     return [message for message in messages if isinstance(message, kind)]
 
 
 def lost_tail() -> Solo:
-    """A replica whose log ended at index 9 of term 3; damage left it with 2 to 5."""
+    """Returns a replica whose log ended at index 9 of term 3, and has only the entries 2 to 5 after damage."""
     return Solo(entries=[entry(index, 2) for index in range(2, 6)], term=3, vote_floor=(3, 9))

@@ -1,16 +1,23 @@
-"""An exhaustive check of vote floors and log repair in a small scope. The real core and the real `next_fetch` take every decision.
+"""An exhaustive check of vote floors and log repair in a small scope. The real core and the real `next_fetch` take
+every decision.
 
-**Safety** (`explore`): all orders of elections, appends, heartbeats, repairs and damage. A leader is only a log here: its messages
-arrive at any later time, any number of times, and an acknowledgement counts for ever. Damage strikes any replica any number of
-times, and leaves *any* log that it could have had, so truncated entries come back. Repair offers any entry, however stale.
+A replica whose log was damaged has a *vote floor*: a log position at or beyond its true end. It votes only for
+candidates whose logs reach that position.
 
-Replicas affect each other only by votes and acknowledgements. So a `Group` holds for each replica the *set* of states in which it
-may be after those, and stands for every combination of them. That keeps the search small, and leaves nothing out.
+**Safety** (`explore`) tries all orders of elections, appends, heartbeats, repairs and damage. A leader is only a log
+here: its messages arrive at any later time, any number of times, and an acknowledgement counts for ever. Damage strikes
+any replica any number of times, and leaves *any* log that it could have had, so truncated entries come back. Repair
+offers any entry, however stale.
 
-**Recovery** (`repair_all`): all logs that three replicas may have, with every subset of their entries destroyed.
+Replicas affect each other only by votes and acknowledgements. So a `Group` holds for each replica the *set* of states
+in which it may be after those, and stands for every combination of them. That keeps the search small, and leaves
+nothing out.
 
-Assumed of storage, and checked by the simulator: term and vote survive, and the floor is at least the log's true end.
-Not modelled: changes of membership, snapshots, writes in flight, and a leader's end that arrives after later entries of its own.
+**Recovery** (`repair_all`) tries all logs that three replicas may have, with every subset of their entries destroyed.
+
+The model assumes, and the simulator checks, that term and vote survive and that the floor is at least the log's true
+end. It leaves out membership changes, snapshots, writes in flight, and a leader's log end that arrives after later
+entries of the same leader.
 """
 
 from collections import deque
@@ -37,21 +44,21 @@ from raftcache.raft.messages import (
 from tests.framework.raft.memory_storage import Storage, entry
 
 Log = tuple[int, ...]
-"""The terms of its entries. It also names its last entry."""
+"""A log, as the terms of its entries. The same value also identifies the log's last entry."""
 
 ME, PEER = ReplicaId(1), ReplicaId(2)
 CONFIG = RaftConfig(ME, check_quorum=False)
-"""Without the promise to a leader that was just heard: time may have passed."""
+"""The core's settings. There is no vote embargo, because any time may pass between two steps."""
 VOTERS = Configuration(voters=(ME, PEER, ReplicaId(3)))
 RANDOM = Random(0)
 
 
 class Violation(Exception):
-    """The invariant, and how it came to be broken."""
+    """An invariant is violated. The message names it and the steps that led there."""
 
 
 class State(NamedTuple):
-    """One replica between two steps."""
+    """The state of one replica between two steps."""
 
     term: int = 0
     log: Log = ()
@@ -60,10 +67,10 @@ class State(NamedTuple):
 
 
 class Member(NamedTuple):
-    """One replica as the others know it."""
+    """One replica in the search: what it has acknowledged, and all states in which it may be."""
 
     acknowledged: tuple[int, ...]
-    """How far, to each leader."""
+    """The highest index that the replica has acknowledged to the leader of each term."""
     states: frozenset[State]
 
 
@@ -74,9 +81,9 @@ class Leader(NamedTuple):
 
 class Group(NamedTuple):
     leaders: tuple[Leader, ...]
-    """Of the terms from 1 on."""
+    """The leader of each term, from term 1 on."""
     members: tuple[Member, ...]
-    """Sorted: which is which does not matter."""
+    """The replicas, sorted, because their order does not matter."""
 
 
 # --- One step of the real core ----------------------------------------------------------------------------------------
@@ -118,7 +125,9 @@ def _open(state: State, storage: Storage) -> Raft:
 
 @cache
 def _step(state: State, action: Callable[..., None], *arguments: object) -> tuple[State, int]:
-    """The next state, and its promise: the index that it acknowledges, 1 for a vote, or 0."""
+    """Runs one action on the real core. Returns the next state, and the acknowledged index, 1 for a granted vote, or
+    0.
+    """
     storage = Storage(entries=_entries(state.log))
     raft = _open(state, storage)
     action(raft, *arguments)
@@ -150,17 +159,17 @@ def _end(log: Log) -> LogEnd:
 
 
 def _prefixes(logs: Iterable[Log]) -> list[Log]:
-    """All entries of these logs."""
+    """Returns all entries of these logs, each as the prefix that ends with it."""
     return sorted({log[:length] for log in logs for length in range(1, len(log) + 1)})
 
 
 def _shared(one: Log, other: Log) -> int:
-    """The length of their common prefix (Raft §5.3)."""
+    """Returns the length of the common prefix of two logs (Raft §5.3)."""
     return sum(a == b for a, b in zip(one, other, strict=False))
 
 
 def _forget() -> None:
-    """The core may be another build than last time."""
+    """Clears the caches of steps, because the core may have been patched since the last search."""
     for cached in (_step, _campaigns, _unnoticed, _damaged, _settled, _acknowledgements, _voted):
         cached.cache_clear()
 
@@ -169,7 +178,10 @@ def _forget() -> None:
 
 
 def explore(*, replicas: int, entries_by_term: tuple[int, ...]) -> tuple[int, int]:
-    """Returns the number of groups, and of the different steps that the core took. Raises: `Violation`."""
+    """Searches all reachable states, and returns the number of groups and of distinct steps of the core.
+
+    Raises: `Violation`.
+    """
     _forget()
     first = Group((), (Member((), frozenset([State()])),) * replicas)
     ways: dict[Group, tuple[str, ...]] = {first: ()}
@@ -224,9 +236,10 @@ def _replications(group: Group) -> Iterator[_Move]:
 
 @cache
 def _acknowledgements(member: Member, leaders: tuple[Leader, ...]) -> list[Member]:
-    """After each that goes further than its earlier ones.
+    """Returns the member as it would be after each acknowledgement beyond its earlier ones.
 
-    Only to the newest leader. Who answers an older one has seen nothing of later terms, and might as well have answered before them.
+    Only the newest leader is considered. A replica that acknowledges to an older one has seen nothing of later terms,
+    and might as well have done so before them.
     """
     found: dict[tuple[int, ...], set[State]] = {}
     before = member.acknowledged
@@ -260,7 +273,7 @@ def _leaders(logs: list[Log], members: list[Member]) -> tuple[Leader, ...]:
 
 @cache
 def _settled(member: Member, leaders: tuple[Leader, ...]) -> Member:
-    """With all states that it can reach without another replica noticing."""
+    """Returns the member with all states that it can reach without a new vote or acknowledgement."""
     committed = leaders[-1].log[: leaders[-1].commit]
     logs = tuple(leader.log for leader in leaders)
     states, waiting = set(member.states), list(member.states)
@@ -276,7 +289,9 @@ def _settled(member: Member, leaders: tuple[Leader, ...]) -> Member:
 
 @cache
 def _unnoticed(state: State, leader: Leader, acknowledged: int) -> frozenset[State]:
-    """What the messages and entries of one leader may do, short of a new acknowledgement."""
+    """Returns the states to which one leader's messages and entries can bring a replica without a new
+    acknowledgement.
+    """
     term = leader.log[-1]
     own = [log for log in _prefixes([leader.log]) if term in log]
     steps = [step for step in _appends(state, term, leader) if step[1] <= acknowledged]
@@ -300,9 +315,11 @@ def _damaged(state: State, logs: tuple[Log, ...]) -> frozenset[State]:
 
 
 def repair_all(*, entries_by_term: tuple[int, ...]) -> tuple[int, int]:
-    """Somebody must be elected if each entry of a majority's logs is sound somewhere.
+    """Checks that a leader is elected whenever each entry of a majority's logs is intact on some replica.
 
-    Returns the number of cases that elect, and of those that stop. Raises: `Violation`.
+    Returns the number of cases that elect a leader, and of those that do not.
+
+    Raises: `Violation`.
     """
     _forget()
     trees: list[list[Log]] = [[()]]

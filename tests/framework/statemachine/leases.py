@@ -10,10 +10,12 @@ KEYS = [b"{t}a", b"{t}b", b"{t}c"]
 
 
 class LeasingShard(Shard):
-    """With a clock that the test sets."""
+    """A `Shard` with shorthands for reading and writing, advancing the shard's time, and removing expired keys."""
 
     def ask(self, operation: Operation) -> Any:
-        """A read or a write, through the bytes that nodes send each other."""
+        """Runs a read or a write, and returns its result. Both pass through the encoding that nodes use between
+        them.
+        """
         operation = decode_operation(encode_operation(operation))
         result = self.one(operation) if operation.writes() else self.machine.read(operation, slot_for(operation))
         return decode_result(encode_result(result))
@@ -22,7 +24,7 @@ class LeasingShard(Shard):
         self.run(at_ms=self.machine.clock_ms + ms)
 
     def sweep(self) -> None:
-        """One entry of the leader's for each namespace."""
+        """Applies one `Expire` entry for each namespace with expired keys, as the leader would propose it."""
         now_ms, index = self.machine.clock_ms, self.machine.expiries
         for namespace in index.namespaces_due(now_ms):
             self.one(Expire(TERM, index.of(namespace).first(now_ms, 64), namespace))

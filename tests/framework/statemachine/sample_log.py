@@ -1,6 +1,7 @@
-"""A log of a thousand mixed commands, made from a seed; run as a program it prints what the log amounts to.
+"""A seeded log of about a thousand mixed commands. Run as a program, it applies the log and prints a digest of the
+outcome.
 
-`test_determinism.py` runs it in several interpreters, with hash seeds and flush habits of their own.
+`test_determinism.py` runs it in several interpreters, with different hash seeds and flush intervals.
 """
 
 import random
@@ -34,7 +35,7 @@ LIMITS = KvLimits(session_window=8, sessions_max=5, session_reply_bytes_max=2000
 
 
 def sample_log(seed: int, *, entries: int = 120) -> list[bytes]:
-    """Entries whose commands meet on few keys and sessions, some of them bad on purpose."""
+    """Returns encoded entries whose commands share few keys and sessions. Some commands are invalid on purpose."""
     rng = random.Random(seed)
     log: list[bytes] = []
     opened: list[int] = [1]
@@ -87,7 +88,7 @@ def _operation(rng: random.Random, opened: list[int], *, epoch: int) -> Operatio
 
 
 def store(machine: StateMachine, number: int) -> None:
-    """Stores all, or a part of it: what is recent, or a whole state that goes on changing meanwhile."""
+    """Does a full flush, begins an incremental one, or continues it, depending on `number`."""
     if number % 5 == 0:
         machine.flush()
     elif machine.storing:
@@ -99,7 +100,9 @@ def store(machine: StateMachine, number: int) -> None:
 
 
 def amount(log: list[bytes], *, flush_every: int, reload_every: int) -> str:
-    """Hash, position and a digest of every record, after applying the log with the given habits."""
+    """Applies the log with the given flush and reload intervals. Returns a line with the state hash, the revision, and
+    digests of all records and results.
+    """
     shard = Shard(limits=LIMITS)
     answers = sha256()
     for number, data in enumerate(log):

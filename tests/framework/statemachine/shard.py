@@ -1,4 +1,4 @@
-"""A shard's machine over records in memory, fed one entry after the other: what most tests here drive."""
+"""A shard's state machine over records in memory, to which a test applies one entry after the other."""
 
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ShardId, Slot, Term
@@ -31,7 +31,7 @@ TERM = Term(1)
 
 
 class Shard:
-    """One machine and its records. Operations go in as commands of the slot they belong to."""
+    """One state machine and its records in memory. Its methods wrap operations in log entries and apply them."""
 
     def __init__(
         self,
@@ -57,13 +57,13 @@ class Shard:
 
     @property
     def records(self) -> MemoryRecords:
-        """The stored records, which are the present state; what is done to them the machine meets when it reads."""
+        """The stored records, after a flush. The state machine sees changes to them when it next reads them."""
         if not self.machine._halted:
             self.machine.flush()
         return self._records
 
     def run(self, *operations: Operation, stamps: list[SessionStamp] | None = None, at_ms: int = 0) -> list[Result]:
-        """Apply operations as one entry."""
+        """Applies the operations as one entry, and returns their results."""
         commands = []
         for position, operation in enumerate(operations):
             stamp = stamps[position] if stamps else None
@@ -71,16 +71,16 @@ class Shard:
         return self.apply(encode_batch(commands, proposed_ms=at_ms))
 
     def one(self, operation: Operation, stamp: SessionStamp | None = None) -> Result:
-        """Apply one operation as one entry."""
+        """Applies one operation as one entry, and returns its result."""
         (result,) = self.run(operation, stamps=None if stamp is None else [stamp])
         return result
 
     def apply(self, data: bytes) -> list[Result]:
-        """Apply the next entry."""
+        """Applies encoded commands as the next entry, and returns their results."""
         return self.machine.apply(Index(self.machine.applied_index + 1), TERM, data)
 
     def refused(self, operation: Operation, stamp: SessionStamp | None = None) -> Failure:
-        """Apply one operation that must be refused and change nothing."""
+        """Applies one operation, asserts that it fails and changes nothing, and returns the failure."""
         before = (self.machine.revision, self.machine.state_hash, self.machine.record_count)
         result = self.one(operation, stamp)
         assert isinstance(result, Failure), result
@@ -88,43 +88,43 @@ class Shard:
         return result
 
     def allot(self, *shares: QuotaShare) -> None:
-        """From now on the shard has these namespaces, and the default one."""
+        """Gives the shard the namespaces of these quota shares, in addition to the default one."""
         old = self.machine.namespaces.allocation
         listed = {share.namespace.number: share for share in (*FIRST_ALLOCATION.shares, *shares)}
         next_number = max(old.next_number, max(listed) + 1)
         self.one(SetNamespaces(QuotaAllocation((1, old.stamp[1] + 1), old.epoch, next_number, tuple(listed.values()))))
 
     def open(self) -> int:
-        """Open a session."""
+        """Opens a session, and returns its id."""
         result = self.one(OpenSession())
         assert isinstance(result, SessionResult)
         return result.session
 
     def get(self, key: bytes, namespace: int = 0) -> KeyEntry | None:
-        """Read a key."""
+        """Returns a key's entry, or None."""
         slot = slot_of(key) if namespace != 1 else Slot(-1)
         result = self.machine.read(Get(key, namespace), slot)
         assert isinstance(result, GetResult), result
         return result.entry
 
     def value(self, key: bytes) -> bytes | None:
-        """Read a key's value."""
+        """Returns a key's value, or None."""
         entry = self.get(key)
         return None if entry is None else entry.value
 
     def scan(self, scan: Scan) -> ScanResult:
-        """Read a page."""
+        """Returns one page of a scan."""
         result = self.machine.read(scan, Slot(-1))
         assert isinstance(result, ScanResult), result
         return result
 
     def reload(self) -> None:
-        """Flush, and take the state up again from the records."""
+        """Flushes, and replaces the state machine with one that is loaded from the records."""
         self.machine.flush()
         self.machine = StateMachine(self.records, self.limits)
 
     def assert_verified(self) -> None:
-        """Flush; the scrub must find nothing, and the machine's own totals."""
+        """Flushes, and asserts that the records are intact and agree with the state machine's record count and hash."""
         self.machine.flush()
         found = verify(self.records)
         assert found.problems == []
@@ -132,13 +132,13 @@ class Shard:
 
 
 def summary(change: Change) -> tuple[bytes, int, int, bytes | None]:
-    """Key, revision replaced, revision and value."""
+    """Returns a change's key, the revision that it replaces, its own revision, and the new value."""
     before, after = change.before(), change.after()
     return change.key, before.mod_revision if before else 0, change.revision, after.value if after else None
 
 
 def commands_in(data: bytes) -> list[Command]:
-    """The commands of a log entry, one by one."""
+    """Returns the commands of a log entry, with runs of puts expanded."""
     commands: list[Command] = []
     for part in decode_batch(data)[1]:
         commands += part.commands() if isinstance(part, PutRun) else (part,)
@@ -146,7 +146,7 @@ def commands_in(data: bytes) -> list[Command]:
 
 
 def slot_for(operation: Operation) -> Slot:
-    """The slot a gateway would send a command with; -1 for one that it would refuse."""
+    """Returns the slot with which a gateway would send the operation, or -1 if it would refuse it."""
     try:
         return operation.check(CEILINGS, internal=True)
     except RaftCacheError:

@@ -127,7 +127,7 @@ RESULTS: st.SearchStrategy[Result] = (
 
 
 def damaged(data: bytes, draw: st.DataObject) -> bytes:
-    """Flip, cut, double or insert bytes."""
+    """Returns `data` with one to three random changes: bytes are flipped, cut out, inserted or appended."""
     changed = bytearray(data)
     for _ in range(draw.draw(st.integers(1, 3))):
         at = draw.draw(st.integers(0, len(changed)))

@@ -11,7 +11,7 @@ from tests.framework.storage.log_model import CLUSTER, NODE, Machine, entries, s
 
 
 def used_bytes(machine: Machine, path: str) -> int:
-    """Where the valid batches of a segment end."""
+    """Returns the offset at which the valid batches of a segment end."""
     content = machine.read(path)
     number = int(Path(path).stem, 16)
     offset = SEGMENT_HEADER_BYTES
@@ -24,7 +24,9 @@ BUSY, IDLE = ReplicaId(1), ReplicaId(2)
 
 
 def logged(last: int = 9) -> tuple[Machine, Wal]:
-    """One replica has the entries 1 to `last`, each in a batch of its own. The other has none."""
+    """Returns a machine and its log, in which the replica `BUSY` has the entries 1 to `last`, each in its own batch,
+    and `IDLE` has none.
+    """
     machine = simulated_machine()
     wal = machine.open()
     for replica in (BUSY, IDLE):
@@ -50,7 +52,9 @@ def held(log: ReplicaLog) -> list[LogEntry]:
 
 
 def shape(wal: Wal) -> object:
-    """The indexes in the log and in each remnant, and the floor."""
+    """Returns the indexes in the log of `BUSY` and in each of its remnants (intact entries behind a gap), and its vote
+    floor.
+    """
     return [[entry.index for entry in held(log)] for log in (wal.log(BUSY), *wal.remnants(BUSY))], wal.floor(BUSY)
 
 

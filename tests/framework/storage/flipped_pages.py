@@ -23,11 +23,11 @@ from tests.framework.statemachine.shard import Shard
 
 KEYS = [b"k%04d" % number for number in range(600)]
 OFFSETS = range(76)
-"""A page's head, and where it lists its records: what no checksum covers."""
+"""The offsets of a page's header and its first record pointers, which no checksum covers."""
 
 
 def write(directory: Path) -> None:
-    """A state with `KEYS`, written in an order of chance."""
+    """Writes a state with `KEYS` in a random order."""
     chance = random.Random(1)
     records = LmdbRecords(directory, LmdbConfig())
     shard = Shard(records=records)
@@ -38,7 +38,9 @@ def write(directory: Path) -> None:
 
 
 def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
-    """Flips a bit under a running machine. `refused`, `sound`, or what it denied."""
+    """Flips one bit under a running state machine and reads everything. Returns "refused" if the damage was reported,
+    "sound" if it had no effect, or else a description of the wrong result.
+    """
     machine = StateMachine(records, KvLimits())
     said = "sound"
     place = chance.randrange(2, file.stat().st_size // page_bytes()) * page_bytes() + chance.choice(OFFSETS)

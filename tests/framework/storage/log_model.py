@@ -1,4 +1,4 @@
-"""What the write-ahead log should hold, kept the naive way, and the machines on which it is tried."""
+"""A naive model of the write-ahead log, and a random workload that checks the real log against it across crashes."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,7 +19,7 @@ THREE = Configuration((ReplicaId(1), ReplicaId(2), ReplicaId(3)))
 
 
 class Fatal(Exception):
-    """The fatal handler of the tests: what would have ended the process."""
+    """Raised in tests where a fatal error would end the process."""
 
 
 def fatal(reason: str) -> NoReturn:
@@ -31,7 +31,7 @@ def entry(index: int, term: int = 1, data: bytes = b"", kind: EntryKind = EntryK
 
 
 def entries(lo: int, hi: int, term: int = 1, size: int = 0) -> list[LogEntry]:
-    """Entries `[lo, hi)`, each with `size` bytes (or a few)."""
+    """Returns the entries `[lo, hi)`, with their data padded to `size` bytes."""
     return [entry(index, term, (b"%d/%d." % (index, term)).ljust(size, b"x")) for index in range(lo, hi)]
 
 
@@ -67,7 +67,7 @@ class Machine:
         return data
 
     def overwrite(self, path: str, data: bytes) -> None:
-        """Replace the file's bytes, as damage would."""
+        """Replaces the file's bytes durably, as damage would."""
         file = self.disk.open(path)
         file.truncate(len(data))
         file.pwrite(data, 0)
@@ -116,12 +116,12 @@ class ReplicaModel:
 
 
 State = tuple[object, ...]
-"""Everything a log says, comparable."""
+"""The whole content of a write-ahead log, in a form that can be compared."""
 
 
 @dataclass
 class LogModel:
-    """All logs of a node."""
+    """The expected logs and hard states of all replicas of a node."""
 
     replicas: dict[ReplicaId, ReplicaModel] = field(default_factory=dict)
     removed: set[ReplicaId] = field(default_factory=set)
@@ -213,7 +213,9 @@ class Workload:
             self.wal.sync()
 
     def recover(self) -> None:
-        """Open the log again and hold it against what it may be; go on from what it is."""
+        """Reopens the log, asserts that it is in one of the possible states, and continues the model from that
+        state.
+        """
         self.wal = self.machine.open()
         found = state_of(self.wal)
         assert found in self.possible, f"recovered {found}\nwhich is none of {self.possible}"
@@ -230,7 +232,7 @@ class Workload:
             hard = self.wal.hard_state(replica)
             allowed = [self.hard_synced.get(replica, HardState()), *self.hard_written.get(replica, [])]
             last = model.term(model.last_index)
-            # A term below the log's last one is answered with that term, and no vote.
+            # If the stored term is below that of the last entry, the log reports the entry's term and no vote.
             assert hard in [state if state.term >= last else HardState(Term(last)) for state in allowed], (
                 f"hard state {hard} of replica {replica} is none of {allowed} (last term {last})"
             )

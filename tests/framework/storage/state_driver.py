@@ -1,4 +1,4 @@
-"""One replica's state as its node drives it: a machine over a `StateStore`, a loop, and what should be in it."""
+"""Drives one replica's `StateStore` and state machine as a node would."""
 
 import queue
 from collections.abc import Callable
@@ -30,7 +30,7 @@ TIMEOUT_SECONDS = 60
 
 
 class Loop:
-    """Stands for the node's loop: runs what is posted, when the test says so."""
+    """A fake event loop that runs posted callbacks only when the test asks for it."""
 
     def __init__(self) -> None:
         self._posted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
@@ -43,13 +43,15 @@ class Loop:
             self._posted.get(timeout=TIMEOUT_SECONDS)()
 
     def drain(self) -> None:
-        """What is there now; tasks in threads may post more."""
+        """Runs the callbacks that are queued now. Background threads may post more later."""
         while not self._posted.empty():
             self._posted.get()()
 
 
 class Home:
-    """Where replicas live, and what makes their stores: real files and LMDB, or a simulated disk and memory."""
+    """A data directory that creates the replicas' stores: on real files and LMDB, or on a simulated disk and in
+    memory.
+    """
 
     def __init__(self, root: str, disk: Disk | None, *, simulated: bool) -> None:
         self.root = root
@@ -82,7 +84,9 @@ class Home:
 
 
 class Replica:
-    """A store, its machine and the values that were put; `log` replays what is above a checkpoint, as the node does."""
+    """One replica's `StateStore` and state machine. `log` keeps all applied entries, so that `reopen` can replay them
+    as a node does.
+    """
 
     def __init__(self, home: Home, number: int = 1) -> None:
         self.home = home
@@ -98,7 +102,7 @@ class Replica:
 
     @property
     def meta(self) -> SnapshotMeta:
-        """Names the state as it is now."""
+        """The index, term and configuration of the present state."""
         return SnapshotMeta(self.machine.applied_index, self.machine.applied_term, CONFIGURATION)
 
     def bootstrap(self) -> "Replica":
@@ -137,7 +141,7 @@ class Replica:
         return None if result.entry is None else result.entry.value
 
     def begin_checkpoint(self) -> list[CheckpointResult]:
-        """The list gets the result when it is there."""
+        """Starts a checkpoint, and returns a list to which its result will be appended."""
         self.machine.flush()
         results: list[CheckpointResult] = []
         self.store.begin_checkpoint(self.meta, results.append)
@@ -154,7 +158,10 @@ class Replica:
         self.home.loop.drain()
 
     def verify(self) -> None:
-        """The live records add up. Raises: `StateDamaged`."""
+        """Checks the live records against their checksums and totals.
+
+        Raises: `StateDamaged`.
+        """
         self.machine.flush()
         VerifiedState.of(self.records, b"")
 
@@ -172,7 +179,7 @@ def write_first_state(records: Records) -> None:
 
 
 def verified(result: CheckpointResult) -> CheckpointVerified:
-    """The result, which must be a success."""
+    """Asserts that a checkpoint succeeded, and returns its result."""
     assert isinstance(result, CheckpointVerified), result
     return result
 

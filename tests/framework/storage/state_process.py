@@ -88,12 +88,14 @@ class KillingFile(OsFile):
 
 
 def verify_here(self: SubprocessVerifier, path: str, task: BackgroundTask) -> VerifiedState:
-    """In place of a child process: these runs are short and many."""
+    """Verifies a checkpoint in this process instead of a child process, because these runs are short and many."""
     return verify(path)
 
 
 def run_replica(home: Home, sender: Replica, say: Callable[[int], None]) -> None:
-    """Every transition once. `say` is told the index that a start may not fall below."""
+    """Takes a replica through every transition of its store once. `say` gets each index below which a restart must not
+    fall.
+    """
     replica = Replica(home)
     replica.bootstrap()
     say(1)
@@ -130,7 +132,7 @@ def sender_at_4(path: Path) -> Replica:
 
 
 def in_child(work: Callable[[], int]) -> int:
-    """The exit status of a fork that does `work`; negative for the signal that ended it."""
+    """Runs `work` in a forked child, and returns its exit status, or the negated number of the signal that ended it."""
     sys.stdout.flush()
     child = os.fork()
     if child == 0:
@@ -144,7 +146,9 @@ def in_child(work: Callable[[], int]) -> int:
 
 
 def run_until_killed(path: Path, kill_at: int) -> int:
-    """The run, on a disk that kills; the promise of the moment stands in the file `promised`."""
+    """Runs a replica on a disk that kills the process at operation `kill_at`. The file `promised` holds the lowest
+    index that a restart may find.
+    """
     path.mkdir()
     (path / "sender").mkdir()
     (path / "data").mkdir()
@@ -159,7 +163,9 @@ def run_until_killed(path: Path, kill_at: int) -> int:
 
 
 def checked_start(path: Path) -> int:
-    """What a start finds after the kill; 0 if it is one of the possible states and adds up."""
+    """Opens the state that a killed run left. Returns 0 if it is intact and one of the possible states, and another
+    exit status if not.
+    """
     promised = int((path / "promised").read_text()) if (path / "promised").exists() else 0
     replica = Replica(Home.lmdb(path / "data"))
     records = replica.store.open()
@@ -202,7 +208,9 @@ def run_flips(directory: Path, count: int, seed: int) -> None:
 
 
 def run_with_flipped_bit(path: Path, position: float, bit: int) -> int:
-    """10: the checkpoint reports damage. 11: it verifies, and indeed nothing is wrong. 12: it verifies and lies."""
+    """Flips one bit of the live file and takes a checkpoint. Returns 10 if the damage is reported, 11 if the checkpoint
+    is verified and correct, 12 if it is verified but wrong, and 13 if it fails otherwise.
+    """
     path.mkdir()
     replica = Replica(Home.lmdb(path))
     replica.bootstrap()
@@ -236,7 +244,9 @@ def run_with_flipped_bit(path: Path, position: float, bit: int) -> int:
 
 
 def run_busy(directory: Path) -> None:
-    """Prints `promised <index>` after each promise; the test kills it somewhere."""
+    """Flushes, checkpoints and installs until the test kills the process. Prints `promised <index>` whenever an index
+    has become durable.
+    """
     (directory / "sender").mkdir()
     (directory / "data").mkdir()
     sender = Replica(Home.lmdb(directory / "sender"))
