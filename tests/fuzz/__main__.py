@@ -36,7 +36,7 @@ def atheris(target: str, *arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def fuzz(target: str, seconds: int) -> bool:
-    """Fuzzes for so long; whether nothing was found."""
+    """Fuzzes the target for `seconds`, prints its statistics, and returns whether no input failed."""
     found, seeds = SCRATCH / target, SCRATCH / f"{target}-seeds"
     found.mkdir(parents=True, exist_ok=True)
     shutil.rmtree(seeds, ignore_errors=True)
@@ -68,7 +68,7 @@ def fuzz(target: str, seconds: int) -> bool:
 
 
 def add_to_totals(target: str, executions: int, processor_s: float) -> None:
-    """Sums over all runs in this directory."""
+    """Adds one run's executions and CPU seconds to `.fuzz/totals.json`."""
     path = SCRATCH / "totals.json"
     totals = json.loads(path.read_text()) if path.exists() else {}
     mine = totals.setdefault(target, {"executions": 0, "processor_s": 0.0})
@@ -78,19 +78,21 @@ def add_to_totals(target: str, executions: int, processor_s: float) -> None:
 
 
 def committed(target: str) -> list[bytes]:
-    """The seeds and the corpus."""
+    """Returns the target's seed inputs and its committed corpus."""
     return [*TARGETS[target].seeds, *corpus.load(target)]
 
 
 def write(directory: Path, inputs: list[bytes]) -> None:
-    """Each input as a file, as libFuzzer wants it."""
+    """Writes each input to a file of its own in `directory`, as libFuzzer expects them."""
     directory.mkdir(parents=True, exist_ok=True)
     for number, data in enumerate(inputs):
         (directory / f"{number:05}").write_bytes(data)
 
 
 def keep(target: str) -> None:
-    """The fewest and shortest inputs that reach all that the committed corpus and the found ones reach."""
+    """Replaces the committed corpus with a minimal set of inputs that has the coverage of the committed and the newly
+    found ones.
+    """
     with tempfile.TemporaryDirectory() as name:
         merged, seeds = Path(name) / "merged", Path(name) / "seeds"
         merged.mkdir()
@@ -114,7 +116,7 @@ def replay(target: str) -> None:
 
 
 def main() -> int:
-    """The exit status: 1 if something was found."""
+    """Runs the command line, and returns the exit status: 1 if an input failed."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("verb", choices=("run", "keep", "replay"))
     parser.add_argument("targets", nargs="*", metavar="TARGET", help=", ".join(TARGETS))

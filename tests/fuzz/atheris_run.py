@@ -11,7 +11,7 @@ with atheris.instrument_imports(
 
 
 def main() -> None:
-    """Never returns: libFuzzer ends the process."""
+    """Fuzzes the target that the first argument names. It never returns, because libFuzzer ends the process."""
     target = TARGETS[sys.argv[1]]
     # To merge corpora libFuzzer runs itself, by its first argument and a shell.
     itself = f"{sys.executable} -m tests.fuzz.atheris_run {sys.argv[1]}"

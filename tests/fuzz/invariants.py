@@ -1,4 +1,4 @@
-"""What holds of a connection after every step, and of every byte that it writes."""
+"""The invariants of an HTTP/2 connection after every step, and of every byte that it writes."""
 
 from raftcache.net.http2 import frames
 from raftcache.net.http2.connection import CONTINUATIONS_MAX, Http2Connection, Http2Limits
@@ -7,7 +7,9 @@ from raftcache.net.http2.server import Http2ServerConnection
 
 
 def check_connection(connection: Http2Connection, limits: Http2Limits) -> None:
-    """Its accounts add up, and everything that it keeps is bounded."""
+    """Asserts that the connection's byte counts and windows are consistent, and that all its buffers are within their
+    limits.
+    """
     sender = connection.sender
     queued = sum(len(chunk) for stream in connection.streams.values() for chunk in stream.queue or ())
     assert sender.unsent == queued, f"{sender.unsent} counted, {queued} queued"
@@ -42,25 +44,25 @@ def check_connection(connection: Http2Connection, limits: Http2Limits) -> None:
 
 
 class Reader:
-    """Reads what a connection writes, as a peer that believes nothing."""
+    """Parses what a server connection writes, and asserts that it is valid HTTP/2."""
 
     def __init__(self, hello: bytes = b"") -> None:
         self._hello = hello
-        """What comes before the first frame."""
+        """The preface that must come before the first frame."""
         self._decoder = HpackDecoder(1 << 20)
         self._heads: set[int] = set()
-        """Streams on which it has sent a head."""
+        """The streams on which the connection has sent headers."""
         self._ended: set[int] = set()
-        """Streams that it has ended or reset."""
+        """The streams that the connection has ended or reset."""
         self.data_bytes = 0
-        """DATA on all streams."""
+        """The payload bytes of all DATA frames so far."""
         self._last = frames.WINDOW_MAX
         """The last stream that a GOAWAY named."""
         self.goodbye: int | None = None
         """The code of a GOAWAY that ends the connection."""
 
     def read(self, data: bytes, connection: Http2Connection) -> None:
-        """Takes whole frames: nobody writes parts of one."""
+        """Checks the frames of one write, which must all be complete."""
         position = len(self._hello)
         assert data.startswith(self._hello), data
         self._hello = b""
@@ -101,12 +103,12 @@ class Reader:
             self._ended.add(stream_id)
 
     def _take_head(self, stream_id: int, names: list[bytes]) -> None:
-        """An answer's head, or its trailers."""
+        """Asserts that a stream's first header block has a `:status`, and that its trailers have none."""
         assert (b":status" in names) == (stream_id not in self._heads), f"{names} on stream {stream_id}"
 
 
 class RequestReader(Reader):
-    """Reads what a client writes."""
+    """Parses what a client connection writes, and asserts that it is valid HTTP/2."""
 
     def __init__(self) -> None:
         super().__init__(frames.PREFACE)

@@ -1,7 +1,7 @@
-"""The server connection under any bytes: raw ones, and sequences of frames that a mutator keeps plausible.
+"""Fuzzes the HTTP/2 server connection with raw bytes, and with sequences of frames that a mutator keeps plausible.
 
-An input is three bytes of circumstances and what a client sends. libFuzzer alone would rarely hit upon a second valid frame,
-because lengths must fit; `mutate_frames` takes the input apart into frames and changes those.
+An input is three bytes of options, followed by what a client sends. libFuzzer alone would rarely produce a second valid
+frame, because lengths must fit. So `mutate_frames` splits the input into frames and changes those.
 """
 
 import random
@@ -37,7 +37,9 @@ _CIRCUMSTANCES: Final = 3
 
 
 def run_frames(data: bytes) -> None:
-    """Nothing raises, all accounts add up, and what is written is HTTP/2; an application answers in various ways."""
+    """Feeds the input to a server connection. Nothing may raise, its counters must stay consistent, and it must write
+    valid HTTP/2.
+    """
     http2_headers._valid_fields.clear()
     huffman._strings.clear()
     options, cut, pace = (data + bytes(_CIRCUMSTANCES))[:_CIRCUMSTANCES]
@@ -65,7 +67,7 @@ def run_frames(data: bytes) -> None:
 
 
 class _Application:
-    """The layer above: what it does with a stream depends on the stream's number."""
+    """A fake application above the server connection. How it treats a stream depends on the stream's id."""
 
     def __init__(self, server: Http2ServerConnection) -> None:
         self._server = server
@@ -129,7 +131,9 @@ class _Application:
             server.sender.respond(stream, OK_RESPONSE, frame_message(bytes(stream.id * 50 % 40_000)))
 
     def _is_open(self, stream: Http2Stream) -> bool:
-        """Events of one `receive` may tell of a stream that a later one of them ends."""
+        """Returns whether the server may still send on the stream. A later event of the same `receive` may have ended
+        it.
+        """
         return self._server.streams.get(stream.id) is stream and not stream.local_ended
 
 
@@ -164,7 +168,9 @@ def mutate_frames(
     raw: Callable[[bytes, int], bytes],
     new: Callable[[random.Random], list[Frame]] | None = None,
 ) -> bytes:
-    """One to three changes of the frames in `data`; `raw` changes bytes regardless of their meaning, `new` makes others."""
+    """Returns `data` with one to three of its frames changed. `raw` mutates plain bytes, and `new` generates frames to
+    insert.
+    """
     chance = random.Random(seed)
     if chance.random() < 0.15 or len(data) < _CIRCUMSTANCES:
         return raw(data, size_max)
@@ -179,7 +185,7 @@ def mutate_frames(
 
 
 def taken_apart(body: bytes) -> tuple[bytes, list[Frame], bytes]:
-    """The preface if there is one, whole frames, and what is left behind them."""
+    """Splits bytes into the preface (if there is one), whole frames, and the remaining bytes."""
     preface = frames.PREFACE if body.startswith(frames.PREFACE) else b""
     position, found = len(preface), []
     while len(body) - position >= frames.FRAME_HEADER_BYTES:
@@ -223,7 +229,7 @@ def _change(
 
 
 def new_frames(chance: random.Random) -> list[Frame]:
-    """Something that a peer may send, and mostly in the right form."""
+    """Returns a random frame in a list. Most are well-formed."""
     stream_id = chance.choice(_STREAMS[:6]) if chance.random() < 0.9 else chance.choice(_STREAMS)
     kind = chance.choice((frames.HEADERS, frames.DATA, *range(9), 0x20))
     end = chance.choice((0, frames.END_STREAM))

@@ -1,4 +1,6 @@
-"""gRPC's bytes: messages and their compression beside a reader that is given everything at once; heads; statuses."""
+"""Fuzzes gRPC's wire format: messages and their compression against a simple reference reader, request headers, and
+statuses.
+"""
 
 import gzip
 import re
@@ -24,7 +26,7 @@ _LIMITS = (1_000, 10, 0, 100_000)
 
 
 def run_grpc(data: bytes) -> None:
-    """The first byte says what is done with the others."""
+    """Runs the check of messages, of headers or of statuses, as the input's first byte selects."""
     program = Program(data)
     (_read_messages, _read_head, _write_status)[program.byte() % 3](program)
 
@@ -33,14 +35,14 @@ def run_grpc(data: bytes) -> None:
 
 
 def _read_messages(program: Program) -> None:
-    """Messages cut anywhere are those of the whole, never larger than allowed, and nothing else is held."""
+    """Checks that messages fed in pieces equal those read at once, and that the reader keeps to its size limit."""
     limit, is_gzip = program.choice(_LIMITS), program.flag()
     step = program.byte() + 1
     data = _messages(program)
     expected, error, held = _expected(data, limit, is_gzip=is_gzip)
     reader, found, failure, fed = MessageReader(limit, gzip=is_gzip), [], None, 0
     try:
-        # Pieces that grow: the first bytes one by one, if the program says so, and the many behind them not.
+        # The pieces grow, so that the first bytes can arrive one by one without making long inputs slow.
         while fed < len(data):
             piece = data[fed : fed + step]
             fed, step = fed + len(piece), step + step // 2 + 1
@@ -63,7 +65,9 @@ def _read_messages(program: Program) -> None:
 
 
 def _messages(program: Program) -> bytes:
-    """A stream's DATA: messages plain, packed, packed twice in a row, cut short, damaged, or any bytes."""
+    """Returns the data of a stream: messages that are plain, compressed, followed by extra bytes, truncated or damaged,
+    and arbitrary bytes.
+    """
     parts = []
     while program.more and len(parts) < 12:
         kind = program.byte() % 6
@@ -87,7 +91,9 @@ def _messages(program: Program) -> bytes:
 
 
 def _expected(data: bytes, limit: int, *, is_gzip: bool) -> tuple[list[bytes], tuple[int, ...] | None, int]:
-    """The messages in `data`, how reading fails behind them (one of these codes), and how much is left otherwise."""
+    """Returns the messages in `data`, the status codes with which reading may then fail (or None), and the number of
+    bytes left over.
+    """
     messages: list[bytes] = []
     while len(data) >= PREFIX_BYTES:
         flag, length = data[0], int.from_bytes(data[1:PREFIX_BYTES], "big")
@@ -128,7 +134,9 @@ _BASE64 = re.compile(rb"(?:[A-Za-z0-9+/]{4})*(?:[A-Za-z0-9+/]{2,3})?")
 
 
 def _read_head(program: Program) -> None:
-    """A list that HTTP/2 finds valid is a head, perhaps one with an error; metadata of any of them can be read."""
+    """Checks that every valid HTTP/2 header list parses as a gRPC request, possibly with an error, and that its
+    metadata is read correctly.
+    """
     http2_headers._valid_fields.clear()
     fields: list[tuple[bytes, bytes]] = [(b":method", b"POST"), (b":scheme", b"http"), (b":path", b"/a/b")]
     if program.flag():
@@ -169,7 +177,7 @@ def _padded(bare: bytes) -> bytes:
 
 
 def _write_status(program: Program) -> None:
-    """Any message and details make trailers that HTTP/2 allows, and come out again."""
+    """Checks that any status message and details give valid trailers, from which they decode unchanged."""
     http2_headers._valid_fields.clear()
     code, details = program.byte() % 16 + 1, program.take(program.byte() % 64)
     message = program.rest().decode("utf-8", "surrogateescape")

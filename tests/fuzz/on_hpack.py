@@ -24,7 +24,7 @@ _UNLIMITED = 1 << 30
 
 
 def run_hpack(data: bytes) -> None:
-    """The first byte says what is done with the others."""
+    """Runs the check of decoding or of encoding, as the input's first byte selects."""
     program = Program(data)
     if program.flag():
         _decode_any(program)
@@ -33,13 +33,13 @@ def run_hpack(data: bytes) -> None:
 
 
 def run_huffman(data: bytes) -> None:
-    """A string decoded as it is, and encoded."""
+    """Decodes and encodes the input with the Huffman code, and compares the results with the `hpack` package."""
     huffman._strings.clear()
     try:
         expected: bytes | None = bytes(decode_huffman(data))
     except oracle.HPACKDecodingError:
         expected = None
-    for _ in range(2):  # the second time it may be remembered
+    for _ in range(2):  # The second result may come from the cache.
         try:
             found: bytes | None = huffman.decode(data)
         except HpackError:
@@ -54,7 +54,9 @@ def run_huffman(data: bytes) -> None:
 
 
 def _decode_any(program: Program) -> None:
-    """Blocks of any bytes: the same lists and tables as the oracle's, or refused by both."""
+    """Checks that arbitrary blocks give the same header lists and tables as in the `hpack` package, or that both refuse
+    them.
+    """
     table_bytes_max = program.choice((TABLE_BYTES_DEFAULT, 10_000))
     fields_bytes_max = program.choice((1 << 20, 300, 33))
     decoder = ours.HpackDecoder(fields_bytes_max, table_bytes_max)
@@ -66,13 +68,13 @@ def _decode_any(program: Program) -> None:
         blocks.append(program.take(program.size(2_000)))
         if not _is_decoded(blocks[-1], decoder, theirs, fields_bytes_max):
             return
-        # Once more, or an earlier one: what was kept of it may mean something else now, or nothing.
+        # Decode this block or an earlier one again: its cached result may be stale now.
         if again & 1 and not _is_decoded(blocks[(again >> 1) % len(blocks)], decoder, theirs, fields_bytes_max):
             return
 
 
 def _is_decoded(block: bytes, decoder: ours.HpackDecoder, theirs: oracle.Decoder, fields_bytes_max: int) -> bool:
-    """Whether both decode the block; if so, to the same."""
+    """Returns whether both decoders accept the block, and asserts that they agree."""
     try:
         expected = _pairs(theirs.decode(block, raw=True))
     except oracle.HPACKError:
@@ -91,7 +93,7 @@ def _is_decoded(block: bytes, decoder: ours.HpackDecoder, theirs: oracle.Decoder
 
 
 def _encode_lists(program: Program) -> None:
-    """Lists that are encoded here and there and decoded on the other side, with table sizes that change between them."""
+    """Checks that header lists encoded by either implementation decode in the other, while table sizes change."""
     encoder, reader = ours.HpackEncoder(), oracle.Decoder(max_header_list_size=_UNLIMITED)
     decoder, writer = ours.HpackDecoder(_UNLIMITED), oracle.Encoder()
     mirror = ours.HpackDecoder(_UNLIMITED)
@@ -135,15 +137,15 @@ def _pairs(headers: object) -> Fields:
 
 
 def _expect(expected: Fields, found: HeaderList, fields_bytes_max: int) -> None:
-    """The whole list, or, beyond the limit, as much of it as fits."""
-    fitting, room = [], fields_bytes_max
+    """Asserts that `found` is the expected list, or as much of it as fits into the limit."""
+    fitting, bytes_left = [], fields_bytes_max
     for name, value in expected:
-        room -= len(name) + len(value) + ENTRY_OVERHEAD_BYTES
-        if room < 0:
+        bytes_left -= len(name) + len(value) + ENTRY_OVERHEAD_BYTES
+        if bytes_left < 0:
             break
         fitting.append((name, value))
     assert tuple(fitting) == found.fields, f"{found.fields}, expected {fitting}"
-    assert found.too_large == (room < 0), f"{found.too_large} with {room} bytes left"
+    assert found.too_large == (bytes_left < 0), f"{found.too_large} with {bytes_left} bytes left"
 
 
 def _compare_tables(table: ours.DynamicTable, theirs: oracle.Decoder) -> None:

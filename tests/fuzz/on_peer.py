@@ -1,11 +1,13 @@
-"""The server connection beside `h2` as its client: whatever a valid client and the layer above do, both ends agree.
+"""Fuzzes the HTTP/2 server connection against the `h2` library as a valid client. Both ends must always agree.
 
-An input is a script: each action takes five bytes, is the client's or the server's, and does nothing where it would not be
-valid. It is played twice, once with every write delivered whole and once cut into pieces, and must come to the same.
+An input is a script. Each action takes five bytes, is the client's or the server's, and does nothing where it would be
+invalid. The script is played twice, once with every write delivered whole and once cut into pieces, and both must have
+the same outcome.
 
-`h2` raises where the server breaks the protocol. Beside that, after each exchange, the windows of both ends must be equal, and
-at the end every byte that was sent must have arrived. GOAWAY is left out: for `h2` it ends the connection at once. And while
-SETTINGS of one kind are not acknowledged, those of another are not sent: `h2` takes each acknowledgement for one of every kind.
+`h2` raises if the server breaks the protocol. In addition, the windows of both ends must be equal after each exchange,
+and every byte that was sent must have arrived at the end. GOAWAY is left out, because `h2` ends the connection at once.
+Different settings are never unacknowledged at the same time, because `h2` applies each acknowledgement to every
+setting.
 """
 
 from dataclasses import dataclass, field
@@ -38,12 +40,12 @@ LIMITS: Final = Http2Limits(
 )
 _ACTION_BYTES: Final = 5
 _ACTIONS_MAX: Final = 80
-"""Fewer than every allowance of `http2_floods`: a valid client is never cut off."""
+"""The most actions of a script. It is below every flood limit, so a valid client is never cut off."""
 _WINDOWS: Final = (65_535, 0, 1, 100, 200_000)
 _TABLES: Final = (4_096, 0, 64, 100, 10_000)
 _SHAPES: Final = (OK_RESPONSE, ResponseTemplate((*RESPONSE_HEAD, (b"x-shape", b"1")), OK_TRAILERS))
 _OPEN: Final = 1 << 24
-"""More than a script can make the server send."""
+"""A window increment that is larger than anything a script can make the server send."""
 
 
 def run_peer(data: bytes) -> None:
@@ -67,27 +69,27 @@ class _Exchange:
     """What one stream carries, as each side sees it."""
 
     stream: Http2Stream | None = None
-    """The server's, while it is open there."""
+    """The server's stream, while it is open there."""
     promised: int | None = None
     """What `content-length` still allows the client to send."""
     client_open: bool = True
-    """The client has more to send."""
+    """Whether the client has more to send."""
     head_sent: bool = False
     sent: bytearray = field(default_factory=bytearray)
     received: bytearray = field(default_factory=bytearray)
     answer_sent: bytearray = field(default_factory=bytearray)
     answer_received: bytearray = field(default_factory=bytearray)
     answered: bool = False
-    """The client has the end of the answer."""
+    """Whether the client has received the end of the response."""
     ended: bool = False
-    """The server has the end of the request."""
+    """Whether the server has received the end of the request."""
     server_reset: int | None = None
     client_reset: int | None = None
     fields: object = None
 
 
 class _Session:
-    """Both ends of one connection."""
+    """An `h2` client and our server connection, joined in memory."""
 
     def __init__(self, options: int, step: int) -> None:
         self._step = step
@@ -113,7 +115,9 @@ class _Session:
     # --- Actions ------------------------------------------------------------------------------------------------------
 
     def act(self, action: bytes) -> None:
-        """One action; its first byte says which, and whether what it made is delivered at once."""
+        """Does one action of the script. Its first byte selects the action, and whether the resulting bytes are
+        delivered at once.
+        """
         verb, which, flags, high, low = action
         size = high << 5 | low if flags & 0x80 else low
         client, server = self._client, self._server
@@ -191,15 +195,15 @@ class _Session:
         self._client.max_outbound_frame_size = frames.FRAME_BYTES_DEFAULT
 
     def _send(self, stream_id: int, size: int, flags: int) -> None:
-        """DATA, as far as the windows allow."""
+        """Sends DATA from the client, as far as the windows allow."""
         exchange, client = self._exchanges[stream_id], self._client
         padding = size % 256 if flags & 2 else None
-        room = min(client.local_flow_control_window(stream_id), client.max_outbound_frame_size)
+        window = min(client.local_flow_control_window(stream_id), client.max_outbound_frame_size)
         if padding is not None:
-            room -= padding + 1
-        if room < 0:
+            window -= padding + 1
+        if window < 0:
             return
-        data = (b"%d " % stream_id * 6_000)[: min(size, room)]
+        data = (b"%d " % stream_id * 6_000)[: min(size, window)]
         if exchange.promised is not None:
             data = data[: exchange.promised]
             exchange.promised -= len(data)
@@ -266,7 +270,7 @@ class _Session:
         self._compare()
 
     def _compare(self) -> None:
-        """Nothing is under way: what one end may send is what the other expects."""
+        """Asserts that both ends have the same flow-control windows. No bytes may be in transit."""
         client, server = self._client, self._server
         assert client.outbound_flow_control_window == server._window
         assert client.inbound_flow_control_window == server.sender.window
@@ -317,7 +321,9 @@ class _Session:
                     pass
 
     def finish(self) -> object:
-        """Ends what is open, opens what is closed, and looks at what has arrived. What can be compared."""
+        """Ends all streams, opens all windows, and asserts that everything has arrived. Returns the outcome, for
+        comparison with another run.
+        """
         client, server = self._client, self._server
         server.sender.set_writable(True)
         self._exchange()

@@ -1,4 +1,6 @@
-"""Any bytes at the parser of the Redis ports: how they are cut into reads changes nothing, and hiredis reads arrays alike."""
+"""Fuzzes the Redis protocol parser. Its result must not depend on how the bytes are split into reads, and must agree
+with hiredis on arrays.
+"""
 
 import hiredis
 
@@ -15,7 +17,9 @@ RESP_SEEDS = (
 
 
 def parsed(data: bytes, read_bytes: int) -> list[list[bytes] | bytes]:
-    """The commands, and the error that ends them."""
+    """Parses `data` in reads of `read_bytes`, and returns the commands, followed by the encoded error if there is
+    one.
+    """
     parser, found = RespParser(), list[list[bytes] | bytes]()
     try:
         for at in range(0, len(data), read_bytes):
@@ -30,7 +34,7 @@ def parsed(data: bytes, read_bytes: int) -> list[list[bytes] | bytes]:
 
 
 def run_resp(data: bytes) -> None:
-    """The first byte is the size of the reads."""
+    """Checks the parser on one input, whose first byte sets the size of the reads."""
     read_bytes, data = 1 + int.from_bytes(data[:1]), data[1:]
     found = parsed(data, len(data) + 1)
     assert found == parsed(data, read_bytes)

@@ -1,7 +1,7 @@
-"""The client connection under any bytes of a server: raw ones, and sequences of frames that a mutator keeps plausible.
+"""Fuzzes the HTTP/2 client connection with raw bytes, and with sequences of frames that a mutator keeps plausible.
 
-An input is three bytes of circumstances and what a server sends. It is played twice, the second time to a client that reads all
-answers frame by frame: that others are taken whole, because they look alike, must make no difference to anybody.
+An input is three bytes of options, followed by what a server sends. The client has a fast path for responses that match
+the pattern of an earlier one. Each input is played with and without that path, and both must have the same outcome.
 """
 
 import random
@@ -39,14 +39,16 @@ _SHAPES: Final = (RequestTemplate(request_fields()), RequestTemplate(request_fie
 
 
 class FrameByFrame(Http2ClientConnection):
-    """Never learns how answers look."""
+    """A client connection without the fast path: it parses every response frame by frame."""
 
     def _learn_pattern(self, head: HeaderList, trailers: HeaderList) -> None:
         pass
 
 
 def run_responses(data: bytes) -> None:
-    """Nothing raises, all accounts add up, every call ends once and not before its end, and what is written is HTTP/2."""
+    """Feeds the input to a client connection. Nothing may raise, its counters must stay consistent, every call must end
+    once, and it must write valid HTTP/2.
+    """
     outcomes = [_played(data, role(LIMITS, 0)) for role in (Http2ClientConnection, FrameByFrame)]
     assert outcomes[0] == outcomes[1], f"at once: {outcomes[0]}; frame by frame: {outcomes[1]}"
 
@@ -80,21 +82,21 @@ def _played(data: bytes, client: Http2ClientConnection) -> object:
 
 
 class _Calls:
-    """The layer above: what it sends and wants depends on the stream's number."""
+    """A fake application above the client connection. What it sends on a stream depends on the stream's id."""
 
     def __init__(self, client: Http2ClientConnection) -> None:
         self._client = client
         self._reader = RequestReader()
         self._messages: dict[int, MessageReader] = {}
-        """Of the calls whose answer has begun."""
+        """The message reader of each call whose response has begun."""
         self.waiting: dict[int, Http2Stream] = {}
         """Calls that have not ended."""
         self._over = False
         self.told: list[object] = []
-        """All that came from below."""
+        """All events and written bytes of the connection, for comparison with another run."""
 
     def begin(self) -> None:
-        """As many calls as there is room for."""
+        """Starts as many calls as the connection allows."""
         client = self._client
         while client.streams_available > 0 and client.last_stream_id < 2 * _CALLS_MAX - 1:
             stream = client.open()
@@ -108,7 +110,7 @@ class _Calls:
                 client.sender.request(stream, _SHAPES[stream.id & 2 and 1], frame_message(bytes(stream.id)))
 
     def give_up(self) -> None:
-        """On every other call."""
+        """Cancels every second open call."""
         for stream in list(self.waiting.values())[::2]:
             del self.waiting[stream.id]
             self._client.reset(stream, CANCEL)
@@ -146,7 +148,7 @@ class _Calls:
         assert list(self.waiting) == list(self._client.streams), f"{list(self.waiting)}: {list(self._client.streams)}"
 
     def _take_of(self, event: HeadersReceived | DataReceived | TrailersReceived | StreamReset | StreamRefused) -> bool:
-        """Whether the call has ended."""
+        """Handles an event of one stream, and returns whether its call has ended."""
         stream = event.stream
         match event:
             case HeadersReceived():
@@ -229,18 +231,20 @@ SEEDS: Final = (
     ),
     # Answered in part, and then refused.
     _seed(b"\1\xff\0", _ALIKE[0][0], _ALIKE[0][1], (frames.RST_STREAM, 0, 1, REFUSED_STREAM.to_bytes(4, "big"))),
-    # A goodbye in the middle of an answer: one stream goes on, the others are refused.
+    # A GOAWAY in the middle of a response: one stream goes on, and the others are refused.
     _seed(b"\1\xff\0", *_ALIKE[0][:2], (frames.GOAWAY, 0, 0, b"\0\0\0\1" + bytes(4)), _ALIKE[0][2]),
 )
 
 
 def mutate_responses(data: bytes, size_max: int, seed: int, raw: Callable[[bytes, int], bytes]) -> bytes:
-    """`mutate_frames`, with what a server would send."""
+    """Mutates an input as `mutate_frames` does, but inserts frames that a server would send."""
     return mutate_frames(data, size_max, seed, raw, _new_answers)
 
 
 def _new_answers(chance: random.Random) -> list[Frame]:
-    """Whole answers mostly, and alike; or a part of one, or what ends streams."""
+    """Returns random frames of a server: mostly whole responses that look alike, and otherwise a part of one, a GOAWAY
+    or a reset.
+    """
     stream_id = chance.randrange(1, 2 * _CALLS_MAX, 2)
     head, last = chance.choice(_HEADS[: chance.choice((1, 9))]), chance.choice(_TRAILERS[: chance.choice((1, 9))])
     body = frame_message(bytes(chance.choice((1, 1, 0, 300))))

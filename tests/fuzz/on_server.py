@@ -81,7 +81,7 @@ class _Scene:
         self._clients: list[_Client] = []
 
     def connect(self) -> None:
-        """Two clients come."""
+        """Connects two clients."""
         self._clients = [_Client(self) for _ in range(2)]
 
     # --- What the gRPC server sees of a clock and a loop --------------------------------------------------------------
@@ -93,7 +93,7 @@ class _Scene:
         self._due.append(lambda: callback(*arguments))
 
     def call_later(self, delay: float, callback: Callable[[], None]) -> None:
-        """The script says when."""
+        """Keeps the callback until the script advances the time."""
         if callback != self.port._on_timer:
             self._later.append(callback)
 
@@ -104,7 +104,7 @@ class _Scene:
     # --- Actions ------------------------------------------------------------------------------------------------------
 
     def act(self, verb: int, which: int, flags: int, high: int, low: int) -> None:
-        """One action, and perhaps a turn of the loop."""
+        """Does one action of the script, and then runs the event loop if the action says so."""
         size = high << 8 | low
         client = self._clients[flags >> 7]
         client.corked = bool(verb & 0x40)
@@ -140,7 +140,7 @@ class _Scene:
             self._turn()
 
     def _turn(self) -> None:
-        """Rounds of the loop until it is idle."""
+        """Runs the event loop until it is idle, and then checks the server's counters."""
         for _ in range(100):
             if not self._due:
                 break
@@ -165,7 +165,7 @@ class _Scene:
             assert set(waiting) == set(connection._waiting_for_window), (
                 f"{len(connection._waiting_for_window)} wait, {len(waiting)} know it"
             )
-            assert not waiting or connection._reserved_bytes, "calls wait for room that nobody has"
+            assert not waiting or connection._reserved_bytes, "calls wait for a window that nobody holds"
             for call in calls:
                 if client.connected and call.reader is not None and call.reader.missing and call.reserved_bytes >= 0:
                     assert call.stream.remote_ended or call.stream.receive_window > 0, (
@@ -184,7 +184,7 @@ class _Scene:
         assert held == clients.held_bytes <= _LIMITS.held_bytes_max, f"{clients.held_bytes} counted, {held} held"
 
     def finish(self) -> None:
-        """Answers what is there, hangs up: nothing may be left."""
+        """Responds to all calls, disconnects the clients, and asserts that the server holds nothing any more."""
         self._turn()
         self._service.answer_all()
         for client in self._clients:
@@ -197,7 +197,9 @@ class _Scene:
 
 
 class _Client:
-    """A connection with its transport, whose other end writes frames and believes nothing that it reads."""
+    """A fake transport of one server connection, and the client behind it. It sends frames, and checks everything that
+    the server writes.
+    """
 
     def __init__(self, scene: _Scene) -> None:
         self._scene = scene
@@ -230,11 +232,11 @@ class _Client:
         return {"peername": ("127.0.0.1", 1), "socket": self}.get(name)
 
     def fileno(self) -> int:
-        """Of its socket."""
+        """Returns a dummy descriptor, because this object also stands for the socket."""
         return 1
 
     def set_write_buffer_limits(self, high: int) -> None:
-        """The script says when the buffer is full."""
+        """Does nothing: the script decides when the buffer is full."""
 
     def can_write_eof(self) -> bool:
         return True
@@ -262,24 +264,24 @@ class _Client:
             self.connection.connection_lost(None)
 
     def push_back(self, full: bool) -> None:
-        """The transport's buffer is full, or is not any more."""
+        """Tells the connection that the transport's write buffer is full, or has drained."""
         if self.connected and not self._closing and full != self._paused:
             self._paused = full
             self.connection.pause_writing() if full else self.connection.resume_writing()
 
     def send(self, data: bytes) -> None:
-        """Sends, unless what comes next is to arrive in one piece with it."""
+        """Sends the bytes, or while `corked` keeps them to arrive in one read with the next ones."""
         self._pending += data
         if not self.corked and self.connected and self._reading:
             pending, self._pending = self._pending, b""
             self.connection.data_received(pending)
 
     def stream(self, which: int) -> int:
-        """One of the streams that were opened lately, or the next."""
+        """Returns the id of a recently opened stream or of the next one, as `which` selects."""
         return max(self._next_id - 2 * (which % 8), 1)
 
     def open(self, path: bytes, flags: int, length: int, size: int) -> None:
-        """HEADERS, and the beginning of a message that may be much longer."""
+        """Opens a stream, and sends the first `size` bytes of a message of `length` bytes."""
         more = ((b"grpc-timeout", b"%dm" % (length % 2_000)),) if flags & 2 else ()
         more += ((b"grpc-encoding", b"gzip"),) if flags & 4 else ()
         more += ((b"content-length", b"%d" % (size + 5)),) if flags & 8 else ()
@@ -296,7 +298,7 @@ class _Client:
 
 
 class _Unary:
-    """Keeps calls until the script has them answered."""
+    """A unary method that keeps its calls until the script responds to them."""
 
     def __init__(self) -> None:
         self._calls: list[GrpcCall] = []
@@ -313,7 +315,9 @@ class _Unary:
         self._calls += calls
 
     def answer(self, count: int, size: int, flags: int) -> None:
-        """Some of them, in either order; perhaps one twice, as after a bug."""
+        """Responds to some calls, oldest or newest first. It may respond to one twice, as a handler with a bug
+        would.
+        """
         answered: list[CallResponse] = []
         for _ in range(min(count % 4 + 1, len(self._calls))):
             call = self._calls.pop(0 if flags & 1 else -1)
@@ -346,7 +350,7 @@ class _Streams:
 
 
 class _Handler:
-    """One stream. Like the product's handlers it says nothing behind its end."""
+    """The handler of one stream. Like the product's handlers, it sends nothing after the stream's end."""
 
     def __init__(self, sink: StreamSink) -> None:
         self._sink = sink

@@ -1,4 +1,6 @@
-"""A fuzzer's input read as a program: each choice takes a byte or a few, and behind the end all choices are the first."""
+"""Reads a fuzzer's input as a sequence of choices. Each takes a few bytes, and after the input's end each is the first
+option.
+"""
 
 from collections.abc import Sequence
 from typing import TypeVar
@@ -7,7 +9,7 @@ Choice = TypeVar("Choice")
 
 
 class Program:
-    """Bytes that are consumed from the start."""
+    """A fuzzer's input, which is consumed from its start, one choice at a time."""
 
     def __init__(self, data: bytes) -> None:
         self._data = data
@@ -15,26 +17,26 @@ class Program:
 
     @property
     def more(self) -> bool:
-        """Whether anything is left."""
+        """Whether any bytes are left."""
         return self._at < len(self._data)
 
     def byte(self) -> int:
-        """0 to 255."""
+        """Returns the next byte, or 0 after the end."""
         if not self.more:
             return 0
         self._at += 1
         return self._data[self._at - 1]
 
     def flag(self) -> bool:
-        """One bit of a byte."""
+        """Consumes one byte, and returns its lowest bit."""
         return bool(self.byte() & 1)
 
     def choice(self, among: Sequence[Choice]) -> Choice:
-        """One of up to 256."""
+        """Consumes one byte, and returns the element of `among` that it selects."""
         return among[self.byte() % len(among)]
 
     def size(self, limit: int) -> int:
-        """A number below `limit`: mostly small, and its edges often."""
+        """Returns a number below `limit`. Small numbers and those just below the limit are the most likely."""
         first = self.byte()
         if first < 0xC0:
             return min(first, limit - 1)
@@ -43,11 +45,11 @@ class Program:
         return (self.byte() << 16 | self.byte() << 8 | self.byte()) % limit
 
     def take(self, count: int) -> bytes:
-        """The next bytes, as far as there are any."""
+        """Returns the next `count` bytes, or fewer at the end."""
         found = self._data[self._at : self._at + count]
         self._at += len(found)
         return found
 
     def rest(self) -> bytes:
-        """All that is left."""
+        """Returns all remaining bytes."""
         return self.take(len(self._data) - self._at)

@@ -1,4 +1,4 @@
-"""What is fuzzed, by name."""
+"""The fuzz targets, by name."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -18,15 +18,17 @@ Mutate = Callable[[bytes, int, int, Callable[[bytes, int], bytes]], bytes]
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A function of bytes that raises when something is wrong."""
+    """One fuzz target: a function of bytes that raises when something is wrong, and the settings for fuzzing it."""
 
     run: Callable[[bytes], None]
     bytes_max: int
-    """Of an input: larger ones reach nothing new, and take longer."""
+    """The size of the largest input. Larger ones reach nothing new, and take longer."""
     seeds: tuple[bytes, ...] = ()
-    """Inputs that reach no code that others do not, and yet something of their own."""
+    """Hand-written inputs that test a case without adding coverage, so that minimising the corpus would drop them."""
     mutate: Mutate | None = None
-    """Changes an input by what it means: the input, its largest size, a seed, and what changes bytes regardless."""
+    """A structure-aware mutator. It takes the input, the largest size, a random seed, and libFuzzer's own byte
+    mutator.
+    """
 
 
 TARGETS: Final = {

@@ -1,4 +1,4 @@
-"""The fuzzer's targets without the fuzzer: what they found before they find no more, and each finds what is broken on purpose."""
+"""Runs the fuzz targets without the fuzzer: the committed inputs pass, and each target finds its deliberate bugs."""
 
 from collections import deque
 from collections.abc import Callable
@@ -26,7 +26,7 @@ from tests.fuzz.targets import TARGETS
 @pytest.mark.interpreted
 @pytest.mark.parametrize("target", TARGETS)
 def test_the_corpus_finds_nothing(target: str) -> None:
-    """Every committed input."""
+    """Every committed input passes its target."""
     inputs = corpus.load(target)
     assert len(inputs) > 10, "a corpus is missing; `python -m tests.fuzz keep` makes it"
     for data in (*TARGETS[target].seeds, *inputs):
@@ -55,11 +55,11 @@ def _raises(*arguments: object) -> Any:
 
 
 def _nothing(*arguments: object) -> None:
-    """In the place of what should be done."""
+    """Does nothing. A canary puts it in place of a method."""
 
 
 class _Hoarder(hpack.HpackDecoder):
-    """Keeps decoded blocks when the table has changed."""
+    """A broken decoder that keeps its cache of decoded blocks when the table changes."""
 
     class Hoard(dict[bytes, hpack.HeaderList]):
         clear = _nothing
@@ -173,12 +173,14 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
     ),
     "padding that does not count": ("peer", Http2ServerConnection, "_on_data", _forgets_padding),
     "windows that settings do not move": ("peer", sender.Http2Sender, "on_initial_window", _nothing),
-    "promised room that is never given back": ("server", GrpcConnection, "release", _keeps_what_it_promised),
+    "reserved bytes that are never given back": ("server", GrpcConnection, "release", _keeps_what_it_promised),
     "a gRPC server that does not evict": ("server", ClientLimiter, "_evict", _nothing),
     "requests that are over stay counted": ("server", http2_calls.Http2Call, "release", _nothing),
     "any two bytes end a line": ("resp", parser, "_ends_line", lambda buffer, at: True),
 }
-"""What is broken, which target must notice, and how it is done."""
+"""The deliberate bugs by description. Each has the target that must find it, and the object, attribute and value to
+patch.
+"""
 
 
 @pytest.mark.slow

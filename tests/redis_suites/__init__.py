@@ -1,0 +1,11 @@
+"""Runs the test suites of Redis client libraries and frameworks, unchanged, against three real nodes. README.md has the
+details.
+
+- `__main__`: the command line, which starts the cluster, runs the suites and reports.
+- `suites`: which tests of each project run, and how.
+- `packages`: fetches and unpacks the pinned source packages that hold those tests.
+- `adapters`: plugins that run inside a suite's own process.
+- `verdicts`: decides which failures `left_out.toml` excuses.
+- `test_verdicts`: checks that it excuses nothing else.
+- `test_examples`: runs the sites in examples/redis while leaders are killed.
+"""

@@ -20,7 +20,9 @@ from tests.redis_suites.verdicts import OUTCOMES, Result, judged, left_out
 
 KILL_SECONDS = 10
 REPEATS_MAX = 2
-"""Many of these tests expect a key with a TTL of a second to be there still. An election or a busy machine takes longer."""
+"""How often a failed test is repeated. Many tests expect a key with a TTL of one second to still exist, and an election
+or a busy machine can take longer.
+"""
 PASSED_MIN = 500
 GEMS = ("redis", "connection_pool", "i18n", "tzinfo", "rack", "dalli")
 
@@ -61,7 +63,9 @@ def prepare(names: list[str]) -> None:
 
 
 def run(name: str, port: int) -> list[Result]:
-    """Runs a suite, then its failed tests again. Those keep the reason of their first failure."""
+    """Runs a suite, repeats its failed tests, and returns all results. A repeated test keeps the reason of its first
+    failure.
+    """
     suite = SUITES[name]
     results = {result.test: judged(result) for result in suite.run(name, port, left_out(name), [])}
     for _ in range(REPEATS_MAX):
@@ -78,6 +82,7 @@ def run(name: str, port: int) -> list[Result]:
 
 @contextlib.contextmanager
 def killing(cluster: Cluster) -> Iterator[None]:
+    """Kills and restarts a shard's leader every `KILL_SECONDS` while the block runs."""
     stop, began = threading.Event(), time.monotonic()
 
     def kill_and_restart() -> int:

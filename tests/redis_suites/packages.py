@@ -11,12 +11,12 @@ TOP = Path(__file__).parents[2]
 BUILD = TOP / "build" / "redis-suites"
 ARCHIVES = BUILD / "archives"
 PYTHON = TOP / ".venv-redis" / "bin" / "python"
-"""Has what requirements/redis.txt locks."""
+"""The interpreter of the virtual environment that has the packages of requirements/redis.txt."""
 
 
 @dataclass(frozen=True)
 class Sdist:
-    """Of the version that requirements/redis.txt locks."""
+    """A source distribution from PyPI, in the version that requirements/redis.txt locks."""
 
     name: str
 
@@ -34,7 +34,9 @@ class Sdist:
 
 @dataclass(frozen=True)
 class DebianSource:
-    """An upstream archive in Debian's pool: gems come without their tests."""
+    """An upstream source archive in Debian's pool. It is used for Ruby projects, because gems come without their
+    tests.
+    """
 
     path: str
     sha256: str
@@ -58,7 +60,7 @@ def _mirror() -> str:
 
 
 def unpacked(package: Sdist | DebianSource, members: tuple[str, ...]) -> Path:
-    """A directory with these paths of the package, unchanged."""
+    """Fetches the package if necessary, and returns a directory with its paths `members` unpacked."""
     ARCHIVES.mkdir(parents=True, exist_ok=True)
     archive = package.fetch()
     directory, partial = BUILD / archive.name.partition(".tar")[0], BUILD / "unpacking"

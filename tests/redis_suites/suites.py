@@ -18,12 +18,15 @@ SUITE_SECONDS_MAX = 3600
 
 @dataclass(frozen=True)
 class Suite:
+    """The tests of one other project: their source package, and the command that runs them."""
+
     package: Sdist | DebianSource
     command: tuple[str, ...]
     members: tuple[str, ...] = ("tests",)
-    """What is unpacked."""
+    """The paths of the package that are unpacked."""
     environment: dict[str, str] = field(default_factory=dict)
     listener: str = "redis"
+    """The port that the tests connect to: "redis" or "redis_cluster"."""
 
     def run(self, name: str, port: int, left_out: dict[str, str], only: list[str]) -> list[Result]:
         """Runs the tests named in `only`, or all. `left_out` maps patterns of names to reasons."""

@@ -21,7 +21,7 @@ from tests.redis_suites.packages import PYTHON, TOP
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("redis_examples")]
 
 PAGES = 16
-"""Enough to have counters in every shard."""
+"""The number of pages to visit. It is enough to have counters in every shard."""
 SITES = {
     "django": [PYTHON, "django_site.py", "runserver", "--noreload"],
     "flask": [PYTHON, "-m", "flask", "--app", "flask_site", "run", "--port"],
@@ -55,7 +55,7 @@ def serving(site: str, cluster: Cluster) -> Iterator[str]:
 
 
 class Visitor:
-    """Walks round the pages, and checks every count."""
+    """Requests a site's pages in turn, and checks the counts in every response."""
 
     def __init__(self) -> None:
         self.visits = 0

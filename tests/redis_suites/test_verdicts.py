@@ -1,4 +1,4 @@
-"""What excuses another project's test must excuse nothing else."""
+"""Checks that the rules that excuse another project's failed tests excuse nothing else."""
 
 import pytest
 
@@ -18,5 +18,5 @@ from tests.redis_suites.verdicts import Result, judged
     ],
 )
 def test_only_a_command_that_is_absent_on_purpose_excuses_a_failure(message: str, outcome: str) -> None:
-    """The canary: a server that lost SETEX, or a write, fails."""
+    """A failure is excused only by a command that is unsupported on purpose, not by a missing SETEX or a lost write."""
     assert outcome == judged(Result("test_x", "failed", message)).outcome

@@ -43,11 +43,11 @@ class Totals:
     def report(self, processor_s: float, first: int) -> str:
         rows = [
             f"{self.seeds:,} seeds from {first}, {self.simulated_ms / 3_600_000:.2f} simulated hours in "
-            f"{processor_s:,.0f} s of one processor",
+            f"{processor_s:,.0f} s of CPU time",
             f"{self.events:,} events ({self.events / processor_s:,.0f}/s; idle ticks and turns are not counted), "
             f"{self.commands:,} commands ({self.commands / processor_s:,.0f}/s), {self.unknown:,} unknown outcomes, "
             f"{self.retries:,} retries",
-            f"a healed majority committed in all shards after {self.live_ms_max} ms at most, all was level after "
+            f"a healed majority committed in all shards after {self.live_ms_max} ms at most, all replicas were equal after "
             f"{self.converged_ms_max} ms at most",
         ]
         rows += [f"  {count:10,}  {what}" for what, count in sorted(self.tally.items())]

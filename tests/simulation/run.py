@@ -52,7 +52,7 @@ class Verdict:
     converged_ms: int = -1
     """How long all replicas took to become equal after everything had healed, or -1."""
     tally: dict[str, int] = field(default_factory=dict)
-    """How often what happened: faults, elections, snapshots, checks."""
+    """How often each kind of fault, engine event and check occurred."""
     trace_hash: str = ""
 
     @property
@@ -62,8 +62,10 @@ class Verdict:
 
 
 def run(seed: int, plan: Plan | None = None, lanes: Timeline | None = None) -> Verdict:
-    """Runs the seed, or a part of its plan; the same input always comes to the same verdict and trace hash."""
-    # What one world leaves is collected before the next, and not in the middle of it: a tenth of the time otherwise.
+    """Runs the seed, or the given part of its plan, and returns the verdict. The same input always gives the same
+    verdict and trace hash.
+    """
+    # Collect garbage between worlds, not during one, where it would take a tenth of the time.
     gc.collect()
     gc.disable()
     try:

@@ -49,7 +49,9 @@ def shrink(plan: Plan, problem: Problem, *, budget_s: float = BUDGET_S) -> tuple
 
 
 def _calm(plan: Plan, kept: list[int], fails: Callable[[Plan], bool]) -> Plan:
-    """Takes away loss, doubles, delays and slowness, as far as it still fails."""
+    """Returns the plan without as much message loss, duplication, delay and slowness as can be removed while it still
+    fails.
+    """
     for calmer in (
         {"loss": 0.0},
         {"duplicate": 0.0},

@@ -92,7 +92,7 @@ class Patches:
         """
         old = getattr(owner, name)
         if inspect.isfunction(old):
-            # A bug that cannot even be called is caught by anybody.
+            # A replacement with other parameters would raise a TypeError, and so be caught for the wrong reason.
             taken, wanted = inspect.signature(value).parameters, inspect.signature(old).parameters
             assert wanted.keys() <= taken.keys(), f"{name} takes {', '.join(wanted)} by now"
             needed = {each for each, parameter in taken.items() if parameter.default is parameter.empty}
@@ -116,8 +116,10 @@ class Bug:
     like: str
     apply: Callable[[Patches], None]
     habitat: str | None = None
-    """Where it is hunted: "model" (`tests/framework/raft/vote_floor_model.py`), worlds with the "planner", read "leases" or this budget for damage, or any.
-    "tests": a test that names it catches it, and `make zoo` leaves it out."""
+    """Where `make zoo` looks for the bug: "model" in `tests/framework/raft/vote_floor_model.py`, "planner" in worlds
+    with the balancer, "leases" in worlds with lease reads, a damage budget's name in worlds with that budget, and None
+    in any world. "tests" means that a test catches it by name, and `make zoo` leaves it out.
+    """
 
 
 BUGS: dict[str, Bug] = {}
@@ -135,7 +137,7 @@ def _bug(
 
 @contextmanager
 def broken(name: str) -> Iterator[None]:
-    """The product has this bug inside the block."""
+    """Applies the named bug to the product inside the block."""
     patches = Patches()
     try:
         BUGS[name].apply(patches)
@@ -145,7 +147,7 @@ def broken(name: str) -> Iterator[None]:
 
 
 def infect(name: str) -> None:
-    """The product has this bug from now on."""
+    """Applies the named bug to the product for the rest of the process."""
     BUGS[name].apply(Patches())
 
 
@@ -157,12 +159,12 @@ def quiesced_through_silence(patches: Patches) -> None:
     patches.set(Quiescer, "_unquiesce_after_silence", lambda self: None)
 
 
-@_bug("coalesced heartbeats still name a leader that is active or stopped", "a node that lives need not lead", "tests")
+@_bug("coalesced heartbeats still name a leader that is active or stopped", "a running node need not lead", "tests")
 def heartbeat_outlives_leader(patches: Patches) -> None:
     patches.set(QuiescedLeaders, "remove", lambda self, follower: None)
 
 
-@_bug("a follower that wakes begins its election timeout anew", "TiKV #18916", "tests")
+@_bug("a follower that unquiesces begins its election timeout anew", "TiKV #18916", "tests")
 def silence_forgotten(patches: Patches) -> None:
     heard = patches.set(Raft, "note_leader_contact", lambda self, at_ns, ticks_ago: heard(self, at_ns, ticks_ago=0))
 

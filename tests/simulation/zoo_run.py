@@ -45,7 +45,9 @@ class Catch:
 
 
 def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str, float, int] | None:
-    """Runs seeds of the broken build until one fails: (invariant, seconds, seeds). None: not within the budget."""
+    """Runs seeds with the named bug until one fails. Returns the violated invariant, the CPU seconds and the number of
+    seeds, or None if the budget ran out.
+    """
     started = time.process_time()
     habitat = BUGS[name].habitat
     with broken(name):

@@ -679,10 +679,10 @@ def at_end_nothing_in_flight(nodes: InProcessCluster) -> Iterator[None]:
 
 def replica_ids(nodes: InProcessCluster, shard: ShardId = SHARD) -> dict[NodeId, ReplicaId]:
     """Returns the shard's replica on each node, according to the newest cluster metadata."""
-    directory = max(
+    metadata = max(
         (node.engine.metadata for node in nodes if node.server and node.server.engine), key=lambda d: d.epoch
     )
-    return {placed.node: placed.replica for placed in directory.shards[shard].replicas}
+    return {placed.node: placed.replica for placed in metadata.shards[shard].replicas}
 
 
 def administer(nodes: InProcessCluster, call: Coroutine[object, object, Result], *, ticks: int = 400) -> Result:

@@ -1,4 +1,4 @@
-"""What Django's own runner does for its cache tests: settings, and a database."""
+"""A pytest plugin that sets up settings and a database for Django's cache tests, as Django's own runner would."""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""In place of the fixtures of limits, which start Redis in Docker."""
+"""Replaces the fixtures of the `limits` package, which would start Redis in Docker."""
 
 from collections.abc import Iterator
 

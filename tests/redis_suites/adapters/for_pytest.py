@@ -1,6 +1,7 @@
-"""A plugin in the process of another project's tests: leads their connections to our port, and records each outcome.
+"""A pytest plugin for another project's tests. It redirects their connections to our port, and records each outcome.
 
-The tests name their ports in many places. Redirecting the sockets leaves them unchanged, and spares a Redis on those ports.
+The tests name their ports in many places. Redirecting the sockets leaves the tests unchanged, and keeps them away from
+any real Redis on those ports.
 """
 
 import json
@@ -29,6 +30,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 class Recorder:
+    """Selects the tests that the plan names, and writes each test's outcome as a line of JSON."""
+
     def __init__(self) -> None:
         self.results: dict[str, tuple[str, str]] = {}
         self.expected = 0

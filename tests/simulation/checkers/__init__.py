@@ -1,1 +1,11 @@
-"""The invariants that every seed must keep."""
+"""The invariants that every seed must keep.
+
+- `invariants`: Raft's safety and the durability of votes and acknowledgements, checked after every event.
+- `durability`: what a power cut at this moment would leave on a node's disk.
+- `change_feed`: a replica's change notifications agree with its records.
+- `limits`: queues, caches and the log stay within their limits.
+- `quiescence`: a quiesced replica notices that it has lost its leader or its majority.
+- `history`: what clients saw is linearizable.
+- `liveness`: every shard commits again once a majority has healed.
+- `convergence`: all replicas become equal once all faults have ended.
+"""

@@ -17,7 +17,7 @@ class ChangeFeedCopy:
     def __init__(self, machine: StateMachine) -> None:
         self.machine = machine
         self._keys = _stored(machine)
-        """By record key: revision and value."""
+        """The revision and the value of each key, by its record key."""
         self._index = machine.applied_index
         self._problem = ""
         machine.subscribe(self._take)
@@ -49,7 +49,8 @@ class ChangeFeedCopy:
 def _stored(machine: StateMachine) -> dict[bytes, tuple[int, bytes]]:
     keys = {}
     for key, record in machine._keys.records.scan(TABLE_DATA, table_end(TABLE_DATA)):
-        if key.startswith(data_prefix(MEMBERS)):  # They follow from the keys, and are not told.
+        # A lease's member records are derived from the keys, and have no notifications.
+        if key.startswith(data_prefix(MEMBERS)):
             continue
         entry = decode_record(key, record)
         keys[key] = entry.mod_revision, entry.value

@@ -32,7 +32,7 @@ def not_converged(world: World) -> list[str]:
         if node.server is None:
             problems.append(f"node {node.node} is not up at the end")
         if engine is None:
-            continue  # not taken in yet
+            continue  # It has not joined yet.
         by_epoch[engine.metadata.epoch] = engine.metadata
         for replica_id, absent in engine.lifecycle.absent.items():
             problems.append(f"replica {replica_id} is absent at the end: {absent.reason}")
@@ -45,7 +45,9 @@ def not_converged(world: World) -> list[str]:
                 problems.append(f"replica {replica.replica_id} has no state at the end")
             else:
                 states.setdefault(replica.shard, set()).add((replica.machine.applied_index, replica.machine.state_hash))
-    problems += [f"shard {shard} is not level at the end: {found}" for shard, found in states.items() if len(found) > 1]
+    problems += [
+        f"shard {shard} has unequal replicas at the end: {found}" for shard, found in states.items() if len(found) > 1
+    ]
     if len(by_epoch) > 1:
         problems.append(f"the nodes know different epochs at the end: {sorted(by_epoch)}")
     if not by_epoch:

@@ -40,12 +40,12 @@ def entry_survives(disk: SimulatedDisk, wal: Wal, replica: ReplicaId, index: Ind
     segment = log._find_segment(log.segment_of(index))
     start = log._offsets[place]
     if segment.path in disk.damaged and position_of(segment.number, start) <= wal.durable()[0]:
-        return True  # The node has done its part.
+        return True  # The node had synced the entry before the disk damaged it.
     if disk.survives(segment.path, start - HEAD_BYTES, start + log._lengths[place]):
         return True
     if not wal.stats.moved_bytes:
         return False
-    # It may just have been written again, and still lie at its old place.
+    # The entry may have just been rewritten to a newer segment, and still be durable in the old one.
     try:
         left = Wal.open(disk.survivor(), LOG, WAL, (wal._tail.cluster, wal._node), create=False, fatal=_fatal)
     except (Corruption, UnsupportedVersion):

@@ -21,7 +21,7 @@ class Event:
     """`put` or `get`."""
     key: bytes
     value: bytes | None
-    """What was written, or what was read (None: absent)."""
+    """The value that was written or read. None means that the key was absent."""
     start_ns: int
     end_ns: int | None = None
     status: str = "unknown"
@@ -54,7 +54,9 @@ def violations(history: History) -> list[str]:
 
 
 def _real_time(events: list[Event]) -> list[str]:
-    """If A ended before B began, A's revision is at most B's; less, where B is a write."""
+    """Returns the violations of real-time order: if A ended before B began, A's revision is at most B's, and less if B
+    is a write.
+    """
     found = []
     by_end = sorted(events, key=lambda event: event.end_ns or 0)
     by_start = sorted(events, key=lambda event: event.start_ns)
@@ -73,7 +75,7 @@ def _real_time(events: list[Event]) -> list[str]:
 
 
 def _reads(events: list[Event], history: History) -> list[str]:
-    """Each read at revision r returns the write of its key with the greatest revision at most r."""
+    """Returns the violations of the rule that a read at revision r returns its key's latest write at or before r."""
     found = []
     order: dict[bytes, dict[int, bytes]] = {}
     seen: dict[int, Event] = {}

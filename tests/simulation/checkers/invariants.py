@@ -3,11 +3,11 @@
     look        after each event, at the replicas that it changed
     promised    at each vote, request for votes and acknowledgement, before it is sent
     after_end   after a crash: is everything that was promised on the disk? Do all logs match?
-    compare     every `COMPARE_EVENTS` events: all logs entry by entry, all memory limits, and one node's disk in rotation
+    compare     every `COMPARE_EVENTS` events: all logs entry by entry, all memory limits, and one node's disk in turn
 
 A *promise* is a vote or an acknowledgement. The checker keeps its own record of everything that was ever committed: per
-shard and index, the entry's term and the term of the leader that committed it. A node's *platter* is what a power cut
-at this moment would leave of its disk (`SimulatedDisk.survivor`).
+shard and index, the entry's term and the term of the leader that committed it. A node's *durable storage* is what a
+power cut at this moment would leave of its disk (`SimulatedDisk.survivor`).
 
 Caveat: `look` compares only the terms of entries. Equal terms with different bytes are found by `compare` and by the
 state hashes.
@@ -52,7 +52,9 @@ if TYPE_CHECKING:
 
 COMPARE_EVENTS = 2_000
 TERMS_REMEMBERED = 4
-"""Acknowledgements are kept for so many terms of each replica: older ones were repeated in newer terms, or are void."""
+"""The number of terms for which a replica's acknowledgements are kept. Older ones were repeated in newer terms, or are
+void.
+"""
 
 
 @dataclass(slots=True)
@@ -77,7 +79,7 @@ class _Promises:
     vote: int = 0
     """The candidate that the replica voted for in `term`."""
     acknowledged: dict[int, int] = field(default_factory=dict)
-    """Term of the acknowledgement -> index: it holds what the leader of that term had up to there."""
+    """For each term, the index up to which the replica has acknowledged the log of that term's leader."""
 
 
 @dataclass(slots=True)
@@ -85,7 +87,7 @@ class _CommittedLog:
     """The checker's record of everything that was ever committed in one shard."""
 
     terms: dict[int, tuple[int, int]] = field(default_factory=dict)
-    """Index -> term of the entry, term in which it was committed."""
+    """For each index, the entry's term and the term in which it was committed."""
     top: int = 0
     acknowledged: int = 0
     """The highest index that was acknowledged to a client."""
@@ -93,7 +95,7 @@ class _CommittedLog:
     """The simulated time and the index of each acknowledgement that raised `acknowledged`, in ascending order."""
     leaders: dict[int, int] = field(default_factory=dict)
     states: dict[int, tuple[int, ...]] = field(default_factory=dict)
-    """Applied index -> what identifies the state there."""
+    """For each applied index, the hash, revision, time and session count of the state there."""
 
 
 class InvariantChecker:
@@ -111,14 +113,14 @@ class InvariantChecker:
         """
         self._promises: dict[ReplicaId, _Promises] = {}
         self._votes: dict[tuple[ReplicaId, int], int] = {}
-        """Every vote that ever left: (voter, term) -> candidate."""
+        """The candidate of every vote that was ever sent, by voter and term."""
         self._wals: dict[int, Wal] = {}
         """The log of each node's present or last process."""
         self._left: dict[int, Wal] = {}
         """The logs of the nodes that are down, as recovered from their disks."""
         self.changes: dict[tuple[ShardId, int], list[Change]] = {}
         """What each revision of each shard changed in the default namespace."""
-        self._pictures: dict[ReplicaId, ChangeFeedCopy] = {}
+        self._mirrors: dict[ReplicaId, ChangeFeedCopy] = {}
         self._looks = 0
         self._turn = 0
         """The node whose disk the next `compare` recovers while the node runs."""
@@ -233,9 +235,9 @@ class InvariantChecker:
             engine = node.engine
             assert engine is not None, "it has replicas"
             self._wals[node.node] = engine.wal
-        picture = self._pictures.get(replica.replica_id)
-        if replica.machine is not None and (picture is None or picture.machine is not replica.machine):
-            self._pictures[replica.replica_id] = ChangeFeedCopy(replica.machine)
+        mirror = self._mirrors.get(replica.replica_id)
+        if replica.machine is not None and (mirror is None or mirror.machine is not replica.machine):
+            self._mirrors[replica.replica_id] = ChangeFeedCopy(replica.machine)
             replica.machine.subscribe(partial(self._on_changes, replica.shard))
         if raft.term < seen.term or log.commit < seen.commit:
             self._fail("going back", replica, f"term {seen.term} -> {raft.term}, commit {seen.commit} -> {log.commit}")
@@ -361,8 +363,8 @@ class InvariantChecker:
                 self._fail(
                     "durable on a quorum",
                     replica,
-                    f"entry {commit} is committed in term {raft.term}; of the voters {half} only {durable} have it on "
-                    "their platters",
+                    f"entry {commit} is committed in term {raft.term}; of the voters {half} only {durable} have it in "
+                    "durable storage",
                 )
 
     # --- Promises -----------------------------------------------------------------------------------------------------
@@ -370,7 +372,7 @@ class InvariantChecker:
     def promised(self, node: SimulatedNode, message: Message) -> None:
         """Records a vote or acknowledgement that is about to be sent, and checks that it is durable."""
         if node.impostor:
-            return  # It says so on another's behalf, and nobody hears it.
+            return  # An impostor sends in another node's name, and no node admits it.
         if isinstance(message, AppendEntriesReply):
             if not message.rejected:
                 self._acknowledged(node, message)
@@ -391,7 +393,7 @@ class InvariantChecker:
         if not entry_survives(node.disk, engine.wal, message.from_, message.index):
             self._world.fail(
                 "promise before fsync",
-                f"replica {message.from_} on node {node.node} acknowledges {message.index}, which is not on its platter",
+                f"replica {message.from_} on node {node.node} acknowledges {message.index}, which is not durable",
             )
 
     def _voted(self, node: SimulatedNode, voter: ReplicaId, term: Term, candidate: ReplicaId) -> None:
@@ -410,9 +412,7 @@ class InvariantChecker:
                 raise
             return  # It would not start again.
         if kept.term < term or (kept.term == term and kept.vote != candidate):
-            self._world.fail(
-                "promise before fsync", f"{voter} votes for {candidate} in term {term}; on its platter is {kept}"
-            )
+            self._world.fail("promise before fsync", f"{voter} votes for {candidate} in term {term}; durable is {kept}")
 
     def _floor(self, replica: ReplicaId, committed: _CommittedLog) -> int:
         """Returns the last committed index that the replica must have, because it acknowledged it."""
@@ -426,8 +426,12 @@ class InvariantChecker:
         return floor
 
     def _survives(self, replica: ReplicaId, index: Index, term: int) -> bool:
-        """Whether the replica, wherever it is, has the entry of this term on its platter; or had, before its disk was damaged.
-        Then it votes for nobody who lacks what it acknowledged (`_check_kept`), or its node answers no more."""
+        """Returns whether the replica has the entry of this term in durable storage, or had it before its disk was
+        damaged.
+
+        After such damage, the replica votes for no candidate that lacks what it acknowledged (see `_check_kept`), or
+        its node does not start again.
+        """
         acknowledged = self._promises.get(replica, _Promises()).acknowledged.get(term, 0) >= index
         for node in self._world.nodes.values():
             engine, wal = node.engine, self.wal_of(node)
@@ -493,9 +497,9 @@ class InvariantChecker:
                     f"{replica} acknowledged {floor}; its log ends at {log.last_index()}, its floor is {wal.floor(replica)}",
                 )
             if wal.floor(replica) is not None and not node.disk.damaged:
-                self._world.fail("corruption", f"{replica} is in limbo, and nobody has damaged node {node.node}")
+                self._world.fail("corruption", f"{replica} has a vote floor, and nobody has damaged node {node.node}")
 
-    # --- Now and then -------------------------------------------------------------------------------------------------
+    # --- Periodic checks ----------------------------------------------------------------------------------------------
 
     def compare(self) -> None:
         """Checks that all logs match, including those of nodes that are down, and that no node exceeds a memory
@@ -517,7 +521,7 @@ class InvariantChecker:
                 for excess in over_limits(engine):
                     self._world.fail("bounded memory", f"node {node.node}: {excess}")
                 for replica in engine.replicas.values():
-                    self._compare_picture(replica)
+                    self._compare_mirror(replica)
         for shard, logs in shards.items():
             for place, one in enumerate(logs):
                 for other in logs[place + 1 :]:
@@ -527,10 +531,10 @@ class InvariantChecker:
                             f"the logs of {one.replica} and {other.replica} of shard {shard} part and meet",
                         )
 
-    def _compare_picture(self, replica: Replica) -> None:
-        picture = self._pictures.get(replica.replica_id)
-        if picture is not None and picture.machine is replica.machine and not replica.stopped:
-            problem = picture.problem()
+    def _compare_mirror(self, replica: Replica) -> None:
+        mirror = self._mirrors.get(replica.replica_id)
+        if mirror is not None and mirror.machine is replica.machine and not replica.stopped:
+            problem = mirror.problem()
             if problem:
                 self._fail("changes", replica, problem)
 
@@ -552,12 +556,14 @@ class InvariantChecker:
 
 
 def _covers(vote_floor: tuple[Term, Index] | None, committed: _CommittedLog, index: int) -> bool:
-    """Whether a replica with this floor votes only for logs that have the committed entry."""
+    """Returns whether a replica with this vote floor votes only for logs that have the committed entry at `index`."""
     return vote_floor is not None and vote_floor >= (committed.terms.get(index, (0, 0))[0], index)
 
 
 def _match(one: ReplicaLog, other: ReplicaLog) -> bool:
-    """Raft §5.3, Log Matching: where two logs have an entry of one term at one index, they agree on all before it."""
+    """Returns whether two logs obey Log Matching (Raft §5.3): if they have the same term at an index, they agree on all
+    entries up to it.
+    """
     lo = int(max(one.start_index, other.start_index))
     hi = int(min(one.last_index(), other.last_index()))
     mine, others = one._terms, other._terms
@@ -570,7 +576,9 @@ def _match(one: ReplicaLog, other: ReplicaLog) -> bool:
 
 
 def _overlap(one: Configuration, other: Configuration) -> bool:
-    """Whether any majority of one meets any majority of the other; for each pair of their halves, one must."""
+    """Returns whether every quorum of one configuration intersects every quorum of the other. One pair of their halves
+    that guarantees it is enough.
+    """
     if not one.voters or not other.voters:
         return True
 

@@ -12,8 +12,9 @@ SLACK_BYTES = 64 << 10
 largest entry here.
 """
 SEGMENTS_SPARE = 256
-"""Segments that a log may have beside what its shards hold: it is tidied up once a second, and in some seconds clients
-write no more than this. A log that is never collected exceeds it in a few more."""
+"""The number of segments that a log may have beyond what its shards need. Unneeded segments are deleted once a second,
+and clients write less than this in a few seconds. A log that is never collected soon exceeds it.
+"""
 
 
 def over_limits(engine: Engine) -> list[str]:
@@ -26,12 +27,13 @@ def over_limits(engine: Engine) -> list[str]:
 
     hold("requests in flight", len(engine.pending), settings.in_flight_requests_max)
     if len(engine.log._batch) > READIES_HELD_MAX:
-        # What must be synced may not be dropped, and is kept beyond it; there is no more of it than of promises.
+        # A `Ready` that must be synced is never dropped, so those may exceed the limit. They are counted apart.
         promises = sum(not ready.must_sync for _, ready in engine.log._batch)
         hold("promises held", promises, READIES_HELD_MAX)
         hold("readies held that must be synced", len(engine.log._batch) - promises, READIES_HELD_MAX)
     hold("recent entries of all logs", engine.wal.cache.bytes_held, WAL.cache_bytes_max)
-    # What calls for a checkpoint, four times: while one is being made as much again may come in, and twice that while the node rests.
+    # Allow four times the bytes that trigger a checkpoint: as much again may arrive while one is written, and twice
+    # that in the pause after it.
     held = len(engine.replicas) * 4 * (settings.log_bytes_per_checkpoint + settings.trailing_log_bytes)
     hold("log", engine.wal.log_bytes, held + WAL.pinned_bytes_max + SEGMENTS_SPARE * WAL.segment_bytes)
     hold("snapshots on their way out", len(engine.snapshots._sending), settings.snapshots_out_max)

@@ -69,7 +69,7 @@ def choose_core(world: World) -> frozenset[NodeId]:
         return frozenset(able)
     out = draw.sample(able, draw.randint(1, max(1, (len(able) - 1) // 2)))
     if world.plan.flips_node and world.plan.flips_node not in out:
-        # Its state may be waiting for a snapshot; it is not what a group should depend on.
+        # The node with flipped bits may be waiting for a snapshot, so no group should depend on it.
         out = [NodeId(world.plan.flips_node)]
     if world.plan.planner:
         out = [node for node in able if world.nodes[node].lost_ns]
@@ -99,10 +99,10 @@ def _keeps_majority(half: tuple[int, ...], core: frozenset[NodeId], world: World
 
 
 def _somebody_can_win(shard: ShardId, core: frozenset[NodeId], world: World) -> bool:
-    """Raft §5.4.1: whether a replica in the core finds its majorities there among those whose logs are no newer.
+    """Returns whether a replica on the `core` nodes can win an election with only their votes (Raft §5.4.1).
 
-    Majorities alone do not make sure of it: where a learner has the newest log, those who know it as a voter need its vote,
-    which it denies them, and it does not know itself that it is one. Only who is left out can help.
+    A majority alone does not ensure that. A learner may have the newest log without knowing that it was promoted. Then
+    the others need its vote and do not get it, and it does not campaign itself.
     """
     inside = {replica for node in core for replica in world.replicas_of(world.nodes[node])}
     known = {replica: found for replica, found in world.checker.last_known_logs(shard).items() if replica in inside}
@@ -169,7 +169,7 @@ class Probe:
         raise AssertionError(f"no key lies in shard {self.shard}")
 
     def deliver(self, replies: list[Reply]) -> None:
-        # Of several attempts, perhaps, which all have this one sink.
+        # All attempts share this sink, so the replies may belong to several.
         for reply in replies:
             if isinstance(reply.result, Overloaded):
                 # It shared an entry with others' values, which did not fit. Clients try again soon; so must the probe.

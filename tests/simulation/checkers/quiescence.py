@@ -23,26 +23,28 @@ class QuiescenceChecker:
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._forsaken_ticks: dict[Replica, int] = {}
+        self._cut_off_ticks: dict[Replica, int] = {}
 
     def check(self, engine: Engine) -> None:
         """Counts how long each quiesced replica has been cut off, and fails the run if that is too long. Call it before
         each tick.
         """
         world, settings = self._world, engine.settings
-        before, self._forsaken_ticks = self._forsaken_ticks, {}
+        before, self._cut_off_ticks = self._cut_off_ticks, {}
         for replica in engine.replicas.values():
             if not replica.is_quiesced:
                 continue
-            world.checker.count("ticks slept by leaders" if replica.is_leader else "ticks slept by followers")
-            if self._is_forsaken(engine, replica):
-                ticks = self._forsaken_ticks[replica] = before.get(replica, 0) + 1
+            world.checker.count("quiesced ticks of leaders" if replica.is_leader else "quiesced ticks of followers")
+            if self._is_cut_off(engine, replica):
+                ticks = self._cut_off_ticks[replica] = before.get(replica, 0) + 1
                 slow_ms = max((fault.number for fault in world.plan.faults if fault.kind == "slow link"), default=0)
                 on_its_way_ticks = 2 * (world.plan.delay_ms_max + slow_ms) * MS // settings.tick_ns + 2
                 if ticks > settings.election_timeout_ticks + on_its_way_ticks:
-                    world.fail("overslept", f"replica {replica.replica_id} of shard {replica.shard}, for {ticks} ticks")
+                    world.fail(
+                        "quiesced too long", f"replica {replica.replica_id} of shard {replica.shard}, for {ticks} ticks"
+                    )
 
-    def _is_forsaken(self, engine: Engine, replica: Replica) -> bool:
+    def _is_cut_off(self, engine: Engine, replica: Replica) -> bool:
         world, raft = self._world, replica.raft
         found = [
             node.engine.local(replica.shard)

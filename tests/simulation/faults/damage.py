@@ -15,7 +15,7 @@ from random import Random
 from tests.framework.fakes.disk import PAGE_BYTES, SECTOR_BYTES, SimulatedDisk, Written
 
 Files = dict[str, bytes | None]
-"""Path -> new content; None: the file is gone."""
+"""The new content of each damaged file, by path. None means that the file is deleted."""
 
 
 @dataclass(slots=True)

@@ -1,17 +1,18 @@
-"""How much damage a world's disks may do. Damage is drawn blindly (`damage.py`), and done only if the plan's budget allows it.
+"""Limits how much damage a world's disks may do. Damage is drawn at random (`damage.py`), and is done only if the
+plan's budget allows it.
 
-    "minority"    anything, on one node. The next node's turn comes when this one is whole again
-    "scattered"   the logs of all nodes at once, if each entry that is hit has a sound copy on another node, and it is known where
-                  the logs ended: a sound batch follows, and the hard state has been saved since
-    "beyond"      anything, anywhere
+    "minority"    any damage, on one node. Another node is damaged only after this one is fully repaired
+    "scattered"   the logs of all nodes at once, if each damaged entry has an intact copy on another node, and the
+                  end of each log is known: an intact batch follows, and the hard state has been saved since
+    "beyond"      any damage, on any nodes
 
-Within the first two, a node keeps one current copy of its hard state. Then nothing may be lost, and everything must heal without an
-operator. Beyond them shards may stop and nodes may refuse to start, but no answer may be wrong.
+Within the first two, a node keeps one current copy of its hard state. Then nothing may be lost, and everything must
+heal without an operator. Beyond them, shards may stop and nodes may refuse to start, but no reply may be wrong.
 
-All three need a **witness**: something on the same disk says that the log was synced past the place where the damage begins, and
-the hard state does not go back to an older one. A single flipped bit needs no such proof, because no power cut leaves one: the rest of its
-batch is the witness. Damage without a witness leaves a disk that an honest power cut could have left, so
-no recovery can tell. The budget "unwitnessed" allows only that, to show that it does harm.
+All three need a **witness**: something on the same disk says that the log was synced past the place where the damage
+begins, and the hard state does not go back to an older one. A single flipped bit needs no such proof, because no power
+cut leaves one: the rest of its batch is the witness. Damage without a witness leaves a disk that a power cut could have
+left too, so no recovery can detect it. The budget "unwitnessed" allows only such damage, to show that it does harm.
 
 Rule of this file: it judges by the bytes before and after, never by what the product's recovery makes of the damage.
 """
@@ -112,7 +113,7 @@ class DamageBudget:
         self._world.checker.count("damage while it runs" if node.server is not None else "damage while it is down")
         current = node.engine.wal._tail.current if node.engine is not None else None
         if current is not None and not node.disk.exists(current.path):
-            # Else all that it writes from now on would be lost as well, which no budget has allowed.
+            # Otherwise all its further writes would be lost too, which no budget allows.
             node.end("its open segment is gone", "kill", 1)
 
     def _may_suffer(self, node: SimulatedNode, target: str) -> bool:
@@ -216,7 +217,7 @@ def _batches(disk: SimulatedDisk, node: NodeId) -> list[_Batch]:
 
 
 def _is_one_flipped_bit(disk: SimulatedDisk, files: Files, lost: list[_Batch]) -> bool:
-    """Whether the damage changes one bit of one batch that is on the platter, and leaves no new sector of zeros."""
+    """Returns whether the damage changes one bit of one durable batch, and leaves no new sector of zeros."""
     if len(files) != 1 or len(lost) != 1 or not disk.survives(lost[0].path, lost[0].header.offset, lost[0].header.end):
         return False
     before, after = disk.content(lost[0].path), files[lost[0].path] or b""

@@ -67,7 +67,7 @@ def _do(world: World, fault: Fault) -> None:
     else:
         leader = None
     if world.plan.one_at_a_time and fault.for_ms:
-        # A leader goes although somebody else is away, who is soon back: leaders are what elections are about.
+        # A fault may hit a leader while another node is briefly out, because faults of leaders cause the elections.
         if world.now_ns < (world.outage_until_ns if leader is None else world.leader_back_ns):
             return
         world.outage_until_ns = world.now_ns + (fault.for_ms + RECOVERY_MS) * MS
@@ -77,7 +77,7 @@ def _do(world: World, fault: Fault) -> None:
         for later_ms in range(0, fault.for_ms + 1_500, VISIT_MS):
             world.after(later_ms * MS, partial(_visit, world, leader), kind=EventKind.CLIENT)
         if fault.kind == "isolate":
-            # Somebody wants its place at once, and must not get it while it may rely on the others.
+            # Another node campaigns at once. It must not win while the old leader's lease may still hold.
             heir = world.nodes[
                 [other for other in world.nodes if other != leader][fault.number % (len(world.nodes) - 1)]
             ]
@@ -130,7 +130,7 @@ def _clone(node: SimulatedNode, fault: Fault) -> None:
     """
     world = node.world
     if node.copy is None or not all_know_better(node.copy, node):
-        return  # Who knows no better may take it for the node: docs/operating/data-directories.md.
+        return  # A peer that has seen no later state may accept the copy: docs/operating/data-directories.md.
     world.checker.count("copies started")
     impostor = SimulatedNode(world, node.node)
     impostor.impostor, impostor.disk = True, node.copy.survivor()
@@ -193,7 +193,7 @@ def _do_to(node: SimulatedNode, fault: Fault) -> None:
             until = world.now_ns + fault.for_ms * MS
             node.disk_slow_until = max(node.disk_slow_until, until)
             if world.settings.sync_inline_below_ns >= 0:
-                # It syncs on the loop, which therefore stands still.
+                # The node syncs on its event loop, so a slow disk pauses the loop.
                 node.paused_until = max(node.paused_until, until)
         case "pause":
             node.paused_until = max(node.paused_until, world.now_ns + fault.for_ms * MS)
@@ -281,7 +281,7 @@ def _flip_in_log(node: SimulatedNode, number: int) -> None:
     offset = proven & ((1 << OFFSET_BITS) - 1)
     if segment is None or offset <= SEGMENT_HEADER_BYTES:
         return
-    # Every other time what was written last: only the batch behind it knows that it was synced.
+    # Half of the flips hit the newest synced bytes, for which only the following batch proves the sync.
     first = max(0, offset - FRESH_BYTES) if number & 1 else 0
     place = first * 8 + number % ((offset - first) * 8)
     node.disk.flip_bit(segment.path, place // 8, place % 8)

@@ -24,20 +24,24 @@ from raftcache.shard.settings import MS, EngineSettings
 from tests.simulation.faults.damage import DAMAGE
 
 SAFETY_MS = 8_000
-"""Simulated time under faults."""
+"""The simulated duration of the safety phase, in which faults are injected."""
 ENDS = ("kill", "cut", "torn")
-"""How a node ends: kill -9 (nothing is lost), a power cut (all that was not synced), one that tears (a random part)."""
+"""The ways in which a node's process ends: kill -9 loses nothing, a power cut loses all unsynced data, and a torn one
+loses a random part of it.
+"""
 PROMISES = ("VoteReply", "AppendEntriesReply", "RequestVote", "AppendEntries", "InstallSnapshot", "TimeoutNow")
-"""Messages after which a node may be made to end at once."""
+"""The kinds of messages right after which a fault may crash the sender."""
 BUDGETS = ("minority", "scattered", "beyond")
 FIRST_LEASED_SEED = 1_798_236_000
-"""Earlier seeds keep their plans: tests name some."""
+"""The lowest seed that may draw a plan for lease reads. Tests name lower seeds, whose plans must not change."""
 FIRST_DAMAGED_SEED = 1060
-"""Lower seeds have no budget for damage: tests name them for other faults."""
+"""The lowest seed that may draw a budget for disk damage. Tests name lower seeds for their other faults."""
 
 
 class Extremes(random.Random):
-    """A source of random numbers that prefers the ends of a range: rare choices become usual, and stay legal."""
+    """A source of random numbers whose `randint` prefers the ends of its range, so that rare but legal choices become
+    common.
+    """
 
     def randint(self, a: int, b: int) -> int:
         luck = self.random()
@@ -46,14 +50,14 @@ class Extremes(random.Random):
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """One thing that goes wrong, at one moment."""
+    """One fault of a plan: its time, its kind, and the nodes that it hits."""
 
     at_ms: int
     kind: str
     node: int = 0
-    """The node concerned; 0: all of them, or none in particular."""
+    """The node that the fault hits. 0 means all nodes, or none in particular."""
     to: int = 0
-    """The other node, where there are two."""
+    """The other node, for a fault of a link."""
     for_ms: int = 0
     how: str = ""
     number: int = 0
@@ -90,37 +94,40 @@ class Plan:
     duplicate: float
     delay_ms_max: int
     reorder: bool
-    """Messages overtake each other, as they never do on one connection."""
+    """Whether messages may overtake each other, which they never do on a real connection."""
     sync_ms_max: int
-    """A sync in its thread takes up to this long."""
+    """The longest time that a sync in a thread takes."""
     turn_us_max: int
-    """How late a node's loop may be with what was asked for "soon"; 0: never."""
+    """The longest delay of a callback that a node schedules with `call_soon`."""
     slow_node_ticks: int
     """Per cent by which the first node's ticks are longer than they should be."""
     operate_every_ms: int
-    """How often the operator does something; 0: there is none."""
+    """The longest pause between two actions of the operator. 0 means that there is no operator."""
     cancels: float
     """The share of the changes in progress that the operator cancels when it meets them."""
     degraded: str
-    """What is wrong with the first node for good, while others fail and while they heal: "slow disk", "full disk", "hanging disk"
-    (it does not answer once the others have healed) or ""."""
+    """A permanent fault of the first node: "slow disk", "full disk", "hanging disk" (it stops responding once the
+    others have healed), or "" for none.
+    """
     restless: bool
     """Whether clients go on after everything has healed, so that lagging replicas must catch up under load."""
     clients: int
     client_timeout_ms: int
     """How long a client waits for a reply before it goes on through another node."""
     faithful: bool
-    """Clients stay with a node as long as it answers, deposed or not; else each operation goes through any."""
+    """Whether a client stays with one node as long as its operations succeed. If not, each operation goes through a
+    random node.
+    """
     counters: int
     pipelines: int
-    """Clients with several commands in flight under a session."""
+    """The number of clients with several commands in flight under a session."""
     pipeline_window: int
     pause_ms_max: int
     """The longest pause between two operations of a client."""
     reads: float
-    """Share of reads among what the clients do."""
+    """The share of reads among the clients' operations."""
     value_bytes_max: int
-    """Values have up to this many bytes more than they need: what is torn must be longer than a sector."""
+    """The most padding in a value. A write must be longer than a sector to be torn."""
     extremes: bool
     left_out: str
     """What becomes of the minority that is not healed in the liveness phase: it stays "down", "cut" off, or is "none"."""
@@ -129,18 +136,20 @@ class Plan:
     something.
     """
     flips_node: int
-    """The node whose files bits flip in; 0: none. At most one, so that the others hold what it loses."""
+    """The one node in whose files bits flip, or 0. The other nodes keep what it loses."""
     settings: EngineSettings
     clones: bool = False
-    """A node's directory is copied, and a process started on the copy: beside the node, or in its place."""
+    """Whether a node's data directory is copied, and a process is started on the copy, beside the node or in its
+    place.
+    """
     read_leases: bool = False
-    """Leaders answer reads by their lease."""
+    """Whether leaders serve reads under a leader lease."""
     clock_drift_percent: int = 0
     """How much faster or slower than the world's some nodes' clocks run."""
     births_ms: tuple[int, ...] = ()
-    """When new shards are added."""
+    """The times at which new shards are added."""
     features: tuple[str, ...] | None = None
-    """Names in `features.FEATURES`; None: the seed decides."""
+    """The feature workloads to run, as names in `features.FEATURES`. None lets the seed decide."""
     budget: str = ""
     """How much damage disks may do: see `damage_budget.py`."""
     planner: bool = False
@@ -163,7 +172,7 @@ class Plan:
         return Locality(zone="abc"[host % self.zones], host=f"h{host}") if self.planner else Locality()
 
     def may_refuse(self) -> bool:
-        """Whether a node may find damage with which it does not start."""
+        """Returns whether the damage may be so bad that a node rightly refuses to start."""
         return self.budget == "beyond"
 
     def only(self, chosen: list[int]) -> Plan:
@@ -189,7 +198,9 @@ class _Script:
 
 
 def draw_plan(seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = None, planner: bool = False) -> Plan:
-    """The plan of a seed. Unless a `budget` is given, a third of the seeds draw one, a fifth the planner, and a tenth are `leased`."""
+    """Returns the plan of a seed. Unless `budget` or `planner` is given, about a third of the seeds draw disk damage, a
+    fifth the balancer, and a tenth lease reads.
+    """
     if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 0:
         return leased(seed, safety_ms)
     if budget is None and not planner and seed >= FIRST_DAMAGED_SEED:
@@ -234,7 +245,8 @@ def with_quiescing(plan: Plan) -> Plan:
     groups.
     """
     draw = random.Random(f"sleepy {plan.seed}")
-    # Between dense faults nobody falls asleep. Damage and copies keep theirs, which depend on each other.
+    # No group quiesces between frequent faults, so drop most. Plans with damage or copies keep all, because those
+    # depend on each other.
     faults = [
         fault
         for fault in plan.faults
@@ -341,7 +353,7 @@ def _with_damage(plan: Plan, budget: str) -> Plan:
 def _draw_plan(seed: int, safety_ms: int) -> Plan:
     draw = random.Random(f"plan {seed}")
     more = random.Random(f"more {seed}")
-    """For what came later: what `draw` makes of a seed stays."""
+    """A second source for choices that were added later, so that those of `draw` stay the same for a seed."""
     operated = draw.random() < 0.6
     spares = draw.choice([1, 2]) if operated else 0
     nodes = more.choice([3, 3, 3, 5, 7])
@@ -387,7 +399,7 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
         plan = replace(plan, settings=settings, left_out=left_out)
     faults = list(_faults(plan, draw))
     if plan.operate_every_ms:
-        # Answers of learners must not count: for a while the leader hears nobody else.
+        # Responses of learners must not count: for a while, the leader hears only a learner.
         script = _Script(more, plan.safety_ms, faults)
         script.every(
             more.choice([500, 1_500]), lambda t: Fault(t, "alone with learner", for_ms=more.choice([3_000, 4_500]))
@@ -396,7 +408,7 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
     if not operated and clones.random() < 0.5:
         plan = replace(plan, clones=True)
         for at_ms in range(500, plan.safety_ms - 3_000, 2_500):
-            # One start between the copy and its use: the number of starts tells nothing then.
+            # The node restarts once between the copy and its use, so that counting starts cannot reveal the copy.
             node = clones.randint(1, nodes)
             faults += [
                 Fault(at_ms, "copy", node),
@@ -413,7 +425,7 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
         clock_drift_percent=leases.choice([0, CLOCK_DRIFT_PERCENT_MAX // 2]),
     )
     if plan.read_leases:
-        # A lease is tried where its leader is cut off and does not know whether it was replaced.
+        # A lease matters when its leader is cut off and does not know whether it was replaced.
         script = _Script(leases, plan.safety_ms, faults)
         script.every(1_500, lambda t: Fault(t, "isolate leader", for_ms=1_500, number=leases.getrandbits(8)))
     return replace(plan, faults=tuple(sorted(faults, key=lambda fault: (fault.at_ms, str(fault)))))
@@ -421,7 +433,7 @@ def _draw_plan(seed: int, safety_ms: int) -> Plan:
 
 def _settings(draw: random.Random, *, slow: bool) -> EngineSettings:
     leader_timeout_ns = draw.choice([300, 1_000]) * MS
-    # A timeout that no round trip keeps within elects nobody: the operator's mistake, and a seed without commands.
+    # An election timeout below the round-trip time elects no leader, and the seed would test nothing.
     election_timeout_ticks = 10 if slow else draw.choice([5, 5, 10])
     return EngineSettings(
         leader_timeout_ns=leader_timeout_ns,
@@ -461,7 +473,7 @@ def _faults(plan: Plan, draw: random.Random) -> tuple[Fault, ...]:
         return a, b
 
     calm = draw.choice([0.5, 0.7, 0.85])
-    """Of the kinds of fault, how many are off in this seed: a cluster that never gets anything done proves little."""
+    """The share of the kinds of fault that are off in this seed. A cluster that makes no progress proves little."""
 
     def rate(*means_ms: int) -> int:
         return 0 if draw.random() < calm else draw.choice(means_ms)
@@ -508,7 +520,7 @@ def _faults(plan: Plan, draw: random.Random) -> tuple[Fault, ...]:
             lambda t: Fault(t, "flip", plan.flips_node, how=draw.choice(what), number=draw.getrandbits(30)),
         )
         if draw.random() < 0.9:
-            # Damage to the log ends the node for good where it is found, and that is where the log is read again.
+            # Damage to the log is found when the log is read again, so a crash follows it.
             at_ms = draw.randrange(plan.safety_ms // 2, plan.safety_ms - 1_000)
             script.faults += [
                 Fault(at_ms, "flip", plan.flips_node, how="log", number=draw.getrandbits(30)),
@@ -521,7 +533,7 @@ def _faults(plan: Plan, draw: random.Random) -> tuple[Fault, ...]:
     script.every(
         rate(2_000), lambda t: linked(t, "slow link", draw.choice([300, 2_000]), number=draw.choice([50, 500, 2_000]))
     )
-    # Whoever leads: what happens to leaders tells more than what happens to others.
+    # Leaders, whose faults reveal more than those of other replicas.
     script.every(
         rate(1_000, 3_000),
         lambda t: Fault(t, "isolate leader", for_ms=draw.choice([700, 1_500, 3_000]), number=draw.getrandbits(8)),
@@ -533,7 +545,7 @@ def _faults(plan: Plan, draw: random.Random) -> tuple[Fault, ...]:
             "pause leader",
             # Long enough for another to be elected and to commit; seldom enough that there is another.
             for_ms=draw.choice([1_500, 3_000, 4_500, 4_500]),
-            # Cut off as well, it wakes up and does not hear that it was replaced.
+            # If it is cut off too, it resumes without hearing that it was replaced.
             how=draw.choice(["", "cut", "cut"]),
             number=draw.getrandbits(8),
         ),
@@ -543,7 +555,7 @@ def _faults(plan: Plan, draw: random.Random) -> tuple[Fault, ...]:
         lambda t: Fault(t, "crash leader", for_ms=down(), how=end(), number=draw.getrandbits(8)),
     )
     if plan.operate_every_ms:
-        # A change of membership that its leader alone has: the next one truncates it.
+        # A membership change that only its leader has, so that the next leader truncates it.
         script.every(
             draw.choice([0, 1_000, 2_000]),
             lambda t: Fault(t, "isolate on change", for_ms=draw.choice([2_000, 3_500])),

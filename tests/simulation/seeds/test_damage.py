@@ -13,7 +13,9 @@ from tests.simulation.zoo import BUGS, broken
 
 
 def passed(budget: str, seeds: range) -> set[str]:
-    """What has happened in these worlds."""
+    """Runs the seeds with this budget for damage, asserts that they pass, and returns the names of the events that
+    occurred.
+    """
     happened: set[str] = set()
     for seed in seeds:
         verdict = damaged(seed, budget)
@@ -27,27 +29,29 @@ def damaged(seed: int, budget: str | None) -> Verdict:
 
 
 def violates(invariant: str, budget: str | None, first_seed: int) -> bool:
-    """The first seed does, unless the product's events have changed since it was chosen."""
+    """Returns whether one of 100 seeds violates the invariant. `first_seed` does, unless the product has changed since
+    it was chosen.
+    """
     seeds = range(first_seed, first_seed + 100)
     return any(problem.kind == invariant for seed in seeds for problem in damaged(seed, budget).problems)
 
 
 @pytest.mark.parametrize(("budget", "seeds"), [("minority", range(29, 31)), ("scattered", range(76, 78))])
 def test_damage_within_the_budget_loses_nothing_and_heals(budget: str, seeds: range) -> None:
-    """No operator helps."""
+    """Logs that are damaged within the budget are repaired without an operator."""
     assert {"log_refilled", "log_repaired"} <= passed(budget, seeds)
 
 
 @pytest.mark.slow
 def test_damage_beyond_the_budget_stops_shards_and_no_answer_is_wrong() -> None:
-    """Clients go on asking."""
+    """Damage beyond the budget may stop a shard, but no client gets a wrong reply."""
     assert "worlds with a stopped shard" in passed("beyond", range(90, 92))
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("budget", BUDGETS)
 def test_each_budget_allows_every_kind_of_damage(budget: str) -> None:
-    """A budget that refused everything would prove nothing."""
+    """Every kind of damage occurs under every budget; a budget that refused everything would prove nothing."""
     kinds = {"damage while it runs", "damage while it is down", *(f"damage: {kind}" for kind in DAMAGE)}
     assert set() == kinds - passed(budget, range(100, 160))
 
@@ -74,13 +78,13 @@ def test_damage_without_a_witness_is_not_survived() -> None:
     ],
 )
 def test_a_broken_repair_is_caught(bug: str, invariant: str, first_seed: int) -> None:
-    """By the invariant that it breaks."""
+    """Each deliberate bug in log repair violates the expected invariant."""
     with broken(bug):
         assert violates(invariant, BUGS[bug].habitat, first_seed)
 
 
 def flips_after_kills(seed: int) -> Verdict:
-    """A short world in which one node is killed under load again and again, and each time a bit of its log flips."""
+    """Runs a short world in which one node is killed three times under load, and each time a bit of its log flips."""
     faults: list[Fault] = []
     for at_ms in range(3_000, 6_000, 1_000):
         faults += [
@@ -105,7 +109,7 @@ def test_a_flipped_bit_in_the_newest_batch_is_survived_only_if_it_is_told_from_a
 
 @pytest.mark.parametrize("kind", DAMAGE)
 def test_damage_reaches_durable_storage(kind: str) -> None:
-    """A power cut does not undo it."""
+    """Each kind of damage changes the file, and a power cut does not undo it."""
     draw = Random(kind)
     disk = SimulatedDisk(draw)
     disk.journals = True

@@ -9,7 +9,7 @@ from tests.simulation.zoo import broken
 
 @pytest.mark.slow
 def test_replicas_evict_alike_and_only_what_they_must() -> None:
-    """Leaders crash and pause, states are replaced, policy and limit change."""
+    """Eviction keeps its invariants while leaders crash, states are replaced, and the policy and the limit change."""
     verdicts = [run(seed, plan_with(seed, "evict")) for seed in (4, 5)]
     assert [] == [problem for verdict in verdicts for problem in verdict.problems]
     assert 20 < sum(verdict.tally.get("evictions applied", 0) for verdict in verdicts)
@@ -22,7 +22,7 @@ def test_replicas_evict_alike_and_only_what_they_must() -> None:
     [("rewritten_victim_evicted", "rewritten victim"), ("victims_chosen_at_apply", "state hashes")],
 )
 def test_broken_eviction_is_caught(bug: str, invariant: str) -> None:
-    """By the invariant that it breaks."""
+    """Each deliberate bug in eviction violates the expected invariant."""
     with broken(bug):
         found = next((each for seed in range(3, 30) for each in run(seed, plan_with(seed, "evict")).problems), None)
     assert found is not None, f"{bug} survived"

@@ -9,7 +9,7 @@ from tests.simulation.zoo import broken
 
 @pytest.mark.slow
 def test_nothing_expires_early_and_nothing_comes_back() -> None:
-    """Clocks are minutes apart, jump and drift; leaders crash and pause."""
+    """Expiry keeps its invariants while clocks jump and drift, and leaders crash and pause."""
     verdicts = [run(seed, plan_with(seed, "ttl")) for seed in range(1, 5)]
     assert [] == [problem for verdict in verdicts for problem in verdict.problems]
     assert 20 < sum(verdict.tally.get("expired keys missed", 0) for verdict in verdicts)
@@ -26,7 +26,7 @@ def test_nothing_expires_early_and_nothing_comes_back() -> None:
     ],
 )
 def test_broken_expiry_is_caught(bug: str, invariant: str) -> None:
-    """By the invariant that it breaks."""
+    """Each deliberate bug in expiry violates the expected invariant."""
     with broken(bug):
         found = next((each for seed in range(13, 50) for each in run(seed, plan_with(seed, "ttl")).problems), None)
     assert found is not None, f"{bug} survived"

@@ -13,7 +13,7 @@ def steered(seed: int) -> Verdict:
 
 @pytest.mark.slow
 def test_a_cluster_heals_and_balances_under_faults() -> None:
-    """Short seeds run until both have happened."""
+    """Short seeds with the balancer pass, and among them a healing job and a balancing job complete."""
     missing = {"job: heal done", "job: balance done"}
     for seed in range(2, 20):
         verdict = run(seed, draw_plan(seed, planner=True, safety_ms=2_000))
@@ -36,14 +36,14 @@ def test_a_cluster_heals_and_balances_under_faults() -> None:
     ],
 )
 def test_each_invariant_catches_a_broken_build(name: str, invariant: str) -> None:
-    """Within a few seeds."""
+    """Each deliberate bug in healing or balancing violates the expected invariant within a few seeds."""
     with broken(name):
         assert invariant in (problem.kind for seed in range(1, 30) for problem in steered(seed).problems)
 
 
 @pytest.mark.long
 def test_a_read_error_in_the_log_is_a_reason_for_a_vote_floor() -> None:
-    """The checker once took it for limbo without damage."""
+    """The checker accepts a vote floor that a read error caused; it once reported one as a floor without damage."""
     verdict = steered(1798206247)
     assert [] == verdict.problems
     assert any("log_refilled" in name for name in verdict.tally)

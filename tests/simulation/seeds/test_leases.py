@@ -10,7 +10,7 @@ from tests.simulation.zoo import broken
 
 @pytest.mark.slow
 def test_no_lease_ends_early_and_a_lock_has_one_holder() -> None:
-    """Clocks jump by minutes; leaders crash, and holders fall silent."""
+    """Leases and locks keep their invariants while clocks jump by minutes, leaders crash, and holders stop renewing."""
     verdicts = [run(seed, plan_with(seed, "lease", "lock")) for seed in range(1, 3)]
     assert [] == [problem for verdict in verdicts for problem in verdict.problems]
     for event in ("expired leases missed", "locks held"):
@@ -28,7 +28,7 @@ def test_no_lease_ends_early_and_a_lock_has_one_holder() -> None:
     ],
 )
 def test_broken_leases_are_caught(bug: str, feature: str, invariant: str) -> None:
-    """By the invariant that they break."""
+    """Each deliberate bug in leases or locks violates the expected invariant."""
     with broken(bug):
         found = next((each for seed in range(1, 30) for each in run(seed, plan_with(seed, feature)).problems), None)
     assert found is not None, f"{bug} survived"
@@ -37,5 +37,7 @@ def test_broken_leases_are_caught(bug: str, feature: str, invariant: str) -> Non
 
 @pytest.mark.long
 def test_an_outage_is_never_reported_as_negative() -> None:
-    """It was where the only voter that had kept counting lagged, and the checkers then took leases for ended early."""
+    """A lagging voter does not make an outage's length negative, which once made the checkers report that leases ended
+    early.
+    """
     assert [] == run(1798237498, draw_plan(1798237498, budget="scattered")).problems

@@ -1,4 +1,4 @@
-"""Groups that sleep, under all faults of the simulator."""
+"""Groups that quiesce, under all faults of the simulator."""
 
 import pytest
 
@@ -10,18 +10,18 @@ from tests.simulation.zoo import broken
 
 @pytest.mark.slow
 def test_quiescing_breaks_no_promise() -> None:
-    """Leaders and followers do sleep in these worlds."""
+    """Seeds in which both leaders and followers quiesce violate no invariant."""
     verdicts = [run(seed, with_quiescing(plan_with(seed))) for seed in (1, 3)]
     assert [] == [problem for verdict in verdicts for problem in verdict.problems]
     for role in ("leaders", "followers"):
-        assert 50 < sum(verdict.tally.get(f"ticks slept by {role}", 0) for verdict in verdicts)
+        assert 50 < sum(verdict.tally.get(f"quiesced ticks of {role}", 0) for verdict in verdicts)
 
 
 @pytest.mark.slow
 @pytest.mark.interpreted
 @pytest.mark.long
 def test_staying_quiesced_through_a_partition_is_caught() -> None:
-    """A leader that is cut off takes itself for level for ever, and nobody replaces it."""
+    """The checker catches a build whose replicas stay quiesced while they are cut off."""
     with broken("quiesced_through_silence"):
         problems = (each for seed in range(1, 40) for each in run(seed, with_quiescing(plan_with(seed))).problems)
-        assert "overslept" == next(problems).kind
+        assert "quiesced too long" == next(problems).kind

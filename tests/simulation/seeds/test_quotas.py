@@ -9,7 +9,7 @@ from tests.simulation.zoo import broken
 
 @pytest.mark.slow
 def test_quotas_hold_and_dropped_namespaces_stay_dropped() -> None:
-    """Shares move while leaders of shards and catalog crash and pause."""
+    """Quotas keep their invariants while shares move, and the leaders of shards and catalog crash and pause."""
     verdicts = [run(seed, plan_with(seed, "quota")) for seed in (2, 5)]
     assert [] == [problem for verdict in verdicts for problem in verdict.problems]
     assert {"puts beyond a quota", "puts to dropped namespaces"} <= {name for each in verdicts for name in each.tally}
@@ -18,7 +18,7 @@ def test_quotas_hold_and_dropped_namespaces_stay_dropped() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_quota_that_is_lent_twice_is_caught() -> None:
-    """Within a few seeds."""
+    """A build that raises one shard's share before lowering another's is caught within a few seeds."""
     with broken("share_lent_twice"):
         found = next((each for seed in range(2, 30) for each in run(seed, plan_with(seed, "quota")).problems), None)
     assert found is not None, "the bug survived"

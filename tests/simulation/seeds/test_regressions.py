@@ -13,7 +13,7 @@ from tests.simulation.world.world import World
 
 
 def calm_plan(settings: EngineSettings) -> Plan:
-    """Three nodes, one shard, and nothing that fails."""
+    """Returns a plan with three nodes, one shard and no faults."""
     return replace(
         draw_plan(1),
         faults=(),
@@ -55,7 +55,9 @@ def test_a_backlog_is_applied_without_waiting_for_ticks() -> None:
 
 
 def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
-    """A leader that hears of it later commits with it, and is right: the copy was durable, and its node never votes again."""
+    """The checker counts an acknowledged entry as durable after its disk was damaged, so a leader may still commit with
+    it.
+    """
     world = World(1, calm_plan(EngineSettings()))
     world.start()
     client = Client(world, 0)
@@ -80,7 +82,7 @@ def test_what_a_node_acknowledged_counts_after_its_log_was_damaged() -> None:
 
 @pytest.mark.slow
 def test_a_disk_that_hangs_for_good_stops_no_shard() -> None:
-    """Its node answers heartbeats all the while, and led some shard."""
+    """All shards commit again although a leader's disk hangs while its node still responds to heartbeats."""
     plan = calm_plan(EngineSettings(sync_inline_below_ns=-1))
     verdict = run(1, replace(plan, shards=3, degraded="hanging disk", left_out="none", safety_ms=2_000))
     assert [] == verdict.problems
@@ -88,7 +90,7 @@ def test_a_disk_that_hangs_for_good_stops_no_shard() -> None:
 
 @pytest.mark.slow
 def test_a_shard_that_answers_slowly_is_alive() -> None:
-    """One small entry at a time, on slow disks: every write waits for longer than the probe's first timeout."""
+    """The liveness check passes for a shard in which every write takes longer than the probe's first timeout."""
     plan = draw_plan(1798237781).only([18, 19, 20])
     calm = replace(plan, delay_ms_max=1, sync_ms_max=2, slow_node_ticks=0, restless=False, counters=0)
     assert [] == run(plan.seed, calm).problems

@@ -14,7 +14,7 @@ from tests.simulation.world.timeline import Timeline
 from tests.simulation.zoo import BUGS, Patches, broken
 
 SEEDS = range(1000, 1060)
-"""The gate: about a minute of CPU time."""
+"""The seeds that the tests run. Together they take about a minute of CPU time."""
 
 
 @pytest.mark.parametrize(
@@ -34,7 +34,7 @@ def test_no_schedule_of_faults_breaks_a_promise(seed: int) -> None:
 
 
 def test_these_seeds_are_worth_running() -> None:
-    """Among them are seeds of every kind: settings that rule each other out are not what a simulator is for."""
+    """The tested seeds cover at least twenty kinds of faults and each unusual setting."""
     plans = [draw_plan(seed) for seed in SEEDS]
     kinds = {fault.kind for plan in plans for fault in plan.faults}
     assert len(kinds) >= 20, sorted(kinds)
@@ -103,7 +103,7 @@ def test_a_broken_build_is_caught(name: str) -> None:
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", ["lease_by_an_old_clock", "promise_ignored"])
 def test_a_broken_read_lease_is_caught(name: str) -> None:
-    """As a stale read, and in a world that passes without the bug."""
+    """Each deliberate bug in read leases causes a stale read, in a world that passes without the bug."""
     with broken(name):
         seed = next(
             seed for seed in range(12, 40) if "stale read" in [p.kind for p in run(seed, leased(seed)).problems]
@@ -114,14 +114,14 @@ def test_a_broken_read_lease_is_caught(name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_copy_that_is_taken_for_the_node_is_caught() -> None:
-    """Only some worlds have copies of directories; those tell."""
+    """Seeds that copy data directories catch a build that admits a process on such a copy."""
     with broken("copy_let_in"):
         seeds = [seed for seed in range(1, 41) if draw_plan(seed).clones]
         assert any("copy let in" in str(problem) for seed in seeds for problem in run(seed).problems)
 
 
 def test_a_patch_whose_target_is_gone_is_no_patch() -> None:
-    """The zoo follows the product: what it cannot break any more, it does not pretend to break."""
+    """Patching an attribute that does not exist raises, so a bug of the zoo cannot silently do nothing."""
     with pytest.raises(AttributeError):
         Patches().set(run, "there_is_no_such_name", None)
 
@@ -129,7 +129,7 @@ def test_a_patch_whose_target_is_gone_is_no_patch() -> None:
 @pytest.mark.interpreted
 @pytest.mark.long
 def test_a_bug_ends_with_its_block() -> None:
-    """What the zoo breaks is whole again afterwards."""
+    """After every bug of the zoo was applied and undone, a seed gives the same trace hash as before."""
     assert len(BUGS) >= 12
     before = run(12)
     for name in BUGS:
@@ -146,7 +146,7 @@ def test_a_bug_ends_with_its_block() -> None:
 @pytest.mark.interpreted
 @pytest.mark.long
 def test_a_failing_script_is_shrunk_to_what_matters() -> None:
-    """Of a script of many faults the shrinker leaves those without which it passes; the same few fail again."""
+    """The shrinker returns fewer faults, which still fail with the bug and pass without it."""
     with broken("sessions_left_out"):
         seed = next(seed for seed in range(1, 100) if len(draw_plan(seed).faults) > 5 and run(seed).problems)
         plan = draw_plan(seed)
@@ -158,7 +158,7 @@ def test_a_failing_script_is_shrunk_to_what_matters() -> None:
 
 
 def test_lanes_show_who_did_what_and_when() -> None:
-    """One lane per node, time downwards; notes of one moment stand together."""
+    """The timeline has one column per node, and notes of one moment share a row."""
     lanes = Timeline(2)
     lanes.add(1_000_000, 1, "start")
     lanes.add(1_000_000, 1, "leader_changed")
@@ -183,7 +183,7 @@ def _get(value: bytes | None, start: int, end: int, revision: int, mod_revision:
 
 
 def test_a_history_in_order_passes() -> None:
-    """Two writes and reads between them, as they should be."""
+    """A linearizable history of two writes and two reads has no violation."""
     events = [_put(b"a", 0, 1, 1), _get(b"a", 2, 3, 1, 1), _put(b"b", 4, 5, 2), _get(b"b", 6, 7, 2, 2)]
     assert [] == violations(History(events))
 
@@ -206,6 +206,6 @@ def test_a_broken_history_is_named(events: list[Event], word: str) -> None:
 @pytest.mark.interpreted
 @pytest.mark.parametrize("name", BUGS)
 def test_every_deliberate_bug_still_fits_the_code(name: str) -> None:
-    """A bug whose method was renamed, or takes other parameters by now, could not be planted when `make zoo` needs it."""
+    """Every bug of the zoo can still be applied: its target exists, and takes the same parameters."""
     with broken(name):
         pass

@@ -9,7 +9,7 @@ from tests.simulation.zoo import broken
 
 @pytest.mark.slow
 def test_a_watcher_misses_nothing() -> None:
-    """Its nodes crash, pause, and get snapshots."""
+    """Watchers get exactly their changes while their nodes crash, pause and install snapshots."""
     verdicts = [run(seed, plan_with(seed, "watch")) for seed in range(1, 4)]
     assert [] == [problem for verdict in verdicts for problem in verdict.problems]
     assert 100 < sum(verdict.tally.get("watch responses", 0) for verdict in verdicts)
@@ -26,7 +26,7 @@ def test_a_watcher_misses_nothing() -> None:
     ],
 )
 def test_a_broken_watch_is_caught(bug: str, invariant: str) -> None:
-    """By the invariant that it breaks."""
+    """Each deliberate bug in watches violates the expected invariant."""
     with broken(bug):
         found = next((each for seed in range(1, 30) for each in run(seed, plan_with(seed, "watch")).problems), None)
     assert found is not None, f"{bug} survived"

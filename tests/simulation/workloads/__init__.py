@@ -1,1 +1,18 @@
-"""The clients and operators that use the simulated cluster."""
+"""The clients and operators that use the simulated cluster.
+
+Workloads that any seed may run:
+- `clients`: gets, puts and stale reads, recorded for the linearizability check.
+- `counters`: increments that are retried under a session, and must count exactly once.
+- `pipelines`: several commands in flight under one session.
+- `operator`: joins nodes, moves replicas and transfers leaderships.
+
+Workloads for one feature, each with its own invariants:
+- `feature`: their base class.
+- `features`: their list, and the choice among them for a seed.
+- `eviction`: a small namespace that evicts.
+- `expiry`: keys with a TTL.
+- `leases`: leases and locks.
+- `quotas`: namespaces with a limit on keys.
+- `watches`: watchers that stall and resume.
+- `jobs`: the balancer, jobs, and a lost node.
+"""

@@ -165,8 +165,8 @@ class StaleReader:
             def told(reply: Reply) -> None:
                 if isinstance(reply.result, GetResult):
                     world.checker.count("stale reads")
-                    # The age is that of the moment when it was read; from elsewhere, or out of a pause, the answer comes later.
-                    # It is told by the node's clock, which may be slow.
+                    # The age refers to the moment of the read, which lies between the request and the reply. It is
+                    # measured by the node's clock, which may be slow.
                     age_ms = reply.age_ms * 100 // node.clock.speed_percent + 2
                     world.checker.read_stale(reply.shard, reply.index, asked_ns - age_ms * MS)
 

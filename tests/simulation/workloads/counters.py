@@ -113,8 +113,8 @@ class Counter:
             self.session = 0
             self.world.after(pause_ns, self._next, kind=EventKind.CLIENT)
         else:
-            # Refused, unknown or silent: the same stamp again, through another node. Also where it is stopped: what was
-            # begun is brought to its end.
+            # After an error or a timeout, retry with the same stamp through a random node. A stopped client does so
+            # too, to finish what it began.
             self.retries += 1
             self.world.after(pause_ns, self._increment, kind=EventKind.CLIENT)
 

@@ -26,7 +26,7 @@ NAME = "evicting"
 KEYS = 24
 CLIENTS = 3
 TTL_MS = 1 << 36
-"""No key expires, whatever clocks do."""
+"""A TTL so long that no key expires, however clocks jump."""
 
 
 class EvictionWorkload(Feature):

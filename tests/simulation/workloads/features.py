@@ -38,6 +38,6 @@ def features_of(plan: Plan) -> list[type[Feature]]:
 
 
 def plan_with(seed: int, *features: str) -> Plan:
-    """The seed's plan with exactly these features, and few other clients."""
+    """Returns the seed's plan with exactly these features, and only one other client."""
     plan = draw_plan(seed)
     return replace(plan, features=features, clients=1, counters=0, pipelines=0)

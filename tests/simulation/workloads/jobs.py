@@ -41,7 +41,7 @@ CHORES_MS = 400
 STILL_MS = 1_500
 """How long the cluster metadata must stay unchanged at the end. It is several rounds of the balancer."""
 NOTICED_MS = 5_000
-"""After this, a running leader knows that a node is lost: the slowest link, and two election timeouts."""
+"""The time after which a running leader must know that a node is lost: the slowest link, plus two election timeouts."""
 
 
 class JobWorkload(Feature):
@@ -74,10 +74,10 @@ class JobWorkload(Feature):
                 through, partial(cancel_job, job_id=self.random.choice(metadata.open_jobs()).id, now_ms=now_ms)
             )
         else:
-            self._file(through, self._spec(metadata))
+            self._submit(through, self._spec(metadata))
 
     def _spec(self, metadata: ClusterMetadata) -> JobSpec:
-        """Sensible or not: refusing is the cluster's job."""
+        """Returns a random job. It need not be sensible, because the cluster must refuse those that are not."""
         draw = self.random
         node, other = draw.sample(sorted(metadata.nodes), 2)
         shard = metadata.shards[draw.choice(sorted(metadata.shards))]
@@ -93,7 +93,9 @@ class JobWorkload(Feature):
         return draw.choice(specs if metadata.shards_on((other,)) else [*specs, ReplaceSpec(node, other)])
 
     def _chores(self) -> None:
-        """Takes new nodes in and stops removed ones. After the faults, ends drains and cancels what has no host to go to."""
+        """Joins new nodes and stops removed ones. After the faults, it ends drains and cancels jobs whose replicas have
+        no host to move to.
+        """
         world = self.world
         world.after(CHORES_MS * MS, self._chores)
         if (through := self._member()) is None:
@@ -107,7 +109,7 @@ class JobWorkload(Feature):
                 node.condemned = "it was removed"
                 node.end(node.condemned, "kill", 1)
             elif world.healed and listed is not None and listed.state is NodeState.DRAINED:
-                self._file(through, UndrainSpec((node.node,)))
+                self._submit(through, UndrainSpec((node.node,)))
         for job in metadata.jobs.values():
             if not job.is_open and job.id not in self._counted:
                 self._counted.add(job.id)
@@ -122,7 +124,7 @@ class JobWorkload(Feature):
         members = [node for node in self.world.reachable() if node.engine is not None]
         return self.random.choice(members) if members else None
 
-    def _file(self, through: SimulatedNode, spec: JobSpec) -> None:
+    def _submit(self, through: SimulatedNode, spec: JobSpec) -> None:
         self._update(through, partial(submit_job, spec=spec, origin=OPERATOR, now_ms=through.clock.wall_ms()))
 
     def _update(self, through: SimulatedNode, transform: Transform) -> None:
@@ -140,7 +142,9 @@ class JobWorkload(Feature):
         nodes = {held: node for node in world.nodes.values() for held in world.replicas_of(node)}
 
         def live(voter: ReplicaId) -> bool:
-            """It has data. A node that will restart counts: no leader can foresee a crash."""
+            """Returns whether the voter has data and its node is not known to be lost. A node that will restart counts,
+            because no leader can foresee a crash.
+            """
             node = nodes.get(voter)
             if node is None or not world.checker.wal_of(node).log(voter).last_index():
                 return False
@@ -182,7 +186,7 @@ def unhealed(world: World) -> list[str]:
 
 
 def newest_metadata(world: World) -> ClusterMetadata:
-    """Of the nodes that run."""
+    """Returns the cluster metadata with the highest epoch among the running nodes."""
     return max((node.engine.metadata for node in world.nodes.values() if node.engine), key=lambda each: each.epoch)
 
 

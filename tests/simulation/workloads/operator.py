@@ -77,7 +77,7 @@ class Operator:
             self._change(through)
 
     def _finish_joins(self) -> None:
-        """A join that was interrupted is repeated, as the command line would; nothing new is begun."""
+        """Repeats the joins that were interrupted, as the command line would, and begins no new ones."""
         for through in self._world.nodes.values():
             engine = through.engine
             if engine is None:

@@ -159,7 +159,7 @@ class Pipeline:
                 self.generation += 1
                 self._later(self._open)
             else:
-                # Refused, unknown or silent: the same again, also where no more are to be begun.
+                # After an error or a timeout, retry the command, even if the client has stopped.
                 self._later(lambda: self._send(command, session))
 
         self._submit(node, self._request(node, command, stamp), answered)
@@ -218,7 +218,7 @@ def replay(sent: list[_Sent]) -> tuple[list[str], dict[bytes, bytes]]:
 
     def place(command: _Sent) -> tuple[int, bool]:
         assert command.result is not None
-        # What changed nothing has the revision of the last command that did.
+        # A command that changed nothing has the revision of the last one that did.
         return command.result.revision, not _changed(command)
 
     for command in sorted(sent, key=place):

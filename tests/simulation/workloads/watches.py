@@ -70,11 +70,11 @@ class WatchClient:
         self.connection: WatchAttempt | None = None
 
     def act(self) -> None:
-        """Connects, stalls, goes on, or hangs up."""
+        """Does one random action, and schedules the next: it connects, stalls, resumes or disconnects."""
         random, connection, calm = self.feature.random, self.connection, self.feature.stopped
         self.world.after(random.randint(1, 400) * MS, self.act, kind=EventKind.CLIENT)
         if connection is not None:
-            connection.room = calm or random.random() < 0.7
+            connection.accepting = calm or random.random() < 0.7
             if connection.generation != connection.node.generation or (not calm and random.random() < 0.1):
                 self.connection = None
         elif nodes := [node for node in self.world.reachable() if node.engine is not None]:
@@ -104,10 +104,12 @@ class WatchClient:
 
 
 class WatchAttempt:
-    """The `WatchSink` of one attempt. What comes after the client has hung up is lost."""
+    """The `WatchSink` of one connection of a `WatchClient`. It ignores everything that arrives after the client has
+    disconnected.
+    """
 
     def __init__(self, follower: WatchClient, node: SimulatedNode) -> None:
-        self.node, self.generation, self.room = node, node.generation, True
+        self.node, self.generation, self.accepting = node, node.generation, True
         self._follower = follower
         self._acknowledged = dict(follower.feature.acknowledged)
         self._watcher: Watcher | None = None
@@ -132,7 +134,7 @@ class WatchAttempt:
                 self.ended(refusal, "")
 
     def accepts_events(self) -> bool:
-        return self.room
+        return self.accepting
 
     def created(self, position: str) -> None:
         follower = self._follower

@@ -1,1 +1,10 @@
-"""The simulated machines and network, and the queue of events that drives them."""
+"""The simulated machines and network, and the queue of events that drives them.
+
+- `world`: `World`, with the simulated time, the queue of events and the links between nodes.
+- `nodes`: a simulated machine, and the processes that start and end on it.
+- `network`: one process's end of the network.
+- `handshakes`: the handshake between two processes, which must refuse copies of a data directory.
+- `event_kinds`: the kinds of events.
+- `timeline`: draws a run as text, with one column per node.
+- `constants`: the paths, ports and log settings of all nodes.
+"""

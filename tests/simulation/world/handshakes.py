@@ -126,7 +126,7 @@ def all_know_better(copy: SimulatedDisk, node: SimulatedNode) -> bool:
     except Corruption:
         return False
     ended = data.boot_ids._ended
-    # Not by `lived`, which may be what is broken.
+    # Do not use `BootHistory.has_reached`, which a bug of the zoo may have broken.
     return all(
         boot_id != 0 and (boot_id not in ended or log > ended[boot_id][0] or votes > ended[boot_id][1])
         for boot_id, log, votes in known

@@ -70,7 +70,7 @@ class SimulatedNetwork:
         world, owner = self._world, self._owner
         waiting, self._waiting = self._waiting, []
         for node, shard, message in waiting:
-            # Each in a frame of its own, so that each has a fate of its own.
+            # Each message gets its own frame, so that it is lost or delayed independently.
             data = section((shard, message))
             for _ in range(world.copies(owner.node, node)):
                 world.deliver(owner.node, node, data, partial(_arrive, owner, owner.generation, data))
@@ -100,7 +100,7 @@ class SimulatedNetwork:
                 return
 
             def respond(reply: bytes | RaftCacheError) -> None:
-                # Answers are lost like anything else: what was asked for was done all the same.
+                # Responses can be lost like any message, after the request was carried out.
                 if world.copies(peer.node, owner.node):
                     data = reply if isinstance(reply, bytes) else encode_error(reply)
                     outcome = reply if isinstance(reply, bytes) else decode_error(data)
@@ -144,7 +144,7 @@ class SimulatedNetwork:
                 over = True
                 on_done(ok)
 
-        # As the real one: a transfer that stalls is given up.
+        # As in production, a transfer that stalls is abandoned.
         world.after(STALL_NS, lambda: done(False), node=owner)
         chunks = []
         try:

@@ -43,14 +43,17 @@ RESTART_MS = 300
 
 
 SLOW_SYNC_NS = 30 * MS
-"""What each sync of a degraded disk takes more: with one entry in flight, a backlog is still gone within the bound. An entry waits for
-two syncs, its own and the one that another shard has begun."""
+"""The extra time of each sync on a permanently slow disk. It is short enough that a backlog clears within the liveness
+bound, even with one entry in flight that waits for two syncs: its own and another shard's.
+"""
 HANGS_ON_NS = 100 * MS
 """How often blocked disk work checks whether the disk still hangs."""
 
 
 class Crashed(BaseException):
-    """The simulated process ended itself, or its machine's power failed: no handler of the product may catch it."""
+    """Ends a simulated process, after a fatal error or a power failure. It is a `BaseException`, so that the product
+    does not catch it.
+    """
 
 
 class SimulatedClock:
@@ -89,13 +92,13 @@ class WorldObserver(NoObserver):
         if name == "shard_time_resumed":
             world.outages.append((world.now_ns, fields["shard"], fields["passed_ms"]))  # type: ignore[arg-type]
         if name == "replies_lost":
-            # The router goes on when a front raises; here it is one of our clients, and that is a finding.
+            # The router goes on when a reply sink raises. Here the sink is a simulated client, so that is a violation.
             world.fail("exception", f"node {self._node.node}: {fields}")
         if name == "replicas_differ":
-            # Production would mend it; here whatever made them differ is what we look for.
+            # Production would repair the replica. Here, any difference between replicas is a violation.
             world.fail("state hashes", f"node {self._node.node}: {fields}")
         if name == "state_lost" and "does not add up" in str(fields["reason"]):
-            # Nobody damages live states here, so it was written wrong.
+            # No fault damages live states here, so the state was written wrong.
             world.fail("checkpoint", f"node {self._node.node}: {fields}")
         if world.lanes is not None:
             told = " ".join(str(fields[key]) for key in ("shard", "term", "leader", "index", "reason") if key in fields)
@@ -137,11 +140,13 @@ class SimulatedNode:
         self.copy: SimulatedDisk | None = None
         """A copy of the disk that a fault has taken, on which an impostor may start later."""
         self.handshakes: Handshakes | None = None
-        """Only in worlds with clones: its files would change what seeds do."""
+        """The handshake state of the process. Only worlds with clones have it, because its files would change what
+        other seeds do.
+        """
         self.flipped_copy = ""
-        """The copy of the hard state in which bits flip: never in both."""
+        """The path of the one copy of the hard state in which bits flip."""
         self.flipped_segment = -1
-        """The segment of the log in which a bit flipped, before what is proven to have been synced."""
+        """The number of the log segment in whose provably synced part a bit was flipped, or -1."""
         slower = world.plan.slow_node_ticks if node == 1 else 0
         self._quiescence = QuiescenceChecker(world)
         self.tick_ns = world.settings.tick_ns * (100 + slower) // speed_percent
@@ -154,11 +159,11 @@ class SimulatedNode:
         return self.server.engine if self.server is not None else None
 
     def has_work(self) -> bool:
-        """Whether a turn now would have something to do."""
+        """Returns whether an iteration of the engine's loop would have something to do now."""
         engine = self.engine
         return engine is None or bool(engine.ready_queue.now or engine.log._batch or engine.log._between_syncs)
 
-    # --- Life ---------------------------------------------------------------------------------------------------------
+    # --- Starting and ending ------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Starts a new process on the disk as it is."""
@@ -166,7 +171,7 @@ class SimulatedNode:
         self.generation += 1
         self.network = SimulatedNetwork(world, self)
         data = DataDirectory.open(
-            self.disk, DATA, process_id=self.generation, new_node_id=lambda: self.node, new_life=self._draw_life
+            self.disk, DATA, process_id=self.generation, new_node_id=lambda: self.node, new_life=self._draw_boot_id
         )
         self.handshakes = Handshakes(self, data) if world.plan.clones else None
         home = DiskNodeFiles(self.disk, data, WAL, self.fatal)
@@ -199,16 +204,16 @@ class SimulatedNode:
         world.note(self.node, "start")
         self._tick_later(self.random.randrange(self.tick_ns))
 
-    def _draw_life(self) -> int:
+    def _draw_boot_id(self) -> int:
         return self.random.getrandbits(62) + 1
 
     def fatal(self, reason: str) -> NoReturn:
-        # It ends by itself: whatever was planned for it, the machine goes on.
+        # The process ends itself, so the machine keeps its page cache, whatever fault was planned.
         self.ends_how, self.ends_for_ms = "kill", RESTART_MS
         raise Crashed(reason)
 
     def end(self, reason: str, how: str, for_ms: int) -> None:
-        """The process ends, or the machine's power; it is started again after `for_ms`."""
+        """Ends the process in the way `how` (one of `plan.ENDS`), and schedules a restart after `for_ms`."""
         world = self.world
         self.generation += 1
         self.server = None
@@ -238,7 +243,7 @@ class SimulatedNode:
         except (Corruption, UnsupportedVersion) as damage:
             self.server = None
             if self.world.plan.may_refuse():
-                # As it should: it may have promised what it no longer knows.
+                # Refusing is right: the node may have lost votes or acknowledged entries.
                 self.condemned = str(damage)
                 self.disk.kill()
                 self.world.note(self.node, f"refuses to start: {damage}")
@@ -272,7 +277,7 @@ class SimulatedNode:
         self.free_disk()
         self.disk.crash_at = None
         self.armed = ""
-        self.world.wake(self)
+        self.world.unpause(self)
         self.paused_until = self.disk_slow_until = self.lost_ns = 0
         self.held_down = False
         self.restart()
@@ -285,9 +290,9 @@ class SimulatedNode:
         self.world.after(delay_ns, self._tick, kind=EventKind.TICK, node=self)
 
     def _tick(self) -> None:
-        # First, so that a tick that ends the process does not end its successor's.
+        # Schedule the next tick first, so that it belongs to this process even if this tick ends it.
         self._tick_later(self.tick_ns)
-        # Not `host.tick`: what the engine raises is a finding here, and no reason to end the process.
+        # Tick the engine directly: `Node.tick` would end the process on an exception, which must be a violation here.
         if self.server is not None and self.server.engine is not None:
             self._quiescence.check(self.server.engine)
             self.server.engine.tick()
@@ -321,7 +326,7 @@ class _Scheduler:
         world.after(delay_ns, function, kind=kind, node=owner)
 
     def wait(self) -> None:
-        """Never needed: a simulated node ends, and is not closed."""
+        """Does nothing. Only a clean shutdown waits for blocking work, and simulated nodes always crash."""
 
     def run_blocking(self, work: Callable[[], None], done: Callable[[], None]) -> None:
         owner, world = self._owner, self._world

@@ -75,7 +75,7 @@ class World:
         self.checker = InvariantChecker(self)
         self.budget = DamageBudget(self)
         self.history = History()
-        """What clients did and saw."""
+        """The operations of all clients, with their results."""
         self.cuts: dict[tuple[NodeId, NodeId], int] = {}
         """Directed links that are cut, and how many faults cut each."""
         self.slow: dict[tuple[NodeId, NodeId], int] = {}
@@ -93,8 +93,9 @@ class World:
         self.ends = False
         """Whether the final phase has begun, in which even permanently degraded disks heal."""
         self.leader_back_ns = 0
+        """In plans with one outage at a time, when the next fault may hit a leader."""
         self.outage_until_ns = 0
-        """Until then some fault keeps a node away, where they come one at a time, and until then a leader."""
+        """In plans with one outage at a time, when the next fault may hit any other node."""
         self._heap: list[tuple[int, int, EventKind, SimulatedNode | None, int, Callable[[], None]]] = []
         self._sequence = 0
         self._arrivals: dict[tuple[NodeId, NodeId], int] = {}
@@ -107,7 +108,7 @@ class World:
         }
 
         self.impostors: list[SimulatedNode] = []
-        """Processes on copies of directories; see `handshakes`."""
+        """The processes that run on copies of data directories; see `handshakes`."""
 
     @property
     def seed(self) -> int:
@@ -146,7 +147,8 @@ class World:
             if generation and node.generation != generation:
                 continue
             if node.paused_until > at:
-                # A loop that wakes up looks at its sockets first, and then at its timers. What waits there ends with the process.
+                # A loop that resumes reads its sockets before it runs its timers. Events that wait for it are lost if
+                # the process ends.
                 heapq.heappush(
                     heap, (node.paused_until + (kind == TICK), sequence, kind, node, node.generation, function)
                 )
@@ -168,7 +170,7 @@ class World:
         if not self.problems:
             self.now_ns = max(self.now_ns, time_ns)
 
-    def wake(self, node: SimulatedNode) -> None:
+    def unpause(self, node: SimulatedNode) -> None:
         """Ends the node's pause now, and moves the events that waited for it forward, so that later ones do not
         overtake them.
         """
@@ -216,7 +218,7 @@ class World:
             delay_ns = DELAY_NS_MIN + int(self.random.random() * self.plan.delay_ms_max * MS)
             delay_ns += self.slow.get((a, b), 0)
         if a in self.healed or not self.plan.reorder:
-            # One connection: nothing overtakes.
+            # As on one TCP connection, no message overtakes another.
             due_ns = self._arrivals[a, b] = max(self.now_ns + delay_ns, self._arrivals.get((a, b), 0))
             delay_ns = due_ns - self.now_ns
         target = self.nodes[b]
@@ -235,15 +237,15 @@ class World:
         for pair in pairs:
             cuts[pair] = cuts.get(pair, 0) + 1
 
-        def mend() -> None:
-            # In the table of then: `heal` makes a new one.
+        def reconnect() -> None:
+            # Use the dict from the time of the cut, because `heal` replaces `self.cuts`.
             for pair in pairs:
                 cuts[pair] -= 1
                 if not cuts[pair]:
                     del cuts[pair]
 
         if for_ms:
-            self.after(for_ms * MS, mend, kind=EventKind.FAULT)
+            self.after(for_ms * MS, reconnect, kind=EventKind.FAULT)
 
     def isolate(self, alone: NodeId, for_ms: int) -> None:
         """Cuts all links to and from the node for `for_ms`."""
@@ -279,9 +281,9 @@ class World:
         """Delivers a client's request to the node: at once, or when its pause ends, or never if its process ends
         first.
         """
-        host = node.server
-        assert host is not None, "clients turn to nodes that run"
-        self.after(0, lambda: host.submit([request], sink), kind=EventKind.CLIENT, node=node)
+        server = node.server
+        assert server is not None, "clients turn to nodes that run"
+        self.after(0, lambda: server.submit([request], sink), kind=EventKind.CLIENT, node=node)
 
     def reachable(self) -> list[SimulatedNode]:
         """Returns the nodes that clients may use: those that run, and once some are healed, only those."""
@@ -296,17 +298,17 @@ class World:
         return self._slot_table[slot_of(key)]
 
     def replicas_of(self, node: SimulatedNode) -> list[ReplicaId]:
-        """The replicas on this node, running or not."""
+        """Returns the replicas in the node's log, whether the node runs or not."""
         wal = self.checker.wal_of(node)
         return wal.replicas() if wal is not None else []
 
     def node_at(self, port: int) -> NodeId:
         return NodeId(port - PORT_BASE)
 
-    # --- Life ---------------------------------------------------------------------------------------------------------
+    # --- Starting and healing -----------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Starts all nodes and makes the first of them a cluster."""
+        """Starts all nodes, and initialises all but the spares as one cluster."""
         for node in self.nodes.values():
             node.start()
         first = [node for node in self.nodes.values() if node.node <= self.plan.nodes]
