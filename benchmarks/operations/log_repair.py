@@ -44,7 +44,7 @@ def measure(system: Raftcache, what: str, victims: list[Node], *, killed: bool) 
     with Client(cluster.endpoints) as client:
         for mark in marks:
             client.put(mark, mark)
-            wait_until(cluster.level, "every node to have the entry in a batch of its own")
+            wait_until(cluster.caught_up, "every node to have the entry in a batch of its own")
         with writing(system) as seen:
             wait_until(lambda: len(seen.acknowledged) > 500, "the load")
             began = time.monotonic()

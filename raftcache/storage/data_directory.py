@@ -144,7 +144,7 @@ class DataDirectory:
         *,
         process_id: int,
         new_node_id: Callable[[], NodeId],
-        new_life: Callable[[], int] = new_boot_id,
+        draw_boot_id: Callable[[], int] = new_boot_id,
         realm: str = "",
         start_over: bool = False,
     ) -> "DataDirectory":
@@ -166,7 +166,7 @@ class DataDirectory:
             lock = _take_lock(disk, path, process_id)
             try:
                 started_over = _maybe_quarantine(disk, path) if start_over else ""
-                boot_ids = BootHistory(disk, path, new_life, realm)
+                boot_ids = BootHistory(disk, path, draw_boot_id, realm)
                 identity = _next_identity(disk, path, new_node_id)
                 _, damaged = read_mirrored(disk, f"{path}/{IDENTITY}", DataDirectoryIdentity)
                 _save_identity(boot_ids.files, path, identity)

@@ -9,14 +9,14 @@ from raftcache.catalog.placement import Locality
 from raftcache.controller.balancer.cluster_view import MoveReplica
 from raftcache.ids import ClusterId, NodeId
 from raftcache.node.admin.cluster_status import cluster_info
-from tests.framework.nodes.model_cluster import PaperCluster, in_three_zones
+from tests.framework.nodes.model_cluster import ModelCluster, in_three_zones
 
 
 @pytest.mark.parametrize("label", ["zone", "rack", "host"])
 @pytest.mark.parametrize("values", ["a", "ab", "abc"])
 def test_the_first_labels_move_nothing(label: str, values: str) -> None:
     """The first one, two or three of six nodes get a label, and all replicas stay where they are."""
-    cluster = PaperCluster(6, 15)
+    cluster = ModelCluster(6, 15)
     cluster.settle()
     cluster.site = lambda node: Locality(**{label: values[node : node + 1]})
     assert [] == cluster.settle()
@@ -26,12 +26,12 @@ def test_the_first_labels_move_nothing(label: str, values: str) -> None:
 def test_a_node_is_no_better_place_because_it_alone_has_or_lacks_a_zone(lone: Locality) -> None:
     """A new cluster gives it the same number of replicas as the others."""
     others = Locality() if lone.zone else Locality(zone="a")
-    assert [8] * 6 == PaperCluster(6, 15, lambda node: others if node else lone).carried()
+    assert [8] * 6 == ModelCluster(6, 15, lambda node: others if node else lone).carried()
 
 
 def test_a_node_without_a_zone_takes_no_replica_out_of_its_zone() -> None:
     """It may share the zone of another replica, so it gets its share only after it has a label."""
-    cluster = PaperCluster(6, 15, lambda node: in_three_zones(node) if node < 6 else Locality())
+    cluster = ModelCluster(6, 15, lambda node: in_three_zones(node) if node < 6 else Locality())
     cluster.grow(1)
     assert [] == [each for each in cluster.settle() if isinstance(each, MoveReplica)]
     cluster.site = in_three_zones
@@ -41,7 +41,7 @@ def test_a_node_without_a_zone_takes_no_replica_out_of_its_zone() -> None:
 
 def test_replicas_leave_a_shared_host_while_zones_are_missing() -> None:
     """A missing zone does not delay the rule that two replicas never share a host."""
-    cluster = PaperCluster(6, 15)
+    cluster = ModelCluster(6, 15)
     cluster.site = lambda node: Locality(zone="a", host="h") if node < 2 else Locality()
     cluster.settle()
     assert [] == [voters for voters in cluster.voters.values() if {0, 1} <= set(voters)]

@@ -24,7 +24,7 @@ def name() -> str:
 @pytest.fixture(autouse=True)
 def leaders_stay(cluster: Cluster) -> None:
     """What a pipeline has under way while a leader moves is refused: its order counts, so no node tries it again."""
-    cluster.wait_home()
+    cluster.wait_preferred_leaders()
 
 
 @pytest.mark.slow

@@ -58,7 +58,7 @@ def test_paused_minority_stops_nobody_and_catches_up(cluster: Cluster) -> None:
         writers.progress(50)
         paused.resume()
         writers.progress(50)
-    wait_until(cluster.level, "all replicas to be level")
+    wait_until(cluster.caught_up, "all replicas to be level")
     assert [] == lost(cluster, writers.acknowledged)
 
 
@@ -89,7 +89,7 @@ def test_follower_that_was_down_for_long_catches_up_by_snapshot(cluster: Cluster
         count *= 2
         wait_until(lambda taken=taken: len(checkpoints_of(leader, shard=1)) > taken, "a checkpoint")  # type: ignore[misc]
         follower.start()
-        wait_until(cluster.level, "the follower to be level")
+        wait_until(cluster.caught_up, "the follower to be level")
     # Whatever it has now it must have on disk: alone with one other, it is needed for every write.
     for node in cluster.nodes:
         node.kill()

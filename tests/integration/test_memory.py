@@ -39,6 +39,6 @@ def test_flooded_nodes_stay_below_their_limit_and_recover(tmp_path: Path) -> Non
                 puts = [threads.submit(put, number) for number in range(count)]
                 wait_until(lambda puts=puts: sampled(all(each.done() for each in puts)), "the flood to end")
         cluster.nodes[2].resume()
-        wait_until(lambda: sampled(cluster.level() and cluster.info().healthy and put(0)), "the cluster to recover")
+        wait_until(lambda: sampled(cluster.caught_up() and cluster.info().healthy and put(0)), "the cluster to recover")
         print(f"peak {peak // MIB} MiB; {sum(each.result() for each in puts)} of {PUTS} puts were taken")
         assert peak < LIMIT

@@ -215,7 +215,7 @@ def test_member_with_a_wrong_certificate_is_shut_out_until_it_has_the_right_one(
     member.kill()
     member.settings = right
     member.start()
-    wait_until(cluster.level, "the member to be level")
+    wait_until(cluster.caught_up, "the member to be level")
 
 
 def test_signals_for_reading_files_again_do_that_and_nothing_else(cluster: Cluster, ours: Path) -> None:
@@ -230,7 +230,7 @@ def test_signals_for_reading_files_again_do_that_and_nothing_else(cluster: Clust
     assert before != ssl.get_server_certificate((host, int(port)), timeout=60)
     assert cluster.kv(node).Put(kv_pb2.PutRequest(key=b"after", value=b"v"), timeout=60).succeeded
     assert node.metric("raftcache_certificate_expiry_timestamp_seconds", port="peer") > 1.7e9
-    wait_until(cluster.level, "the nodes to be level")
+    wait_until(cluster.caught_up, "the nodes to be level")
 
 
 @pytest.mark.parametrize(

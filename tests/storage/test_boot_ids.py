@@ -18,7 +18,9 @@ NUMBERS = count(100)
 
 def start(disk: SimulatedDisk) -> tuple[DataDirectory, Wal]:
     """A start of the node, up to where others may hear of it."""
-    data = DataDirectory.open(disk, "data", process_id=1, new_node_id=lambda: NodeId(1), new_life=lambda: next(NUMBERS))
+    data = DataDirectory.open(
+        disk, "data", process_id=1, new_node_id=lambda: NodeId(1), draw_boot_id=lambda: next(NUMBERS)
+    )
     data.set_cluster(ClusterId(5))
     return data, data.open_log(WalConfig(segment_bytes=64 << 10))
 

@@ -58,7 +58,7 @@ def test_new_shard_gets_its_replicas_and_then_its_slots() -> None:
     assert () == leader.replica(NEW).machine.ranges  # type: ignore[union-attr]
     results: list[object] = []
     leader.engine.internal_proposals.propose(NEW, SetOwnership(((Slot(0), Slot(100)),), epoch=9), results.append)
-    nodes.until(lambda: bool(results) and nodes.level(NEW), "the replicas to be level")
+    nodes.until(lambda: bool(results) and nodes.caught_up(NEW), "the replicas to be level")
     assert isinstance(results[0], WriteResult)
     assert {((0, 100),)} == {nodes[number].replica(NEW).machine.ranges for number in (2, 3, 4)}  # type: ignore[union-attr]
 
@@ -83,7 +83,7 @@ def test_crash_of_the_founder_at_any_step_is_made_good_by_its_restart() -> None:
         founder.start()
         nodes.until(lambda: grown(nodes), f"the shard to be complete after a crash at {step}")  # noqa: B023 - it returns
         nodes.lead(NEW)
-        nodes.until(lambda: nodes.level(NEW), "the replicas to be level")  # noqa: B023 - it returns
+        nodes.until(lambda: nodes.caught_up(NEW), "the replicas to be level")  # noqa: B023 - it returns
     assert crashed > 5, "the birth was interrupted at many steps"
 
 

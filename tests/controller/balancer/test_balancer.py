@@ -34,7 +34,7 @@ def test_the_catalogs_dead_leader_is_healed_and_comes_back_empty() -> None:
     assert {2, 3, 4} == voters(nodes[4], CATALOG) == voters(nodes[4])
     assert ["node n1 is dead"] * 2 == [job.origin.reason for job in planned(nodes)]
     nodes[1].start()
-    nodes.until(lambda: not nodes[1].engine.replicas and nodes.level(), "its old replicas to go")
+    nodes.until(lambda: not nodes[1].engine.replicas and nodes.caught_up(), "its old replicas to go")
 
 
 def test_a_replica_that_its_leader_hears_is_not_healed() -> None:

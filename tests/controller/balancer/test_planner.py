@@ -24,7 +24,7 @@ from raftcache.controller.balancer.load_reports import LoadReport, ShardLoad
 from raftcache.controller.balancer.planner import HEALS_MAX, STATE_COPIES, plan
 from raftcache.ids import NodeId
 from raftcache.shard.settings import MIB
-from tests.framework.nodes.model_cluster import DISK_BYTES, SETTINGS, PaperCluster, in_three_zones
+from tests.framework.nodes.model_cluster import DISK_BYTES, SETTINGS, ModelCluster, in_three_zones
 
 sizes = pytest.mark.parametrize(("nodes", "shards"), [(12, 60), pytest.param(100, 1_000, marks=pytest.mark.long)])
 
@@ -37,7 +37,7 @@ def span(numbers: list[int]) -> int:
     return max(numbers) - min(numbers)
 
 
-def zones(cluster: PaperCluster) -> set[int]:
+def zones(cluster: ModelCluster) -> set[int]:
     """In how many zones shards lie."""
     return {len({cluster.site(node).zone for node in voters}) for voters in cluster.voters.values()}
 
@@ -45,7 +45,7 @@ def zones(cluster: PaperCluster) -> set[int]:
 @pytest.mark.slow
 def test_a_new_cluster_is_left_alone_and_a_dead_host_is_healed() -> None:
     """100 nodes, 1,000 shards: exactly the lost replicas move, a few at a time, the catalog's first, and not before their time."""
-    cluster = PaperCluster(100, 1_000, in_three_zones)
+    cluster = ModelCluster(100, 1_000, in_three_zones)
     assert [] == cluster.run(4)
     lost = sum(cluster.carried()[:2])
     cluster.down = {0, 1}
@@ -61,7 +61,7 @@ def test_a_new_cluster_is_left_alone_and_a_dead_host_is_healed() -> None:
 )
 def test_new_nodes_get_their_share_and_nothing_else_moves(nodes: int, more: int, shards: int) -> None:
     """No plan could do with fewer moves."""
-    cluster = PaperCluster(nodes, shards)
+    cluster = ModelCluster(nodes, shards)
     cluster.grow(more)
     moved = moves(cluster.settle())
     assert sum(cluster.carried()[nodes:]) == len(moved)
@@ -72,7 +72,7 @@ def test_new_nodes_get_their_share_and_nothing_else_moves(nodes: int, more: int,
 @sizes
 def test_replicas_spread_when_nodes_get_labels(nodes: int, shards: int) -> None:
     """Each shard ends in three zones."""
-    cluster = PaperCluster(nodes, shards)
+    cluster = ModelCluster(nodes, shards)
     cluster.site = in_three_zones
     assert {3} != zones(cluster)
     cluster.settle()
@@ -81,7 +81,7 @@ def test_replicas_spread_when_nodes_get_labels(nodes: int, shards: int) -> None:
 
 def test_racks_are_spread_within_one_zone() -> None:
     """And the reason says so."""
-    cluster = PaperCluster(6, 6)
+    cluster = ModelCluster(6, 6)
     cluster.site = lambda node: Locality(rack=f"r{node // 2}")
     assert "shares its rack" in cluster.settle()[0].reason
     assert {3} == {len({node // 2 for node in voters}) for voters in cluster.voters.values()}
@@ -89,7 +89,7 @@ def test_racks_are_spread_within_one_zone() -> None:
 
 def test_a_lost_zone_is_healed_into_the_others_and_filled_again() -> None:
     """Three replicas in two zones are better than two replicas."""
-    cluster = PaperCluster(12, 20, in_three_zones)
+    cluster = ModelCluster(12, 20, in_three_zones)
     cluster.down = {node for node in cluster.nodes if cluster.site(node).zone == "z0"}
     cluster.settle()
     assert (63, {2}) == (sum(cluster.carried()), zones(cluster))
@@ -98,16 +98,16 @@ def test_a_lost_zone_is_healed_into_the_others_and_filled_again() -> None:
     assert {3} == zones(cluster)
 
 
-def skewed(nodes: int, shards: int) -> PaperCluster:
+def skewed(nodes: int, shards: int) -> ModelCluster:
     """The shards that every fourth node leads are five times as large and busy as the others."""
-    cluster = PaperCluster(nodes, shards)
+    cluster = ModelCluster(nodes, shards)
     for shard in range(1, shards + 1):
         weight = 5 if cluster.voters[shard][0] % 4 == 0 else 1
         cluster.sizes[shard], cluster.loads[shard] = weight * 200 * MIB, weight * 1_000
     return cluster
 
 
-def under_noise(cluster: PaperCluster) -> list[Decision]:
+def under_noise(cluster: ModelCluster) -> list[Decision]:
     """What is decided while loads vary by 30 % and sizes by 3 %, after as long a time to get used to it."""
     draw, sizes, loads = random.Random(1), cluster.sizes, cluster.loads
     decided = []
@@ -141,7 +141,7 @@ def test_without_damping_noise_makes_it_flap(monkeypatch: pytest.MonkeyPatch) ->
 
 def test_a_hot_shard_gets_its_leader_to_itself() -> None:
     """No data moves for it, and it is not passed around."""
-    cluster = PaperCluster(3, 9)
+    cluster = ModelCluster(3, 9)
     cluster.loads[3] = 50_000
     decided = cluster.settle()
     assert ({PreferLeader}, {6, 9}) == ({type(each) for each in decided}, {each.shard for each in decided})
@@ -150,7 +150,7 @@ def test_a_hot_shard_gets_its_leader_to_itself() -> None:
 @sizes
 def test_nodes_that_flap_move_nothing(nodes: int, shards: int) -> None:
     """A quarter of the nodes come and go, each back before `heal.after`."""
-    cluster = PaperCluster(nodes, shards)
+    cluster = ModelCluster(nodes, shards)
     cluster.settle()
     for now in range(60):
         cluster.down = {node for node in range(0, nodes, 4) if (now + node) % 7 < 4}
@@ -160,7 +160,7 @@ def test_nodes_that_flap_move_nothing(nodes: int, shards: int) -> None:
 @sizes
 def test_a_node_that_keeps_dying_is_not_filled_again(nodes: int, shards: int) -> None:
     """Its probation outgrows its lives."""
-    cluster = PaperCluster(nodes, shards)
+    cluster = ModelCluster(nodes, shards)
     filled = []
     for _ in range(4):
         cluster.down = {1}
@@ -172,7 +172,7 @@ def test_a_node_that_keeps_dying_is_not_filled_again(nodes: int, shards: int) ->
 
 def test_nothing_moves_while_many_nodes_are_silent() -> None:
     """Until an operator says that they are lost."""
-    cluster = PaperCluster(10, 20)
+    cluster = ModelCluster(10, 20)
     cluster.down = {0, 2, 4, 6, 8}
     [hold] = set(cluster.run(10))
     assert "heal.limit" in hold.reason
@@ -183,7 +183,7 @@ def test_nothing_moves_while_many_nodes_are_silent() -> None:
 
 def test_a_young_view_decides_nothing() -> None:
     """Each new leader of the catalog watches for itself."""
-    cluster = PaperCluster(5, 10)
+    cluster = ModelCluster(5, 10)
     cluster.grow(1)
     cluster.down = {1}
     for _ in range(10):
@@ -193,14 +193,14 @@ def test_a_young_view_decides_nothing() -> None:
 
 def test_healing_never_doubles_up_on_a_host() -> None:
     """It says what is missing instead."""
-    cluster = PaperCluster(6, 4, in_three_zones, heal_limit_percent=0)
+    cluster = ModelCluster(6, 4, in_three_zones, heal_limit_percent=0)
     cluster.down = {0, 1}
     assert {(CannotAct, True)} == {(type(each), "node join" in each.reason) for each in cluster.run(8)}
 
 
 def test_a_move_to_a_node_that_dies_is_given_up() -> None:
     """Its shard would be blocked."""
-    cluster = PaperCluster(3, 3)
+    cluster = ModelCluster(3, 3)
     cluster.grow(1)
     begun = moves(cluster.run(3))
     cluster.down = {3}
@@ -209,7 +209,7 @@ def test_a_move_to_a_node_that_dies_is_given_up() -> None:
 
 def test_replicas_leave_a_disk_that_fills_and_stay_away() -> None:
     """Only as many as it takes."""
-    cluster = PaperCluster(5, 9)
+    cluster = ModelCluster(5, 9)
     cluster.sizes = Counter(dict.fromkeys(range(10), 100 * MIB))
     cluster.disks[4] = 1_300 * MIB
     assert ["the disk of node n4 is nearly full"] * 2 == [move.reason for move in moves(cluster.settle())]
@@ -217,7 +217,7 @@ def test_replicas_leave_a_disk_that_fills_and_stay_away() -> None:
 
 def test_a_lagging_loop_loses_its_leaderships_unless_all_lag() -> None:
     """It gets its share again when it has been well for a while."""
-    cluster = PaperCluster(3, 6)
+    cluster = ModelCluster(3, 6)
     cluster.lagging = {0, 1, 2}
     assert [] == cluster.settle()
     cluster.lagging = {1}
@@ -231,7 +231,7 @@ def test_a_lagging_loop_loses_its_leaderships_unless_all_lag() -> None:
 @pytest.mark.parametrize(("switch", "word"), [("heal", "dead"), ("balance", "MiB"), ("balance_leaders", "lags")])
 def test_each_switch_stops_its_decisions_only(switch: str, word: str) -> None:
     """A dead node, a lagging one and new ones."""
-    cluster = PaperCluster(6, 24, **{switch: False})
+    cluster = ModelCluster(6, 24, **{switch: False})
     cluster.grow(2)
     cluster.down, cluster.lagging = {1}, {4}
     assert {"dead", "MiB", "lags"} - {word} == {each.reason.split()[-1] for each in cluster.settle()} - {"requests/s"}
@@ -243,7 +243,7 @@ def test_each_switch_stops_its_decisions_only(switch: str, word: str) -> None:
 def test_any_cluster_comes_to_rest(seed: int) -> None:
     """Whatever its labels, sizes, loads and disks; and the order of the nodes decides nothing."""
     draw = random.Random(seed)
-    cluster = PaperCluster(draw.randint(3, 9), 20)
+    cluster = ModelCluster(draw.randint(3, 9), 20)
     cluster.grow(3)
     hosts = [Locality(draw.choice("aab"), draw.choice("xyz"), f"h{host}") for host in range(8)]
     cluster.site = [draw.choice(hosts) for _ in cluster.nodes].__getitem__
@@ -252,14 +252,14 @@ def test_any_cluster_comes_to_rest(seed: int) -> None:
     cluster.disks = {node: draw.randrange(8_000) * MIB for node in draw.sample(cluster.nodes, 3)}
     cluster.down = {draw.choice(cluster.nodes)}
     cluster.run(2)
-    picture = cluster.picture()
+    picture = cluster.next_view()
     assert list(plan(picture)) == list(plan(replace(picture, nodes=dict(reversed(picture.nodes.items())))))
     cluster.settle()
 
 
 def test_silent_nodes_without_replicas_do_not_stop_healing() -> None:
     """Healed nodes stay members, so they add up."""
-    cluster = PaperCluster(4, 2)
+    cluster = ModelCluster(4, 2)
     cluster.grow(2)
     cluster.down = {0, 4, 5}
     assert moves(cluster.run(7))

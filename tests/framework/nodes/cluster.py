@@ -610,7 +610,7 @@ class InProcessCluster:
         node.crash()
         self.tick(2 * self.settings.election_timeout_ticks + 2)
 
-    def level(self, shard: ShardId = SHARD) -> bool:
+    def caught_up(self, shard: ShardId = SHARD) -> bool:
         """Returns whether all running replicas of the shard have caught up: they have the same applied index and state
         hash.
         """

@@ -34,7 +34,7 @@ def in_three_zones(node: int) -> Locality:
     return Locality(f"z{host % 3}", f"r{host // 3 % 4}", f"h{host}")
 
 
-class PaperCluster:
+class ModelCluster:
     """A cluster whose nodes and shards are only numbers. Each round runs the real balancer, checks its decisions, and
     carries them out.
     """
@@ -65,7 +65,7 @@ class PaperCluster:
         """Runs `rounds` rounds of the balancer, and returns its decisions."""
         decided = []
         for _ in range(rounds):
-            decisions = [each for each in plan(self.picture()) if each is not None]
+            decisions = [each for each in plan(self.next_view()) if each is not None]
             for shard, move in list(self.moving.items()):
                 if move.target not in self.down:
                     self.voters[shard][self.voters[shard].index(move.source)] = self.moving.pop(shard).target
@@ -93,7 +93,7 @@ class PaperCluster:
                 sums[node] += 1 if measure is None else measure[shard]
         return [sums[node] for node in self.nodes if node not in self.down]
 
-    def picture(self) -> ClusterView:
+    def next_view(self) -> ClusterView:
         """Collects one more round of load reports, and returns the balancer's view of the cluster."""
         self._now_ms += ROUND_MS
         self._lost_ms.update(dict.fromkeys(self.lagging, ROUND_MS // 2))

@@ -29,7 +29,7 @@ NODEJS_OUTSTANDING = 2
 """The number of concurrent calls of the Node.js client. It is small, to leave CPU time for starting nodes."""
 
 
-class Beside:
+class BackgroundClient:
     """The base class of the background clients: threads that each repeat `turn` until the `with` block ends."""
 
     def __init__(self, threads: int, name: str) -> None:
@@ -80,7 +80,7 @@ class Beside:
             thread.join()
 
 
-class PutClient(Beside):
+class PutClient(BackgroundClient):
     """Puts keys from several threads through one `raftcache.Client` with all endpoints and default settings."""
 
     def __init__(self, cluster: Cluster, *, threads: int = 2) -> None:
@@ -97,7 +97,7 @@ class PutClient(Beside):
         self._client.close()
 
 
-class PlainPuts(Beside):
+class PlainPuts(BackgroundClient):
     """Puts keys through plain gRPC stubs, without retries, on all nodes but an avoided one."""
 
     def __init__(self, cluster: Cluster, *, threads: int = 2) -> None:
@@ -119,7 +119,7 @@ class PlainPuts(Beside):
         self.acknowledged[key] = value
 
 
-class Counting(Beside):
+class Counting(BackgroundClient):
     """Increments a few counters through one client with sessions. Each increment must count exactly once, whatever
     fails.
     """

@@ -245,10 +245,12 @@ class Cluster:
         """Waits until the first running node sees a leader in every shard."""
         self._wait_shards(lambda shard: bool(shard.leader), "a leader in every shard", seconds)
 
-    def wait_home(self, *, seconds: float = LEADER_SECONDS) -> None:
+    def wait_preferred_leaders(self, *, seconds: float = LEADER_SECONDS) -> None:
         """Waits until every shard is led by its preferred replica. No leader is transferred after that."""
         self._wait_shards(
-            lambda shard: shard.leader_node == shard.replicas[0].node, "every leader to be at home", seconds
+            lambda shard: shard.leader_node == shard.replicas[0].node,
+            "every shard to have its preferred leader",
+            seconds,
         )
 
     def _wait_shards(self, is_so: Callable[[admin_pb2.Shard], bool], what: str, seconds: float) -> None:
@@ -299,7 +301,7 @@ class Cluster:
         """Returns the term and the leader's node id of every shard, including the catalog."""
         return {shard.shard: (shard.term, shard.leader_node) for shard in self.info().shards}
 
-    def level(self) -> bool:
+    def caught_up(self) -> bool:
         """Returns whether every replica of every shard has caught up with its leader."""
         try:
             info = self.info()

@@ -24,7 +24,7 @@ def serving_redis(root: Path, settings: dict[str, object] | None = None) -> Iter
                 f"listen.{listener}": f"127.0.0.1:{free_port()}" for listener in ("redis", "redis_cluster")
             }
         cluster.start()
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         yield cluster
 
 

@@ -10,7 +10,7 @@ happened, and the test compares. Positions are written (index, term).
     tick 1 [5]            tick all [5]           virtual time
     tick 1 until leader   tick all until leader  ... until somebody of a new term leads and its first entry is committed
     campaign 1                                   1 stands for election now, whatever its timeout says
-    impatient 2 3                                an election timeout of silence passes for 2 and 3, but they do not campaign
+    expire_embargo 2 3                           an election timeout of silence passes for 2 and 3, but they do not campaign
     lead 1                                       1 leads the next term and everyone knows: one line instead of an election
     propose 1 x y         propose 1 x unsettled  proposals; `unsettled`: nothing is delivered before the next command
     settle                                       deliver everything
@@ -147,7 +147,7 @@ class Script:
             f"{leader.id} leads term {leader.raft.term}, everything up to {leader.raft.commit} is committed"
         )
 
-    def do_impatient(self, words: list[str]) -> None:
+    def do_expire_embargo(self, words: list[str]) -> None:
         self.cluster.expire_vote_embargo(*map(int, words))
 
     def do_propose(self, words: list[str]) -> None:

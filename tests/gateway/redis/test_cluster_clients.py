@@ -23,7 +23,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         for node in made.nodes:
             node.settings["listen.redis_cluster"] = f"127.0.0.1:{free_port()}"
         made.start()
-        made.wait_home()
+        made.wait_preferred_leaders()
         yield made
 
 
@@ -52,7 +52,7 @@ def test_redis_py_survives_the_loss_of_its_node(cluster: Cluster) -> None:
         victim.kill()
         assert {1} == {client.incr(key) for key in KEYS}
         victim.start()
-        cluster.wait_home()
+        cluster.wait_preferred_leaders()
         assert {2} == {client.incr(key) for key in KEYS}
         wait_until(sees_all, "three masters again")
 

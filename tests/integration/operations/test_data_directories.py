@@ -105,7 +105,7 @@ def test_young_copy_is_refused_by_peers_that_were_killed_too(cluster: Cluster, t
     with raftcache.Client(cluster.nodes[0].address, timeout=60) as client:
         for _ in range(75):
             client.put("k", b"v")
-    wait_until(cluster.level, "the node to have acknowledged the writes")
+    wait_until(cluster.caught_up, "the node to have acknowledged the writes")
     for each in cluster.nodes:
         each.kill()
     shutil.rmtree(node.data)

@@ -46,7 +46,7 @@ def change_release(cluster: Cluster, node: Node, release: str, how: signal.Signa
         node.kill()
     node.module = MODULES[release]
     cluster.restart(node)
-    wait_until(cluster.level, f"{node.name} to catch up")
+    wait_until(cluster.caught_up, f"{node.name} to catch up")
 
 
 @pytest.mark.slow

@@ -121,7 +121,7 @@ def test_leader_that_finds_its_successor_in_office_has_not_stepped_down() -> Non
     """A busy node reads the request for its vote and the new leader's first entry in one turn."""
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
-    nodes.until(nodes.level, "the first entry")
+    nodes.until(nodes.caught_up, "the first entry")
     nodes[2].replica().election.role = nodes[1].replica().raft.role
     nodes.put(nodes[1], b"k")
     nodes.run()

@@ -63,7 +63,7 @@ def works(nodes: InProcessCluster) -> None:
     leader = nodes.lead()
     nodes.lead(CATALOG)
     assert isinstance(nodes.put(leader, b"k").result, WriteResult)
-    nodes.until(lambda: nodes.level() and nodes.level(CATALOG), "all to be level")
+    nodes.until(lambda: nodes.caught_up() and nodes.caught_up(CATALOG), "all to be level")
 
 
 def test_three_nodes_become_one_cluster() -> None:

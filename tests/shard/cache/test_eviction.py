@@ -47,7 +47,7 @@ def hot_survivors(cache: Cache) -> list[bytes]:
     """After half of the cache was replaced."""
     cache.put(NEW * 3)
     cache.nodes.tick(3)
-    assert (100, True) == (cache.table.usage[CACHE].keys, cache.nodes.level())
+    assert (100, True) == (cache.table.usage[CACHE].keys, cache.nodes.caught_up())
     return cache.held(HOT)
 
 
@@ -115,7 +115,7 @@ def test_a_replica_copies_the_eviction_order_after_a_snapshot() -> None:
     leader.engine.checkpointer.begin(leader.replica())
     nodes.tick(12)
     late.start()
-    nodes.until(nodes.level, "the snapshot")
+    nodes.until(nodes.caught_up, "the snapshot")
     assert nodes.transfers
     nodes.make_leader(late)
     assert HOT == hot_survivors(cache)

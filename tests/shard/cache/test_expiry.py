@@ -269,7 +269,7 @@ def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: InProc
     put(nodes, 9_000, TtlKind.SLIDING)
     nodes.tick(50)
     nodes.heal()
-    nodes.until(nodes.level, "node 3 to catch up")
+    nodes.until(nodes.caught_up, "node 3 to catch up")
     assert left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
     assert 9_000 == left_ms(nodes)
 
@@ -344,7 +344,7 @@ def test_restarted_replica_goes_on_from_the_entries_that_it_applies_again(nodes:
     put(nodes, HOUR_MS)
     nodes[3].crash()
     nodes[3].start()
-    nodes.until(nodes.level, "node 3 to apply its log")
+    nodes.until(nodes.caught_up, "node 3 to apply its log")
     nodes.tick(5)
     assert HOUR_MS - 500 == left_ms(nodes, nodes.get(nodes[3], KEY, consistency=Consistency.STALE))
 

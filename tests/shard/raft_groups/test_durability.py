@@ -294,7 +294,8 @@ def test_full_disk_refuses_writes_hands_leadership_on_and_comes_back() -> None:
         assert not leader.engine.leader_transfers.accepts_leadership
         leader.disk.capacity_bytes = None
         nodes.until(
-            lambda: leader.engine.leader_transfers.accepts_leadership and nodes.level(), "the node to take part again"
+            lambda: leader.engine.leader_transfers.accepts_leadership and nodes.caught_up(),
+            "the node to take part again",
         )
         assert "disk_recovered" in leader.observer.names()
 
@@ -420,7 +421,7 @@ def test_failed_sync_ends_the_process_and_the_others_go_on() -> None:
     assert [] == asked.replies
     new = nodes.lead()
     leader.start()
-    nodes.until(nodes.level, "the node to be level again")
+    nodes.until(nodes.caught_up, "the node to be level again")
     assert nodes.get(new, b"before").result.entry is not None  # type: ignore[attr-defined]
 
 
@@ -520,17 +521,17 @@ def test_replica_that_lost_what_it_acknowledged_is_reported() -> None:
     nodes = InProcessCluster()
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
-    nodes.until(nodes.level, "all to be level")
+    nodes.until(nodes.caught_up, "all to be level")
     copy = follower.disk.survivor()
     for number in range(5):
         nodes.put(leader, b"k%d" % number)
-    nodes.until(nodes.level, "the follower to have them")
+    nodes.until(nodes.caught_up, "the follower to have them")
     follower.crash()
     follower.disk = copy
     follower.start()
     nodes.until(lambda: bool(follower.observer.of("log_regressed")), "a word")
     nodes.put(leader, b"next")
-    nodes.until(nodes.level, "it to have all again")
+    nodes.until(nodes.caught_up, "it to have all again")
     nodes.until(lambda: {"shard": SHARD, "leads": True, "times": 1} in leader.observer.of("log_regressed"), "its word")
     nodes.tick(30)
     assert 1 == leader.observer.of("log_regressed").count({"shard": SHARD, "leads": True, "times": 1}), "once is enough"

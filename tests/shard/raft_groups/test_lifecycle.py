@@ -134,7 +134,7 @@ def test_poison_in_the_log_does_not_make_a_replica_spin(monkeypatch: pytest.Monk
         assert machine.applied_index < attempts[0], "nothing is skipped"
         # The release that can read it is installed, so to say:
         monkeypatch.setattr(StateMachine, "apply", apply)
-        nodes.until(nodes.level, "the replica to come back by itself", ticks=700)
+        nodes.until(nodes.caught_up, "the replica to come back by itself", ticks=700)
 
 
 # --- Damage and rebuilding ----------------------------------------------------------------------------------------
@@ -157,7 +157,7 @@ def test_lost_state_is_rebuilt_from_checkpoint_and_log() -> None:
         assert [] == leader.engine.lifecycle.not_serving()
         assert leader.replica().commands_applied >= old.commands_applied, "counters never go back"
         assert 3 == leader.replica().writes.failed
-        nodes.until(nodes.level, "the replica to be level")
+        nodes.until(nodes.caught_up, "the replica to be level")
         for key in (b"before", b"after"):
             asked = nodes.get(leader, key)
             nodes.until(lambda asked=asked: bool(asked.replies), "the read")  # type: ignore[misc]
@@ -180,7 +180,7 @@ def test_state_without_any_intact_checkpoint_is_fetched_from_the_leader(monkeypa
         victim.disk.flip_bit(path, 20, 3)
     victim.start()
     assert "state_lost" in victim.observer.names()
-    nodes.until(nodes.level, "the state to be fetched")
+    nodes.until(nodes.caught_up, "the state to be fetched")
     assert "snapshot_installed" in victim.observer.names()
     assert victim.replica().raft.snapshot_wanted is False
 
@@ -204,7 +204,7 @@ def test_state_that_does_not_add_up_stops_no_start(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(StateMachine, "__init__", once)
     victim.start()
-    nodes.until(nodes.level, "the state to be fetched")
+    nodes.until(nodes.caught_up, "the state to be fetched")
     assert "snapshot_installed" in victim.observer.names()
 
 
@@ -230,7 +230,7 @@ def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monke
     assert victim.engine.local(SHARD) is None
     assert victim.engine.local(SECOND) is not None
     assert "the disk refuses" in victim.engine.lifecycle.absent[replica_id].reason
-    nodes.until(lambda: victim.engine.local(SHARD) is not None and nodes.level(), "the replica to come back")
+    nodes.until(lambda: victim.engine.local(SHARD) is not None and nodes.caught_up(), "the replica to come back")
     assert {} == victim.engine.lifecycle.absent
 
 
@@ -259,7 +259,7 @@ def test_other_shards_go_on_while_a_state_is_rebuilt() -> None:
     nodes.tick(20)
     begun[0]()
     jobs._background = InlineBackground(node.scheduler.call_soon)
-    nodes.until(nodes.level, "the replica to be back")
+    nodes.until(nodes.caught_up, "the replica to be back")
 
 
 def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -282,7 +282,7 @@ def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pyte
     assert 2 <= len(attempts) <= 5
     assert victim.replica().stopped
     room.append(True)
-    nodes.until(nodes.level, "the replica to come back", ticks=700)
+    nodes.until(nodes.caught_up, "the replica to come back", ticks=700)
 
 
 def test_rebuild_while_its_readies_are_on_their_way_to_the_disk() -> None:
@@ -302,7 +302,7 @@ def test_rebuild_while_its_readies_are_on_their_way_to_the_disk() -> None:
     victim.scheduler.hold = False
     nodes.run()
     assert "" == victim.replica().stopped
-    nodes.until(nodes.level, "the replica to be level")
+    nodes.until(nodes.caught_up, "the replica to be level")
     assert isinstance(first.result, WriteResult)
 
 
@@ -368,7 +368,7 @@ def test_older_checkpoint_below_the_logs_beginning_is_not_gone_on_from() -> None
     victim.start()
     assert last <= victim.replica().log.last_index(), "acknowledged entries are still here"
     assert victim.replica().raft.snapshot_wanted
-    nodes.until(nodes.level, "the state to be fetched")
+    nodes.until(nodes.caught_up, "the state to be fetched")
 
 
 def test_follower_that_lags_behind_the_log_gets_a_snapshot_while_it_is_being_removed() -> None:
@@ -725,7 +725,7 @@ def test_crash_at_any_step_of_installing_a_snapshot_leaves_the_old_state_or_the_
         interrupted += 1
         victim.crash(power_cut=bool(step % 2))
         victim.start()
-        nodes.until(nodes.level, f"the follower to be level after a crash at step {step}")
+        nodes.until(nodes.caught_up, f"the follower to be level after a crash at step {step}")
     assert interrupted > 3
 
 
@@ -768,7 +768,7 @@ def test_session_arrives_with_the_snapshot() -> None:
     nodes.tick(3)
     assert leader.replica().log.first_index() > leader.replica().log.snapshot().index, "the log has it no more"  # type: ignore[union-attr]
     victim.start()
-    nodes.until(nodes.level, "the node to be level again")
+    nodes.until(nodes.caught_up, "the node to be level again")
     assert "snapshot_installed" in victim.observer.names()
     nodes.make_leader(victim)
     again = nodes.ask(victim, Increment(b"n"), stamp=stamp)

@@ -146,7 +146,7 @@ def test_a_group_quiesces_beside_a_dead_node_and_refills_it() -> None:
     quiesce(nodes)
     stay_quiesced(nodes, 3 * TIMEOUT_TICKS)
     away.start()
-    nodes.until(nodes.level, "the node to catch up", TIMEOUT_TICKS)
+    nodes.until(nodes.caught_up, "the node to catch up", TIMEOUT_TICKS)
     restarted(nodes, away)
     quiesce(nodes)
     assert away.replica().clock.has_leader_time

@@ -64,7 +64,7 @@ def test_two_of_three_disks_are_full_in_turn() -> None:
             free(victim)
             nodes.tick(40)
             assert ALL == served(nodes)
-    nodes.until(nodes.level, "equal states")
+    nodes.until(nodes.caught_up, "equal states")
 
 
 @pytest.mark.slow
@@ -202,7 +202,7 @@ def test_entries_that_wait_for_a_stuck_disk_are_bounded() -> None:
         nodes.tick()
     assert sum(len(entry.data) for _, ready in stuck.engine.log._batch for entry in ready.entries) < 70_000
     stuck.scheduler.hold = False
-    nodes.until(nodes.level, "it to catch up")
+    nodes.until(nodes.caught_up, "it to catch up")
 
 
 @pytest.mark.slow
@@ -235,7 +235,7 @@ def test_follower_without_memory_stops_growing() -> None:
     nodes.tick(30)
     assert applied == starved.replica().raft.applied
     starved.memory_free = PLENTY
-    nodes.until(nodes.level, "it to catch up")
+    nodes.until(nodes.caught_up, "it to catch up")
 
 
 @pytest.mark.parametrize("case", ["majority", "other dies", "election"])
@@ -243,7 +243,7 @@ def test_starved_follower_reaches_the_deletes_behind_puts(case: str) -> None:
     """As soon as the shard needs it, an entry without data pushes them through."""
     nodes, leader, first, second = three()
     nodes.put(leader, b"a")
-    nodes.until(nodes.level, "all to apply")
+    nodes.until(nodes.caught_up, "all to apply")
     starved = [first, second] if case == "majority" else [first]
     for node in starved:
         node.memory_free = 0

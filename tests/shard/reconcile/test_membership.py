@@ -90,7 +90,7 @@ def test_replica_moves_while_writes_go_on(shard: ShardId, leads: bool) -> None:
     assert source.engine.local(shard) is None
     nodes.until(lambda: all(each.replies for each in written), "all replies")
     assert all(isinstance(each.result, WriteResult) for each in written)
-    nodes.until(lambda: nodes.level(shard), "the replicas to be level")
+    nodes.until(lambda: nodes.caught_up(shard), "the replicas to be level")
     reads_back(nodes, nodes[4], b"before")
 
 
@@ -110,7 +110,7 @@ def test_group_grows_to_five_and_shrinks_to_three() -> None:
         nodes.until(lambda: done(nodes), f"{node.node} to be removed")
         assert not node.leads()
     assert {3, 4, 5} == voters(nodes.lead())
-    nodes.until(nodes.level, "all to be level")
+    nodes.until(nodes.caught_up, "all to be level")
     reads_back(nodes, fifth, b"k")
 
 
@@ -281,7 +281,7 @@ def test_joint_configuration_outlives_the_leader_that_began_it() -> None:
     nodes.until(lambda: done(nodes), "the end of the change", ticks=300)
     assert 3 not in voters(nodes.lead())
     leader.start()
-    nodes.until(nodes.level, "all to be level")
+    nodes.until(nodes.caught_up, "all to be level")
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -298,7 +298,7 @@ def test_change_survives_the_crash_of_every_leader_on_its_way(seed: int) -> None
         victim.start()
     nodes.until(lambda: done(nodes), "the move", ticks=400)
     assert {1, 3, 4} == voters(nodes.lead())
-    nodes.until(nodes.level, "all to be level")
+    nodes.until(nodes.caught_up, "all to be level")
     reads_back(nodes, nodes.lead(), b"k")
 
 

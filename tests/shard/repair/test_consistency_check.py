@@ -43,7 +43,7 @@ def written(count: int = 3) -> tuple[InProcessCluster, InProcessNode, list[InPro
     nodes = InProcessCluster(count)
     leader = nodes.lead()
     nodes.put(leader, KEY)
-    nodes.until(nodes.level, "all to have it")
+    nodes.until(nodes.caught_up, "all to have it")
     return nodes, leader, [node for node in nodes if node is not leader]
 
 
@@ -69,7 +69,7 @@ def test_minority_fetches_the_state_of_the_majority(leads: bool) -> None:
     assert 1 == count_of(leader, "replicas_differ")
     assert [[slot_of(KEY)]] == [fields["slots"] for fields in leader.observer.of("slots_differ")]
     agreed = agree(nodes)
-    nodes.until(lambda: nodes.level() and agreed(), "the replicas to agree", 2 * ROUND)
+    nodes.until(lambda: nodes.caught_up() and agreed(), "the replicas to agree", 2 * ROUND)
     assert "snapshot_installed" in wrong.observer.names()
     assert [b"v"] * 3 == [value(nodes, node) for node in nodes]
     assert nodes.make_leader(wrong).leads()
@@ -83,7 +83,7 @@ def test_tables_beside_the_records_are_compared(part: str) -> None:
     opened = nodes.ask(leader, OpenSession(), shard=SHARD).result
     assert isinstance(opened, SessionResult)
     nodes.put(leader, KEY, stamp=SessionStamp(opened.session, 1, 1))
-    nodes.until(nodes.level, "all to have it")
+    nodes.until(nodes.caught_up, "all to have it")
     machine = machine_of(wrong)
     if part == "sessions":
         session = machine._sessions._sessions[opened.session]
@@ -139,7 +139,7 @@ def test_of_two_that_differ_the_one_that_does_not_add_up_is_wrong() -> None:
     followers[0].crash()
     machine_of(leader)._keys.hashes.touch(slot_of(KEY)).low += 1
     nodes.until(lambda: "state_lost" in leader.observer.names(), "the damage to be found", 2 * ROUND)
-    nodes.until(nodes.level, "the two to be level", 2 * ROUND)
+    nodes.until(nodes.caught_up, "the two to be level", 2 * ROUND)
     assert "state_lost" not in followers[1].observer.names()
     assert b"v" == value(nodes, followers[1])
 
@@ -173,7 +173,7 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
     assert [] == [node.node for node in (leader, followers[1]) if "state_lost" in node.observer.names()]
     followers[0].start()
     nodes.until(
-        lambda: nodes.level() and not leader.engine.consistency_check.undecided, "the third to decide", 4 * ROUND
+        lambda: nodes.caught_up() and not leader.engine.consistency_check.undecided, "the third to decide", 4 * ROUND
     )
     assert b"v" == value(nodes, followers[1])
     assert "snapshot_installed" in followers[1].observer.names()
@@ -188,7 +188,7 @@ def test_verdict_of_a_former_leader_is_ignored() -> None:
     assert not replica.stopped
     replaced.engine.consistency_check.on_verdict(leader.node, verdict, lambda _: None)
     assert replica.rebuilding
-    nodes.until(nodes.level, "the new state")
+    nodes.until(nodes.caught_up, "the new state")
 
 
 @pytest.mark.slow

@@ -38,7 +38,7 @@ def damage(node: InProcessNode, number: int, *, cut: bool = False) -> None:
 
 
 def checkpoint(nodes: InProcessCluster, node: InProcessNode) -> None:
-    nodes.until(nodes.level, "all to apply")
+    nodes.until(nodes.caught_up, "all to apply")
     node.engine.checkpointer.begin(node.replica())
     nodes.until(lambda: not node.engine.checkpointer.running, "the checkpoint")
 
@@ -58,7 +58,7 @@ def problems(nodes: InProcessCluster) -> list[str]:
 def assert_heals(nodes: InProcessCluster, count: int) -> None:
     """The cluster becomes healthy, has all values, and no damage on its disks."""
     nodes.tick()
-    nodes.until(lambda: not problems(nodes) and nodes.level(), "the repair")
+    nodes.until(lambda: not problems(nodes) and nodes.caught_up(), "the repair")
     for number in range(count):
         found = nodes.get(nodes.lead(), b"%d" % number).result
         assert isinstance(found, GetResult)
@@ -233,7 +233,7 @@ def test_state_of_a_clean_shutdown_replaces_damaged_entries(count: int, disk_ful
     """It is their last copy, and `verify` says that nothing is lost."""
     nodes = InProcessCluster(count)
     put(nodes, range(10))
-    nodes.until(nodes.level, "all to apply")
+    nodes.until(nodes.caught_up, "all to apply")
     for node in nodes:
         node.stop()
         damage(node, 4)

@@ -75,7 +75,7 @@ def test_damaged_file_is_repaired_while_the_node_runs(file: str, harm: str) -> N
     node.crash()
     node.start()
     assert not {"damage_found", "log_damaged", "state_lost", "metadata_lost"} & set(node.observer.names())
-    nodes.until(nodes.level, "the node to be level")
+    nodes.until(nodes.caught_up, "the node to be level")
 
 
 def test_live_record_is_repaired_though_the_checkpoint_is_damaged_too() -> None:
@@ -83,7 +83,7 @@ def test_live_record_is_repaired_though_the_checkpoint_is_damaged_too() -> None:
     nodes, node = scrubbing()
     node.disk.flip_bit(path_of(node, "checkpoint"), 70, 3)
     machine_of(node).table.records.stored.delete(DEFAULT_PREFIX + KEY)
-    nodes.until(lambda: "snapshot_installed" in node.observer.names() and nodes.level(), "a new state")
+    nodes.until(lambda: "snapshot_installed" in node.observer.names() and nodes.caught_up(), "a new state")
     assert b"v" == value(nodes, nodes.make_leader(node))
 
 
@@ -93,7 +93,7 @@ def test_live_record_is_repaired_before_anybody_reads_it() -> None:
     machine_of(node).table.records.stored.put(DEFAULT_PREFIX + KEY, b"rotten")
     passes(nodes, node, 2)
     assert [f"{node.replica().state.directory}/live"] == findings(node)
-    nodes.until(nodes.level, "the rebuilt state")
+    nodes.until(nodes.caught_up, "the rebuilt state")
     assert machine_of(node).table.get(KEY) is not None
     assert any("check its disk" in notice for notice in administer(nodes, node.administration.cluster()).notices)
 
@@ -194,7 +194,7 @@ def test_checkpoint_that_is_damaged_when_it_is_sent_is_replaced() -> None:
     node.disk.flip_bit(path_of(node, "checkpoint"), 70, 3)
     follower = next(other for other in nodes if other is not node)
     follower.engine.lifecycle.rebuild(follower.replica(), "a test", from_peers=True)
-    nodes.until(nodes.level, "a sound snapshot")
+    nodes.until(nodes.caught_up, "a sound snapshot")
     assert 1 == len(findings(node))
     assert "scrub_finished" not in node.observer.names()
 

@@ -110,7 +110,7 @@ def test_follower_that_catches_up_applies_in_steps() -> None:
     step_bytes: list[int] = []
     machine_of(follower).subscribe(lambda _, changes: step_bytes.append(changes.data_bytes))
     nodes.heal()
-    nodes.until(nodes.level, "the follower to catch up")
+    nodes.until(nodes.caught_up, "the follower to catch up")
     assert max(step_bytes) < TURN_BYTES < sum(step_bytes)
 
 
@@ -195,7 +195,7 @@ def test_snapshot_in_the_middle_of_an_entry_replaces_the_rest_of_it() -> None:
     nodes.run()
     assert replaced.mid_entry
     assert (meta.index, False) == (machine_of(follower).applied_index, bool(follower.replica().stopped))
-    nodes.until(nodes.level, "the follower to catch up")
+    nodes.until(nodes.caught_up, "the follower to catch up")
 
 
 def test_work_counts_towards_the_next_checkpoint() -> None:

@@ -209,7 +209,7 @@ def test_every_request_gets_one_true_reply_in_time(seed: int, forgets: bool) -> 
     for stream, writes in run.streams.items():
         done = [each.result.revision for each in writes if each.replies and isinstance(each.result, WriteResult)]
         assert sorted(done) == done, f"seed {seed}: {stream} was reordered"
-    run.nodes.until(lambda: run.nodes.level() and run.nodes.level(ShardId(2)), "all to be level")
+    run.nodes.until(lambda: run.nodes.caught_up() and run.nodes.caught_up(ShardId(2)), "all to be level")
 
 
 def test_the_books_are_closed_by_a_shutdown_too() -> None:

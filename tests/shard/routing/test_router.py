@@ -257,7 +257,7 @@ def test_damage_met_by_one_read_loses_none_of_its_round(monkeypatch: pytest.Monk
         asked = [nodes.get(leader, key, run=False) for key in (b"a", b"b", b"c", b"d")]
         nodes.until(lambda: all(each.replies for each in asked), "all replies", ticks=60)
         assert all(isinstance(each.result, GetResult) for each in asked), [each.result for each in asked]
-        nodes.until(nodes.level, "the rebuilt replica to be level")
+        nodes.until(nodes.caught_up, "the rebuilt replica to be level")
 
 
 @pytest.mark.interpreted
@@ -379,7 +379,7 @@ def test_leader_that_has_not_committed_in_its_term_makes_nobody_caught_up() -> N
     n1, n2, n3 = nodes
     nodes.make_leader(n1)
     nodes.put(n1, b"k", b"old")
-    nodes.until(nodes.level, "all to be level")
+    nodes.until(nodes.caught_up, "all to be level")
     nodes.cut(n1, n3)
     assert isinstance(nodes.put(n1, b"k", b"new").result, WriteResult)
     n1.crash()
@@ -405,7 +405,7 @@ def test_paused_node_does_not_call_its_state_young(leads: bool) -> None:
     nodes = InProcessCluster(3)
     paused = nodes.lead() if leads else others(nodes, nodes.lead())[0]
     nodes.put(paused, b"k", b"old")
-    nodes.until(nodes.level, "all to be level")
+    nodes.until(nodes.caught_up, "all to be level")
     old_leader = nodes.lead().replica()
     waited = Heartbeat(
         paused.replica().replica_id, old_leader.replica_id, old_leader.raft.term, old_leader.raft.commit, caught_up=True
@@ -423,7 +423,7 @@ def test_paused_node_does_not_call_its_state_young(leads: bool) -> None:
     assert asked.reply.age_ms >= 8_000, asked.reply
     paused.engine.tick = tick  # type: ignore[method-assign]
     nodes.heal()
-    nodes.until(nodes.level, "all to be level again")
+    nodes.until(nodes.caught_up, "all to be level again")
     nodes.tick(5)
     asked = nodes.get(paused, b"k", consistency=Consistency.STALE)
     assert b"new" == asked.result.entry.value  # type: ignore[attr-defined]
@@ -548,7 +548,7 @@ def test_one_client_too_many_does_not_cost_every_write_its_session() -> None:
                     clients[number] = opened()
                     reopened += 1
         assert reopened <= 40, f"{reopened} of 210 writes found no session"
-        nodes.until(nodes.level, "all to agree")
+        nodes.until(nodes.caught_up, "all to agree")
 
 
 def test_sessions_that_are_closed_for_others_go_with_their_entry() -> None:
@@ -594,7 +594,7 @@ def test_puts_under_numbers_of_one_session_get_their_own_results() -> None:
         leader.engine.submit([lone, request(Put(b"z", b""), 8)], sink)
         nodes.run()
         assert WriteResult(Revision(8)) == sink.replies[-1].result
-        nodes.until(nodes.level, "all to agree")
+        nodes.until(nodes.caught_up, "all to agree")
 
 
 # --- Deadlines ----------------------------------------------------------------------------------------------------

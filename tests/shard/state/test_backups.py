@@ -148,7 +148,7 @@ def test_clients_are_refused_until_a_restore_is_complete(nodes: InProcessCluster
     entry = nodes.get(nodes.lead(), b"b").result.entry
     assert (b"2", 5) == (entry.value, entry.version)
     assert entry.mod_revision > revision
-    assert nodes.level()
+    assert nodes.caught_up()
 
 
 def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: InProcessCluster) -> None:
@@ -181,7 +181,7 @@ def test_keys_that_are_gone_do_not_prevent_a_restore(nodes: InProcessCluster) ->
     nodes.tick(20)
     restore(nodes, SavedKey(b"k", b"saved"))
     entry = nodes.get(nodes.lead(), b"k").result.entry
-    assert (b"saved", True, True) == (entry.value, entry.mod_revision > early, nodes.level())
+    assert (b"saved", True, True) == (entry.value, entry.mod_revision > early, nodes.caught_up())
     assert watcher.last.ended or b"saved" == watcher.events()[-1].entry.value, "the watcher has missed the restore"
 
 

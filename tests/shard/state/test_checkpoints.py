@@ -270,7 +270,7 @@ def test_checkpoint_that_does_not_add_up_condemns_the_live_state() -> None:
     leader.engine.checkpointer._on_checkpoint(replica, CheckpointDamaged(meta, "a hash is wrong"))
     nodes.run()
     assert leader.replica() is not replica
-    nodes.until(nodes.level, "the rebuilt replica to be level")
+    nodes.until(nodes.caught_up, "the rebuilt replica to be level")
 
 
 def test_flush_that_fails_before_a_checkpoint_rebuilds_that_replica_only(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -354,7 +354,7 @@ def test_snapshot_that_is_damaged_on_its_way_is_not_installed_and_comes_again() 
         nodes.run()
     assert "snapshot_installed" not in victim.observer.names()
     nodes.hold_snapshots = False
-    nodes.until(nodes.level, "the next snapshot")
+    nodes.until(nodes.caught_up, "the next snapshot")
     assert "snapshot_installed" in victim.observer.names()
 
 
@@ -380,7 +380,7 @@ def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
     nodes.hold_snapshots = False
     for start in nodes.held_snapshots:
         start()
-    nodes.until(lambda: all(nodes.level(ShardId(s)) for s in (1, 2, 3)), "all to be level", ticks=400)
+    nodes.until(lambda: all(nodes.caught_up(ShardId(s)) for s in (1, 2, 3)), "all to be level", ticks=400)
 
 
 def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
@@ -409,7 +409,7 @@ def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
     nodes.hold_snapshots = False
     for start in nodes.held_snapshots:
         start()
-    nodes.until(lambda: nodes.level(SHARD), "the follower to be level")
+    nodes.until(lambda: nodes.caught_up(SHARD), "the follower to be level")
     assert 1 == leader.engine.snapshots.sent
     write_and_checkpoint()
     assert leader.replica().log.start_index > sent.index
@@ -441,7 +441,7 @@ def test_replica_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
     for start in nodes.held_snapshots:
         start()
     write(10)
-    nodes.until(nodes.level, "the follower to be level")
+    nodes.until(nodes.caught_up, "the follower to be level")
     assert 1 == [fields["shard"] for fields in follower.observer.of("snapshot_installed")].count(SHARD)
     write(10)
     assert leader.engine.wal.bytes_needed() <= limits["log_bytes_max"]
@@ -508,7 +508,7 @@ def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(CheckpointReader, "chunk", slow)
         nodes.held_snapshots.pop(0)()
-    nodes.until(nodes.level, "the follower to be level")
+    nodes.until(nodes.caught_up, "the follower to be level")
     assert 1 == follower.observer.names().count("snapshot_installed")
     assert third.leads()
 

@@ -134,4 +134,4 @@ def all_know_better(copy: SimulatedDisk, node: SimulatedNode) -> bool:
 
 
 def _opened(disk: SimulatedDisk, node: NodeId) -> DataDirectory:
-    return DataDirectory.open(disk.survivor(), DATA, process_id=1, new_node_id=lambda: node, new_life=lambda: 1)
+    return DataDirectory.open(disk.survivor(), DATA, process_id=1, new_node_id=lambda: node, draw_boot_id=lambda: 1)

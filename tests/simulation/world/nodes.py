@@ -171,7 +171,7 @@ class SimulatedNode:
         self.generation += 1
         self.network = SimulatedNetwork(world, self)
         data = DataDirectory.open(
-            self.disk, DATA, process_id=self.generation, new_node_id=lambda: self.node, new_life=self._draw_boot_id
+            self.disk, DATA, process_id=self.generation, new_node_id=lambda: self.node, draw_boot_id=self._draw_boot_id
         )
         self.handshakes = Handshakes(self, data) if world.plan.clones else None
         home = DiskNodeFiles(self.disk, data, WAL, self.fatal)
