@@ -5,6 +5,7 @@ needed fails the test as well, so that it is taken out.
 """
 
 import ast
+import os
 import re
 import subprocess
 import sys
@@ -381,16 +382,21 @@ def test_nobody_is_told_to_install_a_name_that_is_not_ours() -> None:
     assert [] == [path.relative_to(TOP).as_posix() for path in texts if advice.search(path.read_text())]
 
 
-def test_every_make_target_exists_and_is_explained() -> None:
-    """`make` alone lists them; what is listed is there, and what it calls is there as well."""
-    text = (TOP / "Makefile").read_text()
-    targets = set(re.findall(r"^([a-z][a-z-]*):", text, flags=re.MULTILINE))
-    explained = set(re.findall(r"\bmake ([a-z-]+)", text)) - {"alone"}
-    internal = {"help", "versions", "native-tree"}
-    assert targets - internal == explained & targets
-    assert set() == explained - targets
-    for script in re.findall(r"(?:examples|benchmarks|proto)/\w+\.(?:py|sh)", text):
-        assert (TOP / script).exists(), f"the Makefile calls {script}, which does not exist"
+def test_every_make_target_is_in_the_help() -> None:
+    """`make` alone lists every target that a person calls, under headings."""
+    targets = set(re.findall(r"^([a-z][a-z-]*):", (TOP / "Makefile").read_text(), flags=re.MULTILINE))
+    shown = subprocess.check_output([TOP / "scripts" / "help.sh"], cwd=TOP, text=True)
+    assert targets - {"help", "native-tree"} == set(re.findall(r"^  make (\S+) +[A-Z].*\.$", shown, flags=re.MULTILINE))
+    assert shown.startswith("Start here\n  make demo")
+
+
+def test_the_makefile_and_its_scripts_fit_together() -> None:
+    """Every file that the Makefile names exists, and every script is called and executable."""
+    scripts = sorted((TOP / "scripts").iterdir())
+    text = "".join(path.read_text() for path in (TOP / "Makefile", *scripts))
+    named = set(re.findall(r"\b(?:scripts|examples|proto|tests|docs)/[\w/]*\w(?:\.\w+)?(?![\w%])", text))
+    assert [] == [name for name in sorted(named) if not (TOP / name).exists()]
+    assert [] == [path.name for path in scripts if f"scripts/{path.name}" not in named or not os.access(path, os.X_OK)]
 
 
 def test_the_licence_is_the_one_that_is_declared() -> None:

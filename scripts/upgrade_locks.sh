@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Usage: upgrade_locks.sh PYTHON
+#
+# Moves every lock file to the newest versions that pyproject.toml and the examples' package.json allow.
+set -euo pipefail
+
+if [ ! -x .venv-lock/bin/uv ]; then
+    "$1" -m venv .venv-lock
+    .venv-lock/bin/python -m pip install --quiet --disable-pip-version-check 'uv>=0.9,<1'
+fi
+
+compile() {
+    .venv-lock/bin/uv pip compile --quiet --upgrade --universal --python-version 3.11 --generate-hashes --no-annotate \
+        --no-emit-index-url --no-emit-find-links --custom-compile-command "make upgrade" "$@"
+}
+
+compile --extra dev pyproject.toml -o requirements/dev.txt
+compile --extra server --extra lua --extra otlp --extra redis pyproject.toml -c requirements/dev.txt -o requirements/server.txt
+for group in s3 kubernetes redis mutants plots; do
+    compile --group "$group" -c requirements/dev.txt -o "requirements/$group.txt"
+done
+for group in fuzz proto; do
+    compile --group "$group" -o "requirements/$group.txt"
+done
+for example in nodejs redis/express; do
+    (cd "examples/$example" && npm install --package-lock-only --silent --no-audit --no-fund)
+done
+git diff --stat -- requirements examples
