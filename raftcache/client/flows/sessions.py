@@ -64,7 +64,7 @@ class Ticket(NamedTuple):
     sequence: int
 
 
-class _ShardSession:
+class _CurrentSession:
     """The client's current write session with one shard, if any, and the callers that wait for it to open or to have a
     free sequence number.
     """
@@ -93,7 +93,7 @@ class WriteSessions:
         # Re-entrant: while the lock is held, the garbage collector may end an abandoned flow, which releases its
         # ticket.
         self._lock = RLock()
-        self._by_shard: dict[int, _ShardSession] = {}
+        self._by_shard: dict[int, _CurrentSession] = {}
 
     def take(self, shard: int) -> Ticket | Waiter | None:
         """Reserves a sequence number for a write to `shard`, and returns it as a `Ticket`.
@@ -104,7 +104,7 @@ class WriteSessions:
         with self._lock:
             state = self._by_shard.get(shard)
             if state is None:
-                state = self._by_shard[shard] = _ShardSession()
+                state = self._by_shard[shard] = _CurrentSession()
             session = state.session
             if session is not None and session.next_sequence - session.first_unacked < WINDOW:
                 sequence = session.next_sequence

@@ -32,7 +32,7 @@ through hundreds of calls. At 64 outstanding reads that cost more than a third o
 """
 
 
-class ConnectionOwner(Protocol):
+class OwningChannel(Protocol):
     """The channel that created a connection: it has the endpoint's settings, and is told of the connection's state."""
 
     scheme: str
@@ -67,7 +67,7 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
     created it.
     """
 
-    def __init__(self, channel: ConnectionOwner) -> None:
+    def __init__(self, channel: OwningChannel) -> None:
         super().__init__(channel.scheme, channel.authority, channel.clock)
         self.channel = channel
         self._loop = channel.loop

@@ -276,7 +276,7 @@ class GrpcioServer:
                 await self._abort(context, self._overloaded())
             if self._stopping:
                 await self._abort(context, self._handlers.error_status(stopping_error()))
-            stream = _GrpcioStream(self._unsent)
+            stream = _GrpcioStreamSink(self._unsent)
             try:
                 handler = service.open(self._make_call(method, b"", context), stream)
             except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
@@ -316,11 +316,11 @@ class _UnsentBytes:
     """Counts the unsent bytes of all streams. When they exceed `bytes_max`, the stream that holds the most is ended."""
 
     def __init__(self, bytes_max: int) -> None:
-        self.by_stream: dict[_GrpcioStream, int] = {}
+        self.by_stream: dict[_GrpcioStreamSink, int] = {}
         self._bytes = 0
         self._bytes_max = bytes_max
 
-    def charge(self, stream: "_GrpcioStream", difference: int) -> None:
+    def charge(self, stream: "_GrpcioStreamSink", difference: int) -> None:
         """Adds `difference` to the unsent bytes of `stream`. If the total exceeds the limit, it ends the stream that
         holds the most.
         """
@@ -334,7 +334,7 @@ class _UnsentBytes:
             largest.finish(_EVICTED)
 
 
-class _GrpcioStream:
+class _GrpcioStreamSink:
     """The `StreamSink` of one streaming call on grpcio. It queues the handler's messages for the generator that grpcio
     reads.
     """
