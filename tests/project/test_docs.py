@@ -375,6 +375,11 @@ def test_readme_is_for_somebody_who_has_a_minute() -> None:
     assert "raftcache dev" in start
 
 
+def test_the_architecture_stays_a_map() -> None:
+    """Details belong in package docstrings and in `docs/how-it-works`."""
+    assert len(re.findall(r"\w[\w'./-]*", (TOP / "ARCHITECTURE.md").read_text())) < 2_800
+
+
 def test_changelog_says_how_to_find_the_release() -> None:
     """Its commit is found by the subject of its message."""
     assert "git log --grep" in (TOP / "CHANGELOG.md").read_text()
