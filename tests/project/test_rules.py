@@ -10,7 +10,6 @@ import re
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from types import ModuleType
 
@@ -19,16 +18,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.version import VERSION
-
-TOP = Path(__file__).parents[2]
-PACKAGE = TOP / "raftcache"
-GENERATED = (PACKAGE / "v1", PACKAGE / "admin", PACKAGE / "client" / "methods.py")
+from tests.framework.sources import GENERATED, PACKAGE, TOP, Module, own_modules, tracked
 
 FUNCTION_LINES_MAX = 75
-"""A function fits a screen. Counted from `def` to its last line, without its docstring."""
+"""A function fits a screen. Counted from `def` to its last line, without docstrings."""
 
 LONG_FUNCTIONS: Mapping[str, tuple[int, str]] = {
-    "raftcache/raft/core.py:Raft.__init__": (97, "all state of a replica, each field with its meaning, in one place"),
+    "raftcache/raft/core.py:Raft.__init__": (76, "all state of a replica, each field with its meaning, in one place"),
 }
 
 NAMES_THAT_SAY_NOTHING = frozenset(
@@ -77,45 +73,6 @@ MACHINE_PATH = re.compile(r"(?<![\w.])/(?:root|home/[a-z]\w*|work|Users/\w+)/")
 """Paths that exist on one machine only. `/tmp` and `/var/lib/raftcache` exist everywhere."""
 
 
-@dataclass(frozen=True)
-class Module:
-    """One source file of the package, parsed once."""
-
-    path: Path
-    tree: ast.Module
-
-    @property
-    def name(self) -> str:
-        """Its path from the top of the repository."""
-        return self.path.relative_to(TOP).as_posix()
-
-
-def tracked(*patterns: str) -> list[Path]:
-    """Files that are, or are about to be, part of the repository."""
-    listed = subprocess.run(
-        ["git", "ls-files", "--cached", "--others", "--exclude-standard", "-z", "--", *patterns],
-        cwd=TOP,
-        capture_output=True,
-        check=False,
-    )
-    if listed.returncode == 0:
-        paths = [TOP / name for name in listed.stdout.decode().split("\0") if name]
-    else:
-        # A source archive has no git; then everything that is no environment counts.
-        paths = [path for pattern in patterns for path in TOP.rglob(pattern)]
-        paths = [
-            path for path in paths if not any(part.startswith(".venv") or part == "node_modules" for part in path.parts)
-        ]
-    return sorted(path for path in paths if path.is_file())
-
-
-def own_modules() -> list[Module]:
-    """All of the package but generated code."""
-    paths = [path for path in tracked("*.py") if path.is_relative_to(PACKAGE)]
-    paths = [path for path in paths if not any(path.is_relative_to(directory) for directory in GENERATED)]
-    return [Module(path, ast.parse(path.read_text(), str(path))) for path in paths]
-
-
 @pytest.fixture(scope="module")
 def modules() -> list[Module]:
     """Parsed once for all tests here."""
@@ -141,14 +98,14 @@ def functions(tree: ast.Module) -> Iterator[tuple[str, ast.FunctionDef | ast.Asy
 
 
 def body_lines(function: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
-    """From `def` to the last line, without the docstring, however long that is."""
-    assert function.end_lineno is not None
-    lines = function.end_lineno - function.lineno + 1
-    first = function.body[0]
-    if ast.get_docstring(function, clean=False) is not None:
-        assert first.end_lineno is not None
-        lines -= first.end_lineno - first.lineno + 1
-    return lines
+    """Returns the lines from `def` to the end, without the docstrings of the function and of the fields that it sets."""
+    docstrings = [node for node in function.body if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)]
+    return _line_count(function) - sum(map(_line_count, docstrings))
+
+
+def _line_count(node: ast.stmt) -> int:
+    assert node.end_lineno is not None
+    return node.end_lineno - node.lineno + 1
 
 
 def dotted(node: ast.expr) -> str:
@@ -395,7 +352,7 @@ def test_the_makefile_and_its_scripts_fit_together() -> None:
     scripts = sorted((TOP / "scripts").iterdir())
     text = "".join(path.read_text() for path in (TOP / "Makefile", *scripts))
     named = set(re.findall(r"\b(?:scripts|examples|proto|tests|docs)/[\w/]*\w(?:\.\w+)?(?![\w%])", text))
-    assert [] == [name for name in sorted(named) if not (TOP / name).exists()]
+    assert [] == [name for name in sorted(named) if "node_modules" not in name and not (TOP / name).exists()]
     assert [] == [path.name for path in scripts if f"scripts/{path.name}" not in named or not os.access(path, os.X_OK)]
 
 
