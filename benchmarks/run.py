@@ -52,7 +52,7 @@ from benchmarks.suite.throughput import Plan
 EXIT_PROBLEMS = 1
 EXIT_SKIPPED = 3
 EXIT_INTERRUPTED = 130
-"""As shells have it: 128 and SIGINT's number."""
+"""The exit status after Ctrl-C, as in shells: 128 plus the number of SIGINT."""
 
 COMPARED: dict[str, Callable[[systems.System, Plan], None]] = {
     "one-key": throughput.one_key,
@@ -62,12 +62,12 @@ COMPARED: dict[str, Callable[[systems.System, Plan], None]] = {
     "transactions": throughput.transactions,
     "memory": footprint.after_puts,
 }
-"""Both systems, in every run."""
+"""The parts that measure both raftcache and etcd, in every run."""
 REPEATED = ("shards", "hop", "client")
-"""Ours alone, in every run."""
+"""The parts that measure only raftcache, in every run."""
 ONCE = ("lag", "openloop", "failover", "handover", "footprint", "idle", "costs")
 ASKED_FOR = ("sizes", "soak")
-"""Long ones, which run only if they are named."""
+"""The long parts, which run only if `--only` names them."""
 PARTS = (*COMPARED, *REPEATED, *ONCE, *ASKED_FOR)
 
 SHARDS = (1, 16, 64)
@@ -91,12 +91,12 @@ QUICK_SECONDS = 1.5
 SECONDS = 5.0
 WARM_UP_SHARE = 0.3
 PROBLEM_CHARACTERS_MAX = 500
-"""The whole of it stands above, where it happened."""
+"""The length of an error in the final list of problems. It was printed in full when it happened."""
 MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
 
 
 class Bench:
-    """One invocation: its options, and everything that came of it."""
+    """One invocation of the benchmark: its options, and the results so far."""
 
     def __init__(self, options: argparse.Namespace, scratch: Path) -> None:
         self.options = options
@@ -109,7 +109,7 @@ class Bench:
         self._clusters = 0
 
     def run(self) -> None:
-        """All parts that were asked for. A part that fails does not end the others."""
+        """Runs all selected parts. A part that fails does not stop the others."""
         repeated: dict[str, Callable[[int], None]] = {
             "shards": self._shards,
             "hop": self._hop,
@@ -146,7 +146,9 @@ class Bench:
             self.failed.append(f"{name}: {type(error).__name__}: {str(error)[:PROBLEM_CHARACTERS_MAX]}")
 
     def _directory(self) -> Path:
-        """Of a new cluster. What those before have left to the disk is not to be its delay."""
+        """Returns the directory for a new cluster. It syncs the disk first, so that earlier writes do not slow the
+        cluster down.
+        """
         os.sync()
         self._clusters += 1
         return self.scratch / f"cluster{self._clusters}"
@@ -172,7 +174,9 @@ class Bench:
     # --- Parts --------------------------------------------------------------------------------------------------------
 
     def _compare(self, load: Callable[[systems.System, Plan], None], run: int) -> None:
-        """Both systems in the same minutes, each fresh; who goes first alternates."""
+        """Runs a load on a fresh raftcache and on a fresh etcd, one after the other. Which goes first alternates by
+        run.
+        """
         for which in ("raftcache", "etcd") if run % 2 else ("etcd", "raftcache"):
             if which == "raftcache":
                 with self._ours() as ours:
@@ -338,12 +342,12 @@ class Bench:
 
 
 def say(text: str) -> None:
-    """To whoever watches, at once."""
+    """Prints a line, and flushes it at once."""
     print(text, flush=True)
 
 
 def missing() -> str:
-    """What is not installed and how to get it."""
+    """Returns a message that says which of etcd and h2load are missing, and how to install them."""
     names = [name for name, there in (("etcd", etcd_installed()), ("h2load", h2load.installed())) if not there]
     return (
         f"no {' and no '.join(names)} here, so nothing was compared. "
@@ -384,7 +388,7 @@ def parse_options() -> argparse.Namespace:
 
 @contextlib.contextmanager
 def scratch_directory(parent: Path) -> Iterator[Path]:
-    """Gone afterwards, whatever happens."""
+    """Yields a new temporary directory under `parent`, and deletes it afterwards."""
     parent.mkdir(parents=True, exist_ok=True)
     scratch = Path(tempfile.mkdtemp(prefix="bench-", dir=parent))
     try:
@@ -395,7 +399,7 @@ def scratch_directory(parent: Path) -> Iterator[Path]:
 
 def main() -> int:
     options = parse_options()
-    # As Ctrl-C, so that every `finally` runs and no cluster is left behind.
+    # Treat SIGTERM like Ctrl-C, so that every `finally` runs and no cluster is left behind.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with scratch_directory(options.directory) as scratch:
         here = machine.describe(scratch)

@@ -1,1 +1,10 @@
-"""Benchmarks that measure and profile CPU time, each a program of its own."""
+"""Programs that measure and profile CPU time.
+
+- `pairs`: compares two source trees, or two variants of a load, to within a few per cent.
+- `spread_puts`: compares two source trees on puts over many shards.
+- `profiles`: shows with `perf` where the CPU time of each load goes.
+- `request_costs`: the longest event-loop stall and the peak memory under the costliest requests.
+- `redis_costs`: the Redis commands among those requests.
+- `slices`: the CPU time of each slice of a memtable flush.
+- `slot_keys`: four ways to find the keys of one slot.
+"""

@@ -1,10 +1,11 @@
-"""Small differences, by alternating pairs: `python -m benchmarks.cpu.pairs --help`.
+"""Measures small differences by alternating between two sides: `python -m benchmarks.cpu.pairs --help`.
 
-A shared machine changes its speed within minutes, by more than most changes of the code do. So both sides take short turns, and
-the result is the mean ratio of neighbouring turns, with its 95 % confidence interval. Both sides must be the same kind of build.
+The speed of a shared machine varies within minutes, by more than most code changes do. So the two sides take short
+samples in alternation. The result is the mean ratio of neighbouring samples, with its 95 % confidence interval. Both
+sides must be the same kind of build, compiled or interpreted.
 
-    --old TREE     this tree beside another one: CPU time per operation, event loop lag, failover, restart, new keys
-    without it     variants of one load in this tree: a batch under a session beside one without, a put with a TTL beside a plain one
+    --old TREE     compares this tree with another: CPU time per operation, event loop lag, failover, restart, new keys
+    without it     compares variants of a load in this tree: with and without a session, a TTL, a quota
 """
 
 import argparse
@@ -30,20 +31,22 @@ from raftcache.v1 import kv_pb2, types_pb2
 TURN_SECONDS = 0.5
 LAG_TURN_SECONDS = 3.0
 BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_TURN = 100, 8, 400
-"""Within `limits.session_window`."""
+"""The puts per batch, batches in flight and batches per sample. The puts in flight fit into `limits.session_window`."""
 RESTART_KEYS = 300_000
 NEW_KEYS = 1_000_000
 
 Turn = Callable[[], float]
-"""Measures once. Less is better."""
+"""A function that takes one sample and returns its value. Lower is better."""
 
 
 class Spoiled(Exception):
-    """A load was not what it claims, for example because the leader changed."""
+    """A sample is invalid, for example because the leader changed during it."""
 
 
 def mean_ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
-    """Second by first: the geometric mean, and the bounds of its 95 % confidence interval. Needs three pairs."""
+    """Returns the geometric mean of second / first over at least three pairs, and the bounds of its 95 % confidence
+    interval.
+    """
     logarithms = [math.log(second / first) for first, second in pairs]
     student = 1.96 + 2.4 / (len(pairs) - 2)  # Student's t, within 2 %
     mean, error = statistics.fmean(logarithms), student * statistics.stdev(logarithms) / math.sqrt(len(pairs))
@@ -51,7 +54,9 @@ def mean_ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, floa
 
 
 def compare(what: str, count: int, first: Turn, second: Turn) -> None:
-    """Prints one line. Who goes first alternates."""
+    """Takes `count` samples of each side, alternating which goes first, and prints both medians and the ratio second /
+    first.
+    """
     pairs = []
     for number in range(count):
         try:
@@ -71,7 +76,7 @@ def cpu_us(
     seconds: float = TURN_SECONDS,
     operations: int = 1,
 ) -> float:
-    """CPU time of all nodes per operation. Raises: `Spoiled`."""
+    """Runs a load, and returns the CPU time of all nodes per operation, in microseconds. Raises: `Spoiled`."""
     plan = Plan(1, seconds, 0.0, system.cluster.root, lambda _: None)
     measured = unary(system, plan, "", path, requests, outstanding, operations=operations, writes=path != GET)
     if measured.problems:
@@ -83,7 +88,9 @@ def cpu_us(
 
 
 def trees(old: Raftcache, new: Raftcache, count: int, *, slow_count: int) -> None:
-    """What a change must not make worse."""
+    """Compares two clusters on CPU time per get and put, and, if `slow_count` is not 0, on event loop lag and failover
+    time.
+    """
     loads = {PUT: random_requests(new, "put", keys_of(KEYS))[1], GET: random_requests(new, "get", keys_of(KEYS))[1]}
 
     def both(what: str, pairs: int, turn: Callable[..., float], *arguments: object) -> None:
@@ -115,7 +122,7 @@ def _failover_seconds(system: Raftcache) -> float:
 
 
 def variants(system: Raftcache, count: int) -> None:
-    """What a feature costs those who use it."""
+    """Prints the extra CPU time that a session, a TTL and a namespace quota add to a put."""
     plain, stamped = partial(_batches_us, system, stamped=False), partial(_batches_us, system, stamped=True)
     compare("put of a batch; under a session, CPU us", count, plain, stamped)
     puts = [partial(cpu_us, system, PUT, _puts(first, ttl_ms), 64) for first, ttl_ms in ((0, None), (KEYS, 3_600_000))]

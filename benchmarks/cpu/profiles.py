@@ -18,18 +18,20 @@ from raftcache.version import BUILD
 
 SECONDS = 4.0
 KINDS = {"python": "Python's runtime and libc", "mypyc": "compiled code", "kernel": "kernel", "": "LMDB and others"}
-"""By a part of the name of the binary that a sample fell into."""
+"""The categories of CPU time, by a substring of the name of the binary that a `perf` sample fell into."""
 
 
 def kind_of(binary: str) -> str:
-    """A key of `KINDS`."""
+    """Returns the key of `KINDS` for the name of a binary."""
     if binary.startswith(("python", "libpython", "libc.")):
         return "python"
     return next(kind for kind in ("mypyc", "kernel", "") if kind in binary)
 
 
 def profile(system: Raftcache, load: str, path: str, requests: Requests, outstanding: int, operations: int = 1) -> None:
-    """Prints one row."""
+    """Runs one load under `perf`, and prints a table row with its CPU time by category and its two hottest
+    functions.
+    """
     plan = Plan(1, SECONDS, 0.0, system.cluster.root, lambda _: None)
     samples, processes = str(plan.directory / "perf.data"), ",".join(map(str, system.processes().values()))
     unary(system, plan, "", path, requests, outstanding, seconds=1.0)

@@ -23,7 +23,7 @@ QUICK = Sizes(calls=100, large_keys=40, watchers=2_000)
 
 @dataclass(frozen=True)
 class RequestCost:
-    """Of one load."""
+    """The worst stall and the peak memory of a node under one load."""
 
     stall_seconds: float
     """The CPU time of the longest turn of the event loop."""

@@ -1,6 +1,7 @@
-"""Four ways to find the keys of one slot in records that lie in key order: `python -m benchmarks.cpu.slot_keys`.
+"""Compares four ways to find the keys of one slot in records that are sorted by key: `python -m
+benchmarks.cpu.slot_keys`.
 
-Sketches over a real LMDB with one shard's keys. They decided that records have no slot index (ARCHITECTURE.md). Times are CPU time.
+These are sketches over a real LMDB with one shard's keys. They are why records have no slot index. Times are CPU time.
 """
 
 import sys
@@ -23,7 +24,7 @@ LO, HI = b"user:", b"user;"
 
 
 def main() -> None:
-    """Prints a line for each way."""
+    """Prints the cost of each way to find a slot's keys, measured on a temporary LMDB."""
     with tempfile.TemporaryDirectory() as directory:
         records = LmdbRecords(Path(directory), LmdbConfig())
         try:
@@ -33,7 +34,7 @@ def main() -> None:
 
 
 def compare(records: LmdbRecords) -> None:
-    """All ways must find the same keys."""
+    """Fills the records, times each way to find a slot's keys, and checks that all find the same keys."""
     random, slot = Random(1), 7
     keys = [b"user:%015x" % random.getrandbits(60) for _ in range(KEYS)]
     _, plain = timed(lambda: store(records, keys, bytes(100)))
@@ -58,7 +59,7 @@ def compare(records: LmdbRecords) -> None:
 
 
 def store(records: LmdbRecords, keys: list[bytes], value: bytes) -> None:
-    """In sorted runs, as a memtable does."""
+    """Stores the keys in sorted runs, as the flush of a memtable does."""
     for at in range(0, len(keys), KEYS_PER_COMMIT):
         for key in sorted(keys[at : at + KEYS_PER_COMMIT]):
             records.put(key, value)
@@ -83,7 +84,7 @@ def by_slot(records: LmdbRecords) -> list[list[bytes]]:
 
 
 def timed(work: Callable[[], T]) -> tuple[T, float]:
-    """Its result, and the seconds that it took."""
+    """Calls `work`, and returns its result and its CPU time in seconds."""
     begun = time.process_time()
     return work(), time.process_time() - begun
 

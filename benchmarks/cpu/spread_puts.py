@@ -1,6 +1,8 @@
-"""CPU time of a put that is spread over many shards, beside another tree: `python -m benchmarks.cpu.spread_puts --old TREE`.
+"""Compares this tree with another on the CPU time of puts over many shards: `python -m benchmarks.cpu.spread_puts --old
+TREE`.
 
-Three nodes with their leaders spread; each put goes to the leader of its key. The method is that of `benchmarks.cpu.pairs`.
+The leaders are spread over three nodes, and each put goes to the leader of its key. The method is that of
+`benchmarks.cpu.pairs`.
 """
 
 import argparse

@@ -1,1 +1,10 @@
-"""Benchmarks of single features, each a program of its own."""
+"""Programs that each measure one feature.
+
+- `cores`: the gain from several node processes on each host.
+- `eviction`: the throughput of a full cache.
+- `hit_ratios`: the hit ratios of the eviction policies.
+- `expiry`: the cost of a million keys with a TTL.
+- `idle_shards`: the cost of many idle shards.
+- `redis`: the Redis port, compared with Redis and with the gRPC port.
+- `watch`: the latency and the cost of watches.
+"""

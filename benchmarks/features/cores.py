@@ -36,7 +36,7 @@ def with_cpu_seconds(pids: list[int], run: Callable[[], Outcome]) -> tuple[Outco
 
 
 def measure(hosts: Hosts, pids: list[int], seconds: float) -> None:
-    """Prints a line for each load."""
+    """Prints the idle cost of the nodes, and their CPU time and throughput for puts and gets."""
     system = Raftcache(hosts)
     system.settle()
     _, idle = with_cpu_seconds(pids, partial(time.sleep, seconds))

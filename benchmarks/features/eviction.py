@@ -1,7 +1,8 @@
-"""What eviction costs under full load: `python -m benchmarks.features.eviction`.
+"""Measures what eviction costs under full load: `python -m benchmarks.features.eviction`.
 
-Two clusters take turns (see `pairs`). Both begin with the same keys. One has no limit; the other is full, so each new key evicts one.
-The columns are microseconds per operation without and with eviction, and their ratio: 1.25 is 0.8 of the throughput.
+Two clusters that start with the same keys are sampled in alternation. One has no limit. The other is full, so each new
+key evicts one. The columns are microseconds per operation without and with eviction, and their ratio: 1.25 means 0.8 of
+the throughput.
 """
 
 import argparse
@@ -18,11 +19,11 @@ from raftcache.v1 import kv_pb2
 
 OUTSTANDING = 64
 TURNS_PER_FILL = 10
-"""A turn has a tenth as many operations as the cache has keys."""
+"""How many samples it takes to write as many keys as the cache holds."""
 
 
 class Side:
-    """One cluster, filled with random keys."""
+    """One of the two compared clusters, filled with random keys. Its load methods return microseconds per operation."""
 
     def __init__(self, system: Raftcache, keys: int, settings: admin_pb2.NamespaceSettings) -> None:
         self._system = system
@@ -35,7 +36,7 @@ class Side:
             self.batches()
 
     def gets(self) -> float:
-        """Hits, as long as nothing was evicted."""
+        """Reads random written keys, and returns the microseconds per get. All are hits until something is evicted."""
         keys = self._dice.choices(self.written, k=self._count)
         return self._time(GET, [self._system.get_message(key) for key in keys], OUTSTANDING)
 

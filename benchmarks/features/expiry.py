@@ -19,7 +19,9 @@ from benchmarks.suite.throughput import SEED, VALUE, Plan, keys_of, random_reque
 from raftcache.v1 import kv_pb2
 
 SECONDS_PER_KEY = 150e-6
-"""Keys live long enough to write them, restart, and collect the expiry index again."""
+"""The TTL that is added for each key, so that there is time to write all keys, restart, and rebuild the expiry
+index.
+"""
 PUTS_PER_BATCH = 500
 WINDOWS, WINDOW_SECONDS = 7, 2.0
 
@@ -41,12 +43,12 @@ def fill(system: Raftcache, keys: list[bytes], ends: float | None) -> int:
 
 
 def stored(system: Raftcache) -> int:
-    """Keys, expired ones included."""
+    """Returns the number of stored keys, including expired ones that are not yet deleted."""
     return next(shard.keys for shard in system.cluster.info().shards if shard.shard == SHARD)
 
 
 def p99_ms(system: Raftcache) -> float:
-    """Of puts at 64 outstanding: the median of some windows."""
+    """Returns the p99 latency of puts at 64 outstanding, as the median of several windows."""
     puts = random_requests(system, "put", keys_of(1_000, 10**8))[1]
     plan = Plan(1, WINDOW_SECONDS, 0.0, system.cluster.root, lambda _: None)
     return statistics.median(unary(system, plan, "", PUT, puts, 64).p99_us / 1000 for _ in range(WINDOWS))

@@ -21,16 +21,18 @@ POINTS_MAX = 2.0
 
 @dataclass(slots=True)
 class Ratios:
-    """Hits in percent."""
+    """The hit ratios of one policy on one trace, in per cent: raftcache's and that of the exact reference."""
 
     ours: float
     exact: float
     after_crash: float
-    """Ours minus exact, of as many requests as there are keys."""
+    """Our hit ratio minus the exact one, over as many requests after the leader's crash as the trace has keys."""
 
 
 def measure(policy: str, name: str, percent: int, keys: int = KEYS) -> Ratios:
-    """One trace, at a cache of `percent` of its keys."""
+    """Replays a trace on a cache that holds `percent` of its keys, crashes the leader halfway, and returns the hit
+    ratios.
+    """
     requests, capacity = trace(name, keys=keys, requests=REQUESTS_PER_KEY * keys), keys * percent // 100
     middle, at_once = len(requests) // 2, max(4, capacity // 25)
     cache = Cache(InProcessCluster(3), policy, keys_max=capacity)

@@ -29,7 +29,9 @@ REPEATS = 10
 
 
 def measure_init(cluster: Cluster) -> None:
-    """Raises: `CalledProcessError` if the first attempt fails."""
+    """Runs `raftcache init`, and prints the time until every shard has a leader. Raises: `CalledProcessError` if it
+    fails.
+    """
     command = [sys.executable, "-m", "raftcache.cli", "init", "--endpoint", cluster.nodes[0].address]
     command += ["--shards", str(cluster.shards), *(node.peer_address for node in cluster.nodes)]
     began = time.monotonic()

@@ -1,8 +1,10 @@
-"""The Redis port beside Redis, and beside the gRPC port: `python -m benchmarks.features.redis [SECONDS]`, a minute and a half.
+"""Compares the Redis port with Redis and with the gRPC port: `python -m benchmarks.features.redis [SECONDS]`, a minute
+and a half.
 
-Redis is one process with `appendfsync always`. raftcache is three nodes with one shard, asked at its leader. Neither evicts. The load is
-`redis-benchmark`: 50 clients, values of 100 bytes, random ones of 100,000 keys that all exist. The gRPC port gets 50 calls at a time from
-our loader, over one connection. The three take turns of about SECONDS (1); each figure is the median of three.
+Redis is one process with `appendfsync always`. raftcache is three nodes with one shard, and the load goes to its
+leader. Neither evicts. The load is `redis-benchmark`: 50 clients, values of 100 bytes, 100,000 keys that all exist. The
+gRPC port gets 50 calls at a time from our load generator, over one connection. The three are sampled in alternation for
+about SECONDS (default 1) each, and each figure is the median of three samples.
 """
 
 import contextlib
@@ -35,22 +37,24 @@ from tests.framework.processes.ports import free_port
 
 CLIENTS, DEPTH, TURNS = 50, 16, 3
 THROUGHPUT_MIN = {"set": 0.67, "get": 0.5}
-"""Of Redis', without pipelining."""
+"""The target throughput as a share of Redis', without pipelining."""
 CPU_MAX = {"set": 4.0, "get": 2.5}
-"""Of Redis', with pipelining."""
+"""The target CPU time per command as a multiple of Redis', with pipelining."""
 CPU_OF_GRPC_MAX = 1.3
 
 
 class Figures(NamedTuple):
-    """Of one turn."""
+    """The throughput and the CPU time of one sample."""
 
     per_second: float
     cpu_us: float
-    """Of the process that is asked, per command."""
+    """Microseconds of CPU time per command, in the process that receives the commands."""
 
 
 class Load:
-    """`redis-benchmark` at one server. Each turn sizes the next. An error reply ends it with a failure."""
+    """A callable that runs `redis-benchmark` against one server, sized by the previous throughput. An error reply makes
+    it fail.
+    """
 
     def __init__(self, port: int, pid: int, options: str, seconds: float) -> None:
         self._command = f"redis-benchmark --csv -p {port} -c {CLIENTS} -d {len(VALUE)} {options}".split()
@@ -74,7 +78,7 @@ def by_grpc(system: Raftcache, path: str, requests: Requests, seconds: float) ->
 
 
 def in_turns(what: str, loads: dict[str, Callable[[], Figures]]) -> list[Figures]:
-    """The first turn only warms up."""
+    """Samples the loads in alternation after one warm-up round, and prints and returns the median of each."""
     turns = [[load() for load in loads.values()] for _ in range(1 + TURNS)][1:]
     medians = [Figures(*map(statistics.median, zip(*side, strict=True))) for side in zip(*turns, strict=True)]
     for name, figures in zip(loads, medians, strict=True):
@@ -95,7 +99,7 @@ def set_all(port: int, keys: list[bytes]) -> None:
 
 @contextlib.contextmanager
 def redis_server(directory: Path, keys: list[bytes]) -> Iterator[tuple[int, int]]:
-    """Its port and process id."""
+    """Runs a Redis server that holds `keys`, and yields its port and process id."""
     port = free_port()
     command = f"redis-server --bind 127.0.0.1 --port {port} --appendonly yes --appendfsync always".split()
     with subprocess.Popen([*command, "--save", ""], stdout=subprocess.DEVNULL, cwd=directory) as server:
@@ -136,7 +140,7 @@ def side_by_side(scratch: Path, keys: list[bytes], seconds: float) -> None:
 
 
 def cost_us(function: Callable[[], object]) -> float:
-    """With the call from interpreted code."""
+    """Returns the CPU time of one call in microseconds, including the overhead of calling from interpreted code."""
     return min(timeit.repeat(function, timer=time.process_time, number=500, repeat=5)) * 1e6 / 500
 
 

@@ -32,13 +32,15 @@ DEADLINE_SECONDS = 120
 
 
 def channel_to(address: str) -> Any:
-    """A connection of its own, which passes bytes through."""
+    """Returns a gRPC channel with a TCP connection of its own."""
     return grpc.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)])
 
 
 @contextlib.contextmanager
 def watching(system: Raftcache | Etcd, keys: list[bytes]) -> Iterator[Iterator[bytes]]:
-    """The responses of one stream at a follower, after a watcher for each key is confirmed."""
+    """Opens one watch stream at a follower with a watcher for each key, and yields its responses once all are
+    confirmed.
+    """
     if isinstance(system, Etcd):
         path, requests = "/etcdserverpb.Watch/Watch", [field(1, field(1, key)) for key in keys]
     else:
@@ -52,7 +54,10 @@ def watching(system: Raftcache | Etcd, keys: list[bytes]) -> Iterator[Iterator[b
 
 
 def lags_ms(system: Raftcache | Etcd, streams: list[Iterator[bytes]], seconds: float) -> list[float]:
-    """Puts the hot key again and again; the times until its last watcher had the event. A stream stands once for each."""
+    """Puts the watched key repeatedly, and returns the time from each put until its last watcher had the event.
+
+    `streams` lists a stream once for each of its watchers of that key.
+    """
     lags: list[float] = []
     with channel_to(system.leader()) as channel:
         put, ends = channel.unary_unary(system.put_path), time.monotonic() + seconds

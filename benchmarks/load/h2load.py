@@ -1,7 +1,7 @@
-"""h2load: started, and its words read.
+"""Runs the h2load tool, and parses its output.
 
-It sends one and the same request again and again and knows HTTP, not gRPC: a refused call is a 200 to it, with no data. So
-the caller is told how many bytes of data came back, and compares them with what one real answer has.
+h2load repeats one request, and knows HTTP but not gRPC: a refused call is a 200 without data to it. So the caller gets
+the number of data bytes, and compares it with the size of a real response.
 """
 
 import re
@@ -29,7 +29,7 @@ class H2loadReport:
     seconds: float
     requests: int
     succeeded: int
-    """HTTP status 2xx, whatever gRPC says."""
+    """The requests with an HTTP status of 2xx, whatever their gRPC status."""
     failed: int
     data_bytes: int
 
@@ -40,7 +40,7 @@ def installed() -> bool:
 
 
 def parse_report(text: str) -> H2loadReport:
-    """Raises: `ValueError` where a line is missing."""
+    """Parses the summary that h2load prints. Raises: `ValueError` if a line is missing."""
     finished, requests, traffic = _FINISHED.search(text), _REQUESTS.search(text), _TRAFFIC.search(text)
     if finished is None or requests is None or traffic is None:
         raise ValueError(f"h2load's report cannot be read:\n{text}")

@@ -27,13 +27,13 @@ HEADER_TABLE_SIZE, ENABLE_PUSH, MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX
 FRAME_HEADER_BYTES = 9
 WINDOW_DEFAULT = 65_535
 WINDOW_MAX = (1 << 31) - 1
-"""What the server may send unasked: as much as the protocol allows, so that our side never holds it up."""
+"""Our receive window: the largest that HTTP/2 allows, so that flow control never holds the server up."""
 TABLE_DEFAULT = 4_096
 STATUS_NONE = -1
 """The stream was reset, or ended without a `grpc-status`."""
 
 Event: TypeAlias = tuple[int, bytes | None, int]
-"""Stream, then either a message and 0, or None and the gRPC status with which the stream ended."""
+"""A stream id, then either a message and 0, or None and the gRPC status with which the stream ended."""
 
 _FRAME = struct.Struct(">IBI")
 _SETTING = struct.Struct(">HI")
@@ -45,12 +45,14 @@ class ProtocolError(Exception):
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
-    """One frame."""
+    """Returns one encoded HTTP/2 frame."""
     return _FRAME.pack(len(payload) << 8 | kind, flags, stream) + payload
 
 
 class Connection:
-    """See the module."""
+    """The client side of one HTTP/2 connection that calls one gRPC method. It does no I/O: bytes go in, and events come
+    out.
+    """
 
     def __init__(self, authority: str, path: str) -> None:
         self._first_block, self._later_block = request_blocks(authority, path)
@@ -60,14 +62,14 @@ class Connection:
         self._messages: dict[int, bytearray] = {}
         """Bytes of messages that are not complete, by stream."""
         self._statuses: dict[bytes, int | None] = {}
-        """What each header block says of the gRPC status: None = nothing. There are a handful of distinct ones."""
+        """A cache of the gRPC status in each distinct header block, or None if it has none."""
         self._window = WINDOW_DEFAULT
         """Bytes that may be sent on the connection."""
         self._initial_window = WINDOW_DEFAULT
         self._windows: dict[int, int] = {}
-        """... and on each stream that is not sent to its end."""
+        """The send window of each stream that still has data to send, in bytes."""
         self._blocked: deque[tuple[int, bytes, bool]] = deque()
-        """What had no room: stream, data, whether the stream ends behind it."""
+        """The data that waits for a send window: the stream id, the bytes, and whether the stream ends after them."""
         self._frame_bytes_max = 16_384
         self._received = 0
         """Bytes of DATA since the connection's window was last enlarged."""
@@ -80,7 +82,7 @@ class Connection:
         ]
 
     def take_outgoing(self) -> bytes:
-        """Everything that is to be written now."""
+        """Returns the bytes that must be written to the socket now, and forgets them."""
         outgoing = b"".join(self._outgoing)
         self._outgoing.clear()
         return outgoing
@@ -111,12 +113,12 @@ class Connection:
         return stream
 
     def send(self, stream: int, data: bytes, *, end: bool = False) -> None:
-        """One more framed message on a stream."""
+        """Sends another framed message on an open stream."""
         self._blocked.append((stream, data, end))
         self._send_blocked()
 
     def half_close(self, stream: int) -> None:
-        """No more messages on this stream."""
+        """Ends the sending side of a stream."""
         self.send(stream, b"", end=True)
 
     def _send_blocked(self) -> None:

@@ -1,8 +1,8 @@
-"""The load generator for everything that h2load cannot send: many keys, many servers, checked answers, streams.
+"""The load generator for what h2load cannot send: many keys, many servers, checked responses and streams.
 
-A closed loop: so many requests are outstanding, and each answer sends the next one. Bodies are encoded before the clock runs.
-One process, one thread, one connection to each target; a request costs some microseconds, which the benchmark compares with
-h2load in the same run.
+It is a closed loop: a fixed number of requests is outstanding, and each response triggers the next request. Bodies are
+encoded before the clock starts. It uses one thread, and one connection to each target. A request costs it some
+microseconds, which the benchmark compares with h2load in the same run.
 """
 
 import asyncio
@@ -22,23 +22,27 @@ from benchmarks.load.http2 import STATUS_NONE, Connection, ProtocolError
 Outcome = TypeVar("Outcome")
 
 Requests = Iterator[tuple[int, bytes]]
-"""The number of the target, and the framed message for it. A load ends when they end, or when its time is over."""
+"""The requests of a load, each as the index of its target and its framed message. The load ends when they or its time
+run out.
+"""
 
 ANSWER_SECONDS_MAX = 30.0
-"""Longer than any server's deadline: an answer that takes longer does not come, and the benchmark is broken."""
+"""The timeout for the last responses. It exceeds every server's deadline, so reaching it means that the benchmark is
+broken.
+"""
 
 
 @dataclass
 class LoadResult:
-    """What came of one load."""
+    """The duration, latencies and statuses of one load."""
 
     seconds: float = 0.0
     latencies_ns: "array[int]" = field(default_factory=lambda: array("q"))
-    """Of the requests that succeeded."""
+    """The latency of each request that succeeded."""
     statuses: "Counter[int]" = field(default_factory=Counter)
-    """By gRPC status; 0 is OK."""
+    """The number of requests by gRPC status. 0 is OK."""
     answers: list[bytes] = field(default_factory=list)
-    """Some of the messages, for the caller to look into."""
+    """The first response messages, which the caller can check."""
     loader_cpu_seconds: float = 0.0
 
     @property
@@ -51,7 +55,7 @@ class LoadResult:
 
 
 class Target(asyncio.Protocol):
-    """One connection of the loader."""
+    """The load generator's connection to one server."""
 
     def __init__(
         self, authority: str, path: str, on_events: "Callable[[Target, list[tuple[int, bytes | None, int]]], None]"
@@ -85,7 +89,7 @@ class Target(asyncio.Protocol):
             self.closed.set_result(None)
 
     def fail(self, error: Exception) -> None:
-        """The connection is no use any more; what is open on it has failed."""
+        """Closes the connection after an error, and reports all its open streams as failed."""
         if self.lost is not None:
             return
         self.lost = error
@@ -105,7 +109,7 @@ class Target(asyncio.Protocol):
 
 
 class UnaryLoad:
-    """Keeps so many unary requests outstanding for a time."""
+    """A closed loop that keeps a fixed number of unary requests outstanding."""
 
     def __init__(self, requests: Requests, outstanding: int, *, keep_answers: int = 0) -> None:
         self.targets: list[Target] = []
@@ -118,7 +122,10 @@ class UnaryLoad:
         self._done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def run(self, seconds: float) -> LoadResult:
-        """Raises: `TimeoutError`, `ProtocolError` or `OSError` where the servers end the load."""
+        """Sends requests for `seconds`, waits for the last responses, and returns the result.
+
+        Raises: `TimeoutError`, `ProtocolError` or `OSError` if a server hangs or closes the connection.
+        """
         now_ns = time.perf_counter_ns()
         cpu = time.process_time()
         self._stop_ns = now_ns + int(seconds * 1e9)
@@ -137,7 +144,7 @@ class UnaryLoad:
         return self.result
 
     def on_events(self, target: Target, events: list[tuple[int, bytes | None, int]]) -> None:
-        """Takes answers, and sends as many new requests."""
+        """Records responses, and sends one new request for each."""
         now_ns = time.perf_counter_ns()
         result, started = self.result, target.started_ns
         ended = 0
@@ -160,14 +167,14 @@ class UnaryLoad:
             self._done.set_result(None)
 
     def _go_on(self, target: Target, ended: int, now_ns: int) -> None:
-        """So many requests to `target` ended: as many are sent, wherever to."""
+        """Sends as many new requests, to any target, as have just ended at `target`."""
         if now_ns < self._stop_ns:
             for other in {self._send(now_ns) for _ in range(ended)}:
                 if other is not None and other is not target:
                     other.flush()
 
     def _sent_all(self) -> bool:
-        """Whether nothing outstanding means the end; in a closed loop it does."""
+        """Returns whether the load is over once nothing is outstanding. In a closed loop it always is."""
         return True
 
     def _send(self, now_ns: int) -> Target | None:
@@ -183,7 +190,9 @@ class UnaryLoad:
 
 
 class StreamLoad:
-    """Keeps so many messages unanswered on one bidirectional stream; each message is answered by one."""
+    """A closed loop that keeps a fixed number of messages outstanding on one bidirectional stream. Each gets one
+    response.
+    """
 
     def __init__(self, requests: Requests, outstanding: int, *, keep_answers: int = 0) -> None:
         self.targets: list[Target] = []
@@ -199,7 +208,9 @@ class StreamLoad:
         self._done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def run(self, seconds: float) -> LoadResult:
-        """As `UnaryLoad.run`."""
+        """Sends messages for `seconds`, waits for the last responses, and returns the result. Raises:
+        `TimeoutError`.
+        """
         (target,) = self.targets
         now_ns = time.perf_counter_ns()
         cpu = time.process_time()
@@ -270,7 +281,7 @@ def measured(
     coroutine: Coroutine[Any, Any, Outcome],
     loop_factory: Callable[[], asyncio.AbstractEventLoop] = uvloop.new_event_loop,
 ) -> Outcome:
-    """Runs it without garbage collections, which a million recorded latencies would only make longer."""
+    """Runs a coroutine on a new event loop with the garbage collector off, whose pauses would distort the latencies."""
     gc.collect()
     gc.freeze()
     gc.disable()
@@ -308,7 +319,7 @@ def run_stream(
 
 @dataclass(frozen=True)
 class Share:
-    """A closed loop of unary requests that runs beside others."""
+    """One of several closed-loop loads that run at the same time."""
 
     address: str
     path: str
@@ -317,7 +328,9 @@ class Share:
 
 
 def run_beside(shares: Sequence[Share], *, seconds: float, keep_answers: int = 0) -> list[LoadResult]:
-    """Closed loops at the same time, in one thread; each result's CPU time is that of all."""
+    """Runs several closed-loop loads at the same time in one thread. The CPU time in each result is that of all of
+    them.
+    """
 
     async def one(share: Share) -> LoadResult:
         load = UnaryLoad(share.requests, share.outstanding, keep_answers=keep_answers)

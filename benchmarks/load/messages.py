@@ -21,7 +21,7 @@ BYTES = 2
 
 
 def varint(number: int) -> bytes:
-    """Seven bits a byte, the lowest first."""
+    """Encodes a number as a protobuf varint: seven bits per byte, the lowest first."""
     assert number >= 0, f"{number}: negative numbers are not needed here"
     encoded = bytearray()
     while number > 0x7F:
@@ -32,12 +32,12 @@ def varint(number: int) -> bytes:
 
 
 def field(number: int, data: bytes) -> bytes:
-    """One field of bytes, or of an encoded message."""
+    """Encodes a length-delimited protobuf field."""
     return varint(number << 3 | BYTES) + varint(len(data)) + data
 
 
 def etcd_put(key: bytes, value: bytes) -> bytes:
-    """A `PutRequest`."""
+    """Encodes etcd's `PutRequest`."""
     return field(1, key) + field(2, value)
 
 
@@ -52,7 +52,10 @@ def etcd_txn_of_puts(puts: Sequence[tuple[bytes, bytes]]) -> bytes:
 
 
 def etcd_txn_if_unlocked(puts: Sequence[tuple[bytes, bytes]]) -> bytes:
-    """The same if no key has the value `locked`: `Compare` has result = 1 (NOT_EQUAL), target = 2 (VALUE), key = 3, value = 7."""
+    """Encodes an etcd `TxnRequest` that runs the puts if none of their keys has the value `locked`.
+
+    `Compare` has the fields result = 1 (NOT_EQUAL), target = 2 (VALUE), key = 3 and value = 7.
+    """
     compares = [field(1, b"\x08\x03\x10\x03" + field(3, key) + field(7, b"locked")) for key, _ in puts]
     return b"".join(compares) + etcd_txn_of_puts(puts)
 
@@ -102,10 +105,10 @@ def number_of(message: bytes, *path: int) -> int:
 
 
 def etcd_revision(response: bytes) -> int:
-    """The cluster's revision when it answered; every write, be it a put or a transaction, adds one."""
+    """Returns the revision in the header of an etcd response. Every put or transaction adds one to it."""
     return number_of(response, 1, 3)
 
 
 def framed(message: bytes) -> bytes:
-    """A gRPC message on the wire: not compressed, length, data."""
+    """Returns a message with gRPC's prefix: the flag for no compression, and the length."""
     return b"\0" + len(message).to_bytes(4, "big") + message

@@ -1,6 +1,6 @@
-"""How late an event loop is that does nothing: what the machine adds to every lag, its processors being shared.
+"""Measures the lag of an idle event loop, which is what a shared machine adds to the lag of every node.
 
-python -m benchmarks.measure.idle_loop SECONDS     prints {"probes": ..., "p99_9_seconds": ..., "max_seconds": ...}
+    python -m benchmarks.measure.idle_loop SECONDS     prints {"probes": ..., "p99_9_seconds": ..., "max_seconds": ...}
 """
 
 import asyncio
@@ -18,7 +18,7 @@ from raftcache.telemetry.loop_lag import LoopLagMonitor
 
 @dataclass
 class Lags:
-    """Takes what `LoopLagMonitor` notes. Seconds."""
+    """Collects the lags that `LoopLagMonitor` observes, in seconds. It stands in for a histogram."""
 
     noted: list[float]
 
@@ -27,7 +27,7 @@ class Lags:
 
 
 async def measure(seconds: float) -> dict[str, float]:
-    """Probes the running loop, as a node does its own."""
+    """Probes the lag of the running event loop as a node does, and returns the count, p99.9 and maximum."""
     lags = Lags([])
     probe = LoopLagMonitor(lags, monotonic_ns)
     probe.start()
@@ -43,13 +43,13 @@ async def measure(seconds: float) -> dict[str, float]:
 
 
 def start(seconds: float) -> subprocess.Popen[str]:
-    """The same in a process of its own; `finish` waits for what it says."""
+    """Starts a process that measures the lag of an idle event loop. `finish` returns its result."""
     command = [sys.executable, "-m", "benchmarks.measure.idle_loop", str(seconds)]
     return subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=Path(__file__).resolve().parents[2])
 
 
 def finish(process: subprocess.Popen[str], timeout_seconds: float) -> dict[str, float]:
-    """What the process measured."""
+    """Waits for a process from `start`, and returns its lag figures."""
     output, _ = process.communicate(timeout=timeout_seconds)
     found: dict[str, float] = json.loads(output)
     return found

@@ -36,7 +36,7 @@ def disk_probe(directory: Path) -> float:
 
 
 def describe(scratch: Path) -> dict[str, object]:
-    """What a reader has to know to make anything of the figures."""
+    """Returns the hardware, software versions and disk latency of this machine, for the results file."""
     model = next(
         (line.split(":")[1].strip() for line in Path("/proc/cpuinfo").read_text().splitlines() if "model name" in line),
         platform.machine(),

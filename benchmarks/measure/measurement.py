@@ -1,4 +1,6 @@
-"""One measurement: what a load achieved, what it cost, and whether it was what it claims to be."""
+"""The record of one load (throughput, latency, cost, and problems that make it invalid), and summaries over several
+runs.
+"""
 
 import time
 from collections.abc import Iterable
@@ -9,46 +11,48 @@ from benchmarks.measure import usage
 from benchmarks.measure.statistics import median_of, percentile, ratio, spread
 
 PEER = "etcd"
-"""The system that others are compared with."""
+"""The name of the system that raftcache is compared with."""
 PLAIN = "raftcache"
-"""Ours as it comes: one shard, asked directly. Other ways to run it have longer names, and are compared with it."""
+"""The name of raftcache with one shard and requests sent to its leader. Variants have longer names, and are compared
+with it.
+"""
 
 STUBS = "stubs"
-"""The generator that the Python client is compared with: gRPC's own, with the generated stubs."""
+"""The name of the baseline for the Python client: grpcio with the generated stubs."""
 OURS = "raftcache"
-"""The Python client as it comes."""
+"""The name of raftcache's Python client with its default transport."""
 
 
 @dataclass
 class Measurement:
-    """A row of the results. Times are microseconds, memory bytes."""
+    """The result of one load on one system in one run. Latencies are in microseconds, and memory in bytes."""
 
     load: str
-    """What was asked for, as in `put, one key`."""
+    """The name of the load, such as `put, one key`."""
     generator: str
-    """Who asked: `h2load`, `loader`, or one of `clients.KINDS`."""
+    """The load generator: `h2load`, `loader`, `open`, or one of `clients.KINDS`."""
     system: str
     outstanding: int
     run: int
     operations: int = 0
-    """Succeeded; a batch of 100 counts as 100."""
+    """The number of operations that succeeded. A batch of 100 counts as 100."""
     seconds: float = 0.0
     p50_us: float = 0.0
     p99_us: float = 0.0
     p999_us: float = 0.0
-    """Of requests: of a batch as a whole."""
+    """The p99.9 latency. Like p50 and p99, it is that of whole requests, such as a batch."""
     errors: int = 0
     cpu_seconds: dict[str, float] = field(default_factory=dict)
-    """By node, the leader of shard 1 first."""
+    """The CPU time of each node by name, the leader of shard 1 first."""
     anonymous_bytes: dict[str, int] = field(default_factory=dict)
     file_bytes: dict[str, int] = field(default_factory=dict)
     generator_cpu_seconds: float = 0.0
     others_cpu_share: float = 0.0
     """Share of the machine that went to processes which have nothing to do with the benchmark."""
     details: dict[str, float] = field(default_factory=dict)
-    """What else is known, as commands per fsync."""
+    """Further figures by name, such as the commands per fsync."""
     problems: list[str] = field(default_factory=list)
-    """Why this figure does not mean what it says; empty = it does."""
+    """The reasons why this measurement is invalid. Empty if it is valid."""
 
     @property
     def operations_per_second(self) -> float:
@@ -61,17 +65,17 @@ class Measurement:
 
     @property
     def anonymous_bytes_max(self) -> int:
-        """Of the largest node."""
+        """The anonymous memory of the node that uses most."""
         return max(self.anonymous_bytes.values(), default=0)
 
     def take_latencies(self, ordered_us: "Iterable[int]") -> None:
-        """`ordered_us` ascends."""
+        """Sets the latency percentiles from sorted latencies in microseconds."""
         ordered = list(ordered_us)
         self.p50_us, self.p99_us = percentile(ordered, 0.5), percentile(ordered, 0.99)
         self.p999_us = percentile(ordered, 0.999)
 
     def take_memory(self, processes: dict[str, int]) -> None:
-        """Of the nodes as they are now, by their process ids."""
+        """Records the current memory of the nodes. `processes` maps their names to process ids."""
         for name, pid in processes.items():
             memory = usage.memory(pid)
             self.anonymous_bytes[name] = memory.anonymous
@@ -82,7 +86,7 @@ class Measurement:
 
 
 class Watch:
-    """What the nodes and the machine spend between `begin` and `end`."""
+    """Measures the CPU time of the nodes and of the whole machine between `begin` and `end`."""
 
     def __init__(self, processes: dict[str, int], leader: str) -> None:
         first = [leader] if leader in processes else []
@@ -97,7 +101,7 @@ class Watch:
         self._cpu = {name: usage.cpu_seconds(pid) for name, pid in self._processes.items()}
 
     def end(self, measurement: Measurement, *, processors: int) -> None:
-        """Fills in what was spent. `generator_cpu_seconds` has to be there."""
+        """Writes CPU time and memory into `measurement`, whose `generator_cpu_seconds` must already be set."""
         cpu = {name: usage.cpu_seconds(pid) - self._cpu[name] for name, pid in self._processes.items()}
         busy = usage.busy_seconds() - self._busy
         measurement.cpu_seconds = {name: round(spent, 3) for name, spent in cpu.items()}
@@ -118,36 +122,37 @@ class Summary:
     system: str
     operations_per_second: float
     spread: float
-    """Between the fastest and the slowest run, as a share of the median: what differences below it mean nothing."""
+    """The difference between the fastest and the slowest run, as a share of the median. Smaller differences are
+    noise.
+    """
     p50_us: float
     p99_us: float
     p999_us: float
     errors: int
     ratio: float | None
-    """Operations per second to the peer's: the median of the ratios of each run. So are the other ratios."""
+    """Throughput divided by etcd's. Like the other ratios, it is the median of the ratios within each run."""
     p99_ratio: float | None
     cpu_ratio: float | None
-    """Of CPU time per operation, all nodes together."""
+    """CPU time of all nodes per operation, divided by etcd's."""
     memory_ratio: float | None
-    """Of anonymous memory, each the largest node's."""
+    """Anonymous memory of the largest node, divided by that of etcd's largest."""
     plain_ratio: float | None
-    """Operations per second to those of `PLAIN`, where this is another way to run it."""
+    """For a variant such as many shards: its throughput divided by that of `PLAIN`."""
     cores: list[float]
-    """Processors used by each node, the leader first."""
+    """The CPU cores that each node used, the leader first."""
     cpu_us: float
-    """Of all nodes together, per operation."""
+    """CPU time of all nodes per operation."""
     anonymous_bytes: int
-    """Of the largest node."""
+    """The anonymous memory of the node that uses most."""
     file_bytes: int
-    """Of the node with the most."""
+    """The file-backed memory of the node that uses most."""
     others_cpu_share: float
     details: dict[str, float]
 
 
 def summarise(measurements: list[Measurement]) -> list[Summary]:
-    """Loads in the order in which they were first made, the systems of each beside each other.
-
-    Ratios compare within one run only.
+    """Returns a summary of each load on each system, in the order of the first measurements. Ratios compare within one
+    run only.
     """
     bases = {
         (m.load, m.generator, m.outstanding, m.run, m.system): m for m in measurements if m.system in (PEER, PLAIN)
@@ -202,6 +207,6 @@ def _summary(
 
 
 def _median_ratio(pairs: Iterable[tuple[float, float]]) -> float | None:
-    """Of ours to theirs in each run; None where there is nothing to compare with."""
+    """Returns the median of first / second over the pairs, or None if no pair has a ratio."""
     found = [each for each in (ratio(ours, theirs) for ours, theirs in pairs) if each is not None]
     return median_of(found) if found else None

@@ -7,7 +7,7 @@ FETCH_SECONDS_MAX = 10.0
 
 
 def parse(text: str) -> dict[str, float]:
-    """Series by their name with labels, as written."""
+    """Parses Prometheus text into the value of each series, by its name with labels."""
     found: dict[str, float] = {}
     for line in text.splitlines():
         if line and not line.startswith("#"):
@@ -17,7 +17,7 @@ def parse(text: str) -> dict[str, float]:
 
 
 def fetch(admin_address: str) -> dict[str, float]:
-    """Raises: `OSError`."""
+    """Scrapes a node's `/metrics`, and returns the value of each series. Raises: `OSError`."""
     with urllib.request.urlopen(f"http://{admin_address}/metrics", timeout=FETCH_SECONDS_MAX) as answer:
         return parse(answer.read().decode())
 
@@ -32,9 +32,10 @@ def mean_between(before: Mapping[str, float], after: Mapping[str, float], histog
 def percentile_between(
     before: Mapping[str, float], after: Mapping[str, float], histogram: str, share: float
 ) -> tuple[float, float]:
-    """The bucket with the smallest value that `share` of what was observed between two scrapes is not above.
+    """Returns the bounds of the histogram bucket that holds the percentile `share` of the observations between two
+    scrapes.
 
-    Its bounds: more than the first, at most the second; both 0 where nothing was observed.
+    The percentile is above the first bound and at most the second. Both are 0 if nothing was observed.
     """
     start, end = f'{histogram}_bucket{{le="', '"}'
     bounds = {float(name[len(start) : -len(end)]): name for name in after if name.startswith(start)}

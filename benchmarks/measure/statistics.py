@@ -5,7 +5,7 @@ from statistics import median
 
 
 def percentile(ordered: Sequence[int], share: float) -> int:
-    """The smallest value that at least `share` of all are not above (nearest rank). `ordered` ascends; 0 where it is empty."""
+    """Returns the percentile `share` (0 to 1) of sorted values by nearest rank, or 0 if there are none."""
     assert 0 < share <= 1, f"{share} is no share"
     if not ordered:
         return 0
@@ -14,18 +14,18 @@ def percentile(ordered: Sequence[int], share: float) -> int:
 
 
 def median_of(values: Iterable[float]) -> float:
-    """The median; 0 of nothing."""
+    """Returns the median, or 0 if there are no values."""
     found = list(values)
     return median(found) if found else 0.0
 
 
 def ratio(ours: float, theirs: float) -> float | None:
-    """Ours for one of theirs; None where there is nothing to compare with."""
+    """Returns `ours / theirs`, or None if `theirs` is 0."""
     return ours / theirs if theirs else None
 
 
 def spread(values: Iterable[float]) -> float:
-    """How far apart the largest and the smallest are, as a share of the median: what the noise of a figure is worth."""
+    """Returns the difference between the largest and the smallest value, as a share of the median."""
     found = list(values)
     middle = median_of(found)
     return (max(found) - min(found)) / middle if middle else 0.0

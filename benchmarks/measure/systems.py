@@ -31,7 +31,7 @@ TRANSACTION = "/raftcache.v1.KvService/Transaction"
 PIPELINE = "/raftcache.v1.KvService/Pipeline"
 
 SHARD = 1
-"""The first shard of keys; 0 is the catalog."""
+"""The first data shard. Shard 0 is the catalog."""
 CALL_SECONDS = 20.0
 SETTLE_SECONDS = 60.0
 ETCD_STOP_SECONDS = 10.0
@@ -56,12 +56,14 @@ class System(Protocol):
     def put_message(self, key: bytes, value: bytes) -> bytes: ...
     def get_message(self, key: bytes) -> bytes: ...
     def read(self, key: bytes) -> tuple[bytes | None, int, int]:
-        """One linearizable read by a real gRPC client: the value, the revision, and the bytes of the answer."""
+        """Reads a key linearizably with a real gRPC client. Returns the value, the revision and the size of the
+        response in bytes.
+        """
         ...
 
 
 class Raftcache:
-    """Our cluster. Made by `raftcache_cluster`."""
+    """A running raftcache cluster as a system under test. `raftcache_cluster` creates one."""
 
     put_path = PUT
     get_path = GET
@@ -119,15 +121,19 @@ class Raftcache:
         )
 
     def metrics(self) -> dict[str, float]:
-        """Of the node that leads shard 1."""
+        """Returns the metrics of the node that leads shard 1."""
         return prometheus.fetch(self.leader_node().admin_address)
 
     def settle(self) -> None:
-        """Puts each shard's lead where the cluster itself would put it a little later, so that it stays there."""
+        """Transfers each shard's leadership to its preferred replica, so that the cluster does not move it during a
+        measurement.
+        """
         self._lead_from({shard.shard: shard.replicas[0].node for shard in self.cluster.info().shards})
 
     def gather(self) -> None:
-        """Puts all leads on the node that leads shard 1. The cluster begins to spread them again after 15 s."""
+        """Transfers all leaderships to the node that leads shard 1. The cluster starts to spread them again after 15
+        s.
+        """
         shards = self.cluster.info().shards
         node = next(shard.leader_node for shard in shards if shard.shard == SHARD)
         self._lead_from({shard.shard: node for shard in shards})
@@ -136,7 +142,8 @@ class Raftcache:
         stub = self.cluster.admin(self.cluster.nodes[0])
 
         def there() -> bool:
-            # Asked again each time: the cluster may move a lead home while others are still on their way.
+            # Repeat the requests: the cluster may move a leadership back to its preferred replica while others are
+            # still moving.
             astray = [each for each in self.cluster.info().shards if each.leader_node != places[each.shard]]
             for shard in astray:
                 request = admin_pb2.TransferLeaderRequest(shard=shard.shard, target_node=places[shard.shard])
@@ -151,7 +158,10 @@ class Raftcache:
 def raftcache_cluster(
     directory: Path, *, shards: int = 1, grpc_server: str = "http2", release: Path | None = None
 ) -> Iterator[Raftcache]:
-    """Three fresh nodes with default settings but for their gRPC server, gone afterwards with their data. `release`: see `Node`."""
+    """Runs three fresh nodes with default settings, and deletes their data afterwards.
+
+    `release` is the directory or wheel of another build for the nodes to run.
+    """
     try:
         # An earlier release may call the setting otherwise, so the default is not named.
         settings = {} if grpc_server == "http2" else {"grpc.server": grpc_server}
@@ -164,7 +174,7 @@ def raftcache_cluster(
 
 
 class Etcd:
-    """Three members of etcd. Made by `etcd_cluster`."""
+    """A cluster of three etcd members as a system under test. `etcd_cluster` creates one."""
 
     name = "etcd"
     put_path = ETCD_PUT
@@ -178,7 +188,9 @@ class Etcd:
         self._channels: dict[str, grpc.Channel] = {}
 
     def start(self) -> None:
-        """Raises: `RuntimeError` where a member ends, `TimeoutError` where no leader comes."""
+        """Starts the members, and waits for a leader. Raises: `RuntimeError` if a member exits, `TimeoutError` if none
+        is elected.
+        """
         ports = free_ports(6)
         for number in range(3):
             client, peer = ports[2 * number], ports[2 * number + 1]

@@ -8,12 +8,14 @@ from pathlib import Path
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 KIB = 1024
 BLOCK_BYTES = 512
-"""What `st_blocks` counts in, whatever the file system has."""
+"""The unit of `st_blocks`, on every file system."""
 
 
 @dataclass(frozen=True)
 class Memory:
-    """Of one process, bytes. Anonymous memory is its own; file memory can be dropped and read again (maps of databases)."""
+    """The resident memory of one process in bytes. File-backed memory, such as a mapped database, can be dropped and
+    read again.
+    """
 
     anonymous: int
     file: int
@@ -26,7 +28,7 @@ def parse_cpu_seconds(stat: str) -> float:
 
 
 def parse_memory(status: str) -> Memory:
-    """From `/proc/<pid>/status`."""
+    """Parses the resident memory from the text of `/proc/<pid>/status`."""
     found = dict(line.split(":", 1) for line in status.splitlines() if line.startswith("Rss"))
     return Memory(
         anonymous=int(found["RssAnon"].split()[0]) * KIB,
@@ -35,24 +37,24 @@ def parse_memory(status: str) -> Memory:
 
 
 def parse_busy_seconds(stat: str) -> float:
-    """What all processors of the machine worked since its start, from `/proc/stat`: all but idle and waiting for disks."""
+    """Returns the CPU time of all cores since boot, without idle time and I/O wait, from the text of `/proc/stat`."""
     fields = [int(number) for number in stat.splitlines()[0].split()[1:]]
     user, nice, system, _, _, interrupts, soft_interrupts, *_ = fields
     return (user + nice + system + interrupts + soft_interrupts) / TICKS_PER_SECOND
 
 
 def cpu_seconds(pid: int) -> float:
-    """Of one process since its start."""
+    """Returns the CPU time that a process has used since its start."""
     return parse_cpu_seconds(Path(f"/proc/{pid}/stat").read_text())
 
 
 def memory(pid: int) -> Memory:
-    """Of one process now."""
+    """Returns the current resident memory of a process."""
     return parse_memory(Path(f"/proc/{pid}/status").read_text())
 
 
 def busy_seconds() -> float:
-    """Of the machine since its start."""
+    """Returns the CPU time that the whole machine has used since boot."""
     return parse_busy_seconds(Path("/proc/stat").read_text())
 
 

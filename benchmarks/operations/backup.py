@@ -51,7 +51,7 @@ def check_stored(system: Raftcache, count: int) -> None:
 
 
 def seconds_of(action: str, system: Raftcache, location: Path, *more: str) -> float:
-    """Runs `raftcache backup ACTION`."""
+    """Runs `raftcache backup ACTION`, and returns its duration in seconds. Raises: `RuntimeError` if it fails."""
     endpoints = ",".join(node.address for node in system.cluster.nodes)
     command = [sys.executable, "-m", "raftcache.cli", "backup", action, str(location), "--endpoints", endpoints, *more]
     began = time.monotonic()

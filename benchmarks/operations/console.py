@@ -23,7 +23,9 @@ ROUNDS = 5
 
 
 def sampling_ns(per_second: int, at_once: int) -> float:
-    """Over one window."""
+    """Returns the CPU time per request of hot-key sampling over one window, with requests submitted `at_once` at a
+    time.
+    """
     sampler = KeySampler(SimpleNamespace(submit=lambda *_: None), Random(1))
     requests = [Request(None, Get(b"key%d" % number), 0, 0) for number in range(at_once)]
     began = time.process_time_ns()

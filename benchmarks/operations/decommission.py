@@ -16,7 +16,9 @@ from tests.framework.processes.cluster import Cluster, running, wait_until
 MB = 1_000_000
 VALUE_BYTES = 4000
 SETTINGS: dict[str, object] = {"storage.log_bytes_per_checkpoint": 1 << 20}
-"""So that the data travels in snapshots, as that of large shards does. The log after a checkpoint is not limited."""
+"""Frequent checkpoints, so that the data moves in snapshots as that of large shards does. Log entries are not
+rate-limited.
+"""
 
 
 def job_seconds(cluster: Cluster, action: "admin_pb2.NodeAction.ValueType", node: int) -> float:

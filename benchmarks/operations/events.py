@@ -9,11 +9,11 @@ from raftcache.telemetry.journal import EventJournal
 
 ELECTIONS = 1_000
 STORMS = 150
-"""Enough to fill the journal."""
+"""How often the elections are repeated, which is enough to fill the journal."""
 
 
 def cpu_ms(work: Callable[[], object], times: int = 1) -> float:
-    """For one call."""
+    """Calls `work` several times, and returns the mean CPU time of one call in milliseconds."""
     began = time.process_time()
     for _ in range(times):
         work()

@@ -16,12 +16,12 @@ from raftcache.client import Client
 from tests.framework.processes.cluster import Node, wait_until
 
 KEYS = 20_000
-"""Few enough for a pass of the scrub to take its minimum, half a minute."""
+"""The number of keys. It is small enough that a pass of the scrub takes its minimum, half a minute."""
 _marks = (b"<mark %d>" % number for number in itertools.count())
 
 
 def flip(node: Node, mark: bytes) -> None:
-    """One bit of the entry that holds `mark`."""
+    """Flips one bit in the node's log, in the entry that contains `mark`."""
     for path in sorted(node.data.glob("log/*.wal")):
         with path.open("r+b") as file:
             if (offset := file.read().find(mark)) >= 0:
@@ -32,7 +32,9 @@ def flip(node: Node, mark: bytes) -> None:
 
 
 def measure(system: Raftcache, what: str, victims: list[Node], *, killed: bool) -> None:
-    """Prints one line."""
+    """Damages the logs of the victims under load, and prints the time to repair, the failed requests and the lost
+    writes.
+    """
     cluster = system.cluster
     marks = [next(_marks) for _ in victims]
     repaired = [len(node.events("log_repaired")) for node in victims]

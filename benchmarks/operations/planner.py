@@ -28,7 +28,7 @@ def cluster(nodes: int, shards: int, zone: Callable[[int], int], *, empty: int =
 
 
 def measure(name: str, directory: ClusterMetadata, *, dead: int = 0) -> None:
-    """Prints the time of a round, and the longest for which it holds the event loop."""
+    """Prints the CPU time of one round of the balancer, and of its longest slice on the event loop."""
     reports = {
         node: LoadReport(0, 0, 1 << 40, accepts_work=True, slow_disk=False, led_shards=[]) for node in directory.nodes
     }

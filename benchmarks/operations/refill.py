@@ -28,11 +28,13 @@ MB = 1_000_000
 BLOCK_BYTES = 1 << 20
 QUIET_SECONDS = 2.0
 LOOK_SECONDS = 0.05
-"""Asking more often would take CPU time from what is measured."""
+"""The polling interval. A shorter one would take CPU time from the nodes."""
 
 
 def copy_seconds(files: list[Path], target: Path, bytes_per_second: int) -> float:
-    """The baseline. 0 bytes a second: no limit."""
+    """Returns how long it takes to copy the files over TCP and sync them, as a baseline. 0 bytes per second means no
+    limit.
+    """
 
     def send(address: tuple[str, int]) -> None:
         sent = 0
@@ -59,7 +61,9 @@ def copy_seconds(files: list[Path], target: Path, bytes_per_second: int) -> floa
 
 
 def refill_seconds(cluster: Cluster) -> float:
-    """Replaces the last node, as docs/operating/node-lost.md says."""
+    """Replaces the last node as docs/operating/node-lost.md says, and returns the seconds until the new one has caught
+    up.
+    """
     lost, admin = cluster.node_id(cluster.nodes[-1]), cluster.admin(cluster.nodes[0])
     cluster.nodes[-1].stop()
     shutil.rmtree(cluster.nodes[-1].data)

@@ -1,9 +1,11 @@
-"""What scrub and comparison cost at the default rate: `python -m benchmarks.operations.scrub [KEYS]`, a minute and a half.
+"""Measures the cost of the scrub and the consistency check: `python -m benchmarks.operations.scrub [KEYS]`, a minute
+and a half.
 
-One percent drowns in the noise of a load. Both run at a fixed pace, whatever the load, so they are measured without one:
+One per cent would drown in the noise of a load. Both run at a fixed rate whatever the load, so they are measured
+without one:
 
-    scrub        CPU time of idle nodes during a pass, less that of the same nodes before it
-    comparison   CPU time of one replica's answer, in this process; its two small messages are left out
+    scrub               CPU time of idle nodes during a pass, minus that of the same nodes before it
+    consistency check   CPU time for one replica's hashes, in this process; its two small messages are left out
 """
 
 import random
@@ -25,12 +27,14 @@ from tests.framework.processes.cluster import running, wait_until
 from tests.framework.statemachine.shard import Shard
 
 SETTINGS = {"log.level": "debug", "storage.log_bytes_per_checkpoint": "1MiB"}
-"""The state is small, and should have a checkpoint like a large one."""
+"""Frequent checkpoints, so that this small state has one, as a large state does."""
 SESSIONS, ANSWERS = 1000, 100
 
 
 def cores(system: Raftcache, during: Callable[[], object]) -> float:
-    """How much of a core the average node takes meanwhile. The scheduler counts nanoseconds."""
+    """Returns the share of a core that the average node uses while `during` runs, from the scheduler's nanosecond
+    counters.
+    """
 
     def used_ns() -> float:
         threads = [Path(f"/proc/{pid}/task").glob("*/schedstat") for pid in system.processes().values()]
@@ -42,7 +46,7 @@ def cores(system: Raftcache, during: Callable[[], object]) -> float:
 
 
 def comparison_cores(keys: list[bytes]) -> float:
-    """The same of the comparison of one shard."""
+    """Returns the share of a core that the consistency check of one shard with these keys uses."""
     shard = Shard()
     for first in range(SESSIONS):
         shard.run(*[Put(key, VALUE) for key in keys[first::SESSIONS]])

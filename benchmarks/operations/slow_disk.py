@@ -1,7 +1,9 @@
-"""What clients notice of a leader's disk that becomes a hundred times slower: `python -m benchmarks.operations.slow_disk`.
+"""Measures what clients notice when a leader's disk becomes a hundred times slower: `python -m
+benchmarks.operations.slow_disk`.
 
-Puts come at a fixed rate (see `open_loop`) and go to the leader, as the Python client sends them. Sound and slow turns alternate (see
-`pairs`). A slow turn slows the leader's disk down, times the hand-over, and measures while that disk stays slow.
+Puts arrive at a fixed rate and go to the leader, as the Python client sends them. Samples with a healthy and with a
+slow disk alternate. A slow sample slows the leader's disk, times the leader transfer, and measures while that disk
+stays slow.
 """
 
 import argparse
@@ -22,16 +24,16 @@ from tests.framework.processes.cluster import Cluster, Node
 KEYS = 10_000
 LOOK_SECONDS = 0.1
 HAND_OVER_SECONDS_MAX = 4.0
-"""Without a hand-over by then (`inf`), the slow leader is measured."""
+"""How long to wait for the leader transfer. After that, it counts as `inf`, and the slow leader is measured."""
 
 
 class Turns:
-    """Each returns the p99 of puts, in milliseconds."""
+    """Takes the samples with a healthy and with a slow disk. Each returns the p99 latency of puts in milliseconds."""
 
     def __init__(self, system: Raftcache, *, rate: int, seconds: float) -> None:
         self.hand_overs: list[float] = []
         self.slow_syncs_ms: list[float] = []
-        """As the slowed node measured them: proof of the fault."""
+        """The mean sync time that the slowed node reported in each sample, which proves that the fault worked."""
         self._system, self._rate, self._seconds = system, rate, seconds
         _, self._puts = random_requests(system, "put", keys_of(KEYS))
 

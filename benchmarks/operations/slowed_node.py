@@ -10,10 +10,10 @@ from unittest import mock
 from raftcache import cli
 
 SLOW, SOUND = signal.SIGRTMIN, signal.SIGRTMAX
-"""A node ignores SIGUSR1 and SIGUSR2."""
+"""The signals that slow the disk down and restore it. SIGUSR1 and SIGUSR2 would not do, because a node ignores them."""
 FACTOR = 100
 DELAY_VARIABLE = "SLOWED_NODE_DELAY_MS"
-"""In the environment: this delay instead."""
+"""The environment variable that sets a fixed delay in milliseconds, instead of a multiple of the median."""
 
 
 def main() -> None:

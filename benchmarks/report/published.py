@@ -19,20 +19,20 @@ RUN = TOP / "benchmarks/results/reference-2026-12-26-etcd-3.5.json"
 PAGE = TOP / "docs/proof/performance.md"
 CHART = TOP / "docs/images/throughput.svg"
 BEGIN, END = "<!-- figures: begin -->\n", "<!-- figures: end -->"
-"""Around the part of the page that is made here."""
+"""The markers around the generated part of the page."""
 
 
 @dataclass(frozen=True)
 class Figure:
-    """One row of the table."""
+    """The definition of one row of the published table: which measurement it shows, and how."""
 
     workload: str
     load: str
-    """As `Measurement.load`."""
+    """The value of `Measurement.load` that the row shows."""
     outstanding: int
     of: Callable[[Measurement], float]
     form: str
-    """How a value is written."""
+    """The format string for the row's values."""
 
 
 def _rate(measurement: Measurement) -> float:
@@ -84,7 +84,7 @@ class Compared:
 
 
 def pages() -> dict[Path, str]:
-    """The chart, and the page with its table renewed."""
+    """Returns the generated files by path: the chart, and the performance page with its table regenerated."""
     run = json.loads(RUN.read_text())
     measurements = [
         Measurement(**{name: value for name, value in each.items() if name != "operations_per_second"})
@@ -100,7 +100,9 @@ def pages() -> dict[Path, str]:
 
 
 def compare(figure: Figure, measurements: list[Measurement]) -> Compared:
-    """Ratios compare within one run only: the machine changes from run to run."""
+    """Returns one figure for raftcache and etcd. Ratios are taken within each run, because the machine's speed
+    varies.
+    """
     values: dict[str, dict[int, float]] = {PLAIN: {}, PEER: {}}
     for each in measurements:
         if (each.load, each.outstanding, each.generator) == (figure.load, figure.outstanding, "loader"):
@@ -112,7 +114,7 @@ def compare(figure: Figure, measurements: list[Measurement]) -> Compared:
 
 
 def table(rows: list[Compared]) -> str:
-    """In Markdown."""
+    """Returns the rows as a Markdown table."""
     lines = ["| workload | raftcache | etcd | ratio | spread of the ratio |", "|---|---|---|---|---|"]
     for row in rows:
         form = row.figure.form
@@ -128,7 +130,7 @@ def _times(ratio: float) -> str:
 
 
 def origin(run: dict[str, dict[str, object]]) -> str:
-    """Where and how it was measured."""
+    """Returns Markdown that names the machine, the versions and the command of a run."""
     machine, options = run["machine"], run["options"]
     assert machine["compiled"], "the documents show the compiled build, which is what people install"
     parts = options["parts"]
@@ -147,7 +149,7 @@ LEFT, RIGHT, TOP_MARGIN, BAR, GAP = 160, 180, 56, 20, 16
 
 
 def chart(rows: list[Compared]) -> str:
-    """Bars in pairs, as SVG."""
+    """Returns an SVG bar chart with a pair of bars, raftcache and etcd, for each row."""
     longest = max(row.ours for row in rows)
     height = TOP_MARGIN + len(rows) * (2 * BAR + GAP)
     parts = [

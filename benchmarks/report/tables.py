@@ -1,4 +1,4 @@
-"""The results for people: tables of medians, what was wanted, and everything that must not be overlooked."""
+"""The text tables that a benchmark run prints: medians, targets and problems."""
 
 from collections.abc import Iterable, Sequence
 
@@ -9,7 +9,7 @@ MIB = 1 << 20
 
 
 def _cells(rows: Sequence[Sequence[str]]) -> str:
-    """Rows in columns; the first three to the left, numbers to the right."""
+    """Aligns rows in columns: the first three to the left, and the others to the right."""
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
     lines = []
     for row in rows:
@@ -66,7 +66,7 @@ def _detail(summary: Summary, name: str) -> str:
 
 
 def loader_table(summaries: Sequence[Summary]) -> str:
-    """Our loader beside h2load on the same request: what the loader's figures are worth."""
+    """Returns a table that compares our load generator with h2load on the same request."""
     by_key = {(each.load, each.outstanding, each.system, each.generator): each for each in summaries}
     rows: list[Sequence[str]] = [("load", "system", "out", "loader/s", "h2load/s", "loader : h2load")]
     for (load, outstanding, system, generator), ours in by_key.items():
@@ -87,7 +87,7 @@ def loader_table(summaries: Sequence[Summary]) -> str:
 
 
 def client_table(summaries: Sequence[Summary]) -> str:
-    """The Python client beside the ordinary one: calls a second, and what one costs the calling process."""
+    """Returns a table that compares the Python client with grpcio's stubs: calls per second, and CPU time per call."""
     stubs = {(each.load, each.outstanding): each for each in summaries if each.generator == STUBS}
     rows: list[Sequence[str]] = [("load", "out", "client", "calls/s", "cpu us/call", "x stubs")]
     for each in summaries:
@@ -107,7 +107,7 @@ def client_table(summaries: Sequence[Summary]) -> str:
 
 
 def verdict_table(verdicts: Sequence[Verdict]) -> str:
-    """What is owed and what came of it; beside it what is hoped for."""
+    """Returns a table of the targets: required value, measured value and aim."""
     rows: list[Sequence[str]] = [("", "wanted", "what", "measured", "aim", "")]
     for each in verdicts:
         reached = "" if each.aim_met is None else "ok" if each.aim_met else "missed"
@@ -116,7 +116,7 @@ def verdict_table(verdicts: Sequence[Verdict]) -> str:
 
 
 def problems_of(measurements: Iterable[Measurement]) -> list[str]:
-    """Everything that makes a figure mean something else than it says."""
+    """Returns a line for each problem that makes a measurement invalid."""
     return [
         f"{m.load}, {m.generator}, {m.system}, {m.outstanding} outstanding, run {m.run}: {problem}"
         for m in measurements

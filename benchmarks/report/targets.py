@@ -1,6 +1,6 @@
-"""What the project holds itself to, and whether a run shows it. Pure.
+"""The project's performance targets, and whether a run meets them. It does no I/O.
 
-Each gRPC server has its own ratios: grpcio costs a call more than all that is behind it.
+Each gRPC server has its own targets, because a call costs more in grpcio than in all the rest of the node.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -18,7 +18,7 @@ MIB = 1 << 20
 
 @dataclass(frozen=True)
 class Verdict:
-    """One line: met or not. Some have an aim beyond what is owed."""
+    """Whether one target was met. Some targets also have an aim beyond the required value."""
 
     what: str
     wanted: str
@@ -26,7 +26,7 @@ class Verdict:
     met: bool
     aim: str = ""
     aim_met: bool | None = None
-    """None = there is no aim."""
+    """Whether the aim was reached. None if there is no aim."""
 
 
 FIGURES: dict[str, tuple[str, Callable[[Summary], float | None]]] = {
@@ -35,12 +35,14 @@ FIGURES: dict[str, tuple[str, Callable[[Summary], float | None]]] = {
     "cpu": ("CPU time of all nodes per operation, times etcd's", lambda each: each.cpu_ratio),
     "memory": ("anonymous memory of a node, times etcd's", lambda each: each.memory_ratio),
 }
-"""What is compared with the peer's. Of operations a second more is better, of all others less."""
+"""The figures that are compared with etcd's, each with its label. Higher is better for throughput, and lower for the
+others.
+"""
 
 
 @dataclass(frozen=True)
 class RatioWanted:
-    """Of one load: what is owed, and what is hoped for."""
+    """The target for one load, as a ratio to etcd: the required value (`floor`), and an optional aim."""
 
     load: str
     outstanding: int
@@ -49,7 +51,7 @@ class RatioWanted:
     figure: str = "ops"
 
     def verdict(self, what: str, measured: float) -> Verdict:
-        """What a measured ratio is worth."""
+        """Returns whether a measured ratio meets the target and the aim."""
         more = self.figure == "ops"
         sign = ">=" if more else "<="
         return Verdict(
@@ -105,32 +107,34 @@ CLIENT_RATIO_MIN = 2.0
 """The Python client at 64 outstanding, times the ordinary grpcio client with the generated stubs; with either gRPC server."""
 CLIENT_OUTSTANDING = 64
 COMMANDS_PER_FSYNC_MIN = 20.0
-"""On a loaded leader: group commit works."""
+"""The fewest commands per fsync on a loaded leader, which shows that group commit works."""
 SHARDS_RATIOS_MIN = {16: 0.9, 64: 0.85}
-"""Shards, to one: they share a log, an fdatasync and frames."""
+"""The least throughput by number of shards, as a share of that of one shard. Shards share a log, its syncs and
+frames.
+"""
 HOP_RATIO_MIN = 0.6
-"""Through a node that does not lead, to the leader asked directly."""
+"""The least throughput through a node that forwards, as a share of that of the leader itself."""
 LAG_SECONDS_MAX = 0.005
 """p99.9 of the event loop's lag under load, while checkpoints are taken."""
 LAG_PROBES_MIN = 1_000
-"""Of fewer, one in a thousand is none."""
+"""The fewest probes from which a p99.9 can be taken."""
 SOAK_P99_GROWTH_MAX = 1.5
-"""Of the last third of a soak, to the first. Runs of the same load minutes apart differ by less on a quiet machine."""
+"""The highest p99 in the last third of a soak, as a multiple of that in the first. A quiet machine varies by less."""
 SOAK_MEMORY_GROWTH_MAX = 1.1
 NEW_LEADER_MEDIAN_SECONDS_MAX = 2.0
 NEW_LEADER_WORST_SECONDS_MAX = 4.0
 STALL_SECONDS_MAX = 0.1
-"""Of CPU time in one turn of the event loop, whatever is asked: one Raft tick."""
+"""The most CPU time in one event-loop iteration, under any request. It is one Raft tick."""
 ANONYMOUS_BYTES_MAX = 300 * MIB
-"""A node with 1,000,000 keys of 100 bytes."""
+"""The most anonymous memory of a node with 1,000,000 keys of 100 bytes."""
 RESTART_SECONDS_MAX = 30.0
 IDLE_CORES_MAX = 0.05
-"""A node with 64 shards and nothing to do."""
+"""The largest share of a core that a node with 64 idle shards may use."""
 
 
 @dataclass
 class Absolute:
-    """What is measured without a peer. Empty = not measured."""
+    """The results that are not compared with etcd. An empty field was not measured."""
 
     new_leader_seconds: list[float] = field(default_factory=list)
     handover_requests: int = 0
@@ -140,22 +144,22 @@ class Absolute:
     footprint: dict[str, float] = field(default_factory=dict)
     """Of 1,000,000 keys: `keys`, `anonymous_bytes`, `file_bytes`, `restart_one_seconds`, `restart_all_seconds`."""
     idle_cores: list[float] = field(default_factory=list)
-    """Of each node with 64 shards."""
+    """The share of a core that each node uses with `idle_shards` idle shards."""
     idle_shards: int = 0
     loop_lag: dict[str, NodeLag] = field(default_factory=dict)
-    """By node."""
+    """The event loop lag under load, by node name."""
     idle_loop: dict[str, float] = field(default_factory=dict)
-    """What `idle_loop` measured meanwhile: how late the machine lets a loop be that has nothing to do."""
+    """The lag of an idle event loop on the same machine, measured at the same time."""
     request_costs: dict[str, RequestCost] = field(default_factory=dict)
-    """By the name of the load."""
+    """The cost of each of the costliest loads, by name."""
     sizes_skipped: list[str] = field(default_factory=list)
-    """What of the growing data was not measured, and why."""
+    """The data sizes that were not measured, each with the reason."""
     soak: dict[str, float] = field(default_factory=dict)
-    """`soak.growth`."""
+    """The growth of p99 and memory during the soak, from `soak.growth`."""
 
 
 def verdicts(summaries: Sequence[Summary], absolute: Absolute, *, grpc_server: str) -> list[Verdict]:
-    """Whatever was measured of what is wanted, of nodes with this gRPC server."""
+    """Returns a verdict for each target of this gRPC server that the run has measured."""
     return [
         *_ratios(summaries, grpc_server),
         *_within(summaries),
@@ -179,7 +183,9 @@ def _ratios(summaries: Sequence[Summary], grpc_server: str) -> list[Verdict]:
 
 
 def _within(summaries: Sequence[Summary]) -> list[Verdict]:
-    """What is compared with our own nodes: many shards with one, a node that passes calls on with the leader."""
+    """Returns the verdicts that compare raftcache with itself: many shards with one, and a forwarding node with the
+    leader.
+    """
     wanted = {f"{PLAIN}, {shards} shards": (ratio, "those of one") for shards, ratio in SHARDS_RATIOS_MIN.items()}
     wanted[f"{PLAIN}, one hop"] = (HOP_RATIO_MIN, "the leader's")
     found = []
@@ -267,7 +273,9 @@ def _absolute(absolute: Absolute) -> list[Verdict]:
 
 
 def _lag(nodes: Mapping[str, NodeLag], idle: Mapping[str, float]) -> list[Verdict]:
-    """Of the node that was latest. What was not shown is not met."""
+    """Returns the verdict on the event loop lag of the worst node. Without enough probes and checkpoints, it is not
+    met.
+    """
     if not nodes:
         return []
     worst = max(nodes.values(), key=lambda node: node.below)

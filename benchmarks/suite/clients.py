@@ -31,20 +31,20 @@ THREADS = (1, 64)
 TIMEOUT_SECONDS = 30.0
 
 Timed = tuple[float, "array[int]"]
-"""Seconds, and what each call took, in microseconds."""
+"""The duration of a load in seconds, and the latency of each call in microseconds."""
 
 
 def by_tasks(system: Raftcache, plan: Plan) -> None:
-    """Puts and gets, so many tasks at a time."""
+    """Measures puts and gets of each asyncio client, with several numbers of concurrent tasks."""
     for outstanding in plan.outstanding:
         for number in range(len(KINDS)):
-            # Whoever is first finds another machine than whoever is last: they take turns.
+            # The order rotates with the run, because the machine's state differs between the first and the last.
             name, transport = KINDS[(number + plan.run) % len(KINDS)]
             asyncio.run(_by_tasks(system, plan, name, transport, outstanding))
 
 
 def by_threads(system: Raftcache, plan: Plan) -> None:
-    """As `by_tasks`, so many threads at a time."""
+    """Measures puts and gets of each blocking client, with several numbers of threads."""
     for outstanding in THREADS:
         for number in range(len(KINDS)):
             name, transport = KINDS[(number + plan.run) % len(KINDS)]
@@ -145,7 +145,7 @@ def _blocking(leader: str, transport: Transport | None) -> Iterator[dict[str, Ca
 def _measured(
     system: Raftcache, plan: Plan, load: str, name: str, outstanding: int
 ) -> Iterator[Callable[[Timed], None]]:
-    """A measurement with what surrounds it, recorded at the end; what is yielded takes the result."""
+    """Yields a function that takes a load's timings, and afterwards checks and records the measurement."""
     measurement = Measurement(load, name, system.name, outstanding, plan.run)
     with Checked(system, measurement) as surroundings:
         spent = time.process_time()

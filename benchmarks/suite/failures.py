@@ -1,4 +1,4 @@
-"""What clients notice when a leader dies, and when it is stopped in order."""
+"""Measures what clients notice when a leader is killed, and when it is shut down cleanly."""
 
 import contextlib
 import itertools
@@ -21,12 +21,12 @@ CALL_SECONDS = 5.0
 HEAL_SECONDS = 120.0
 WRITERS = 8
 AROUND_SECONDS = 1.0
-"""Of load before and after a stop."""
+"""How long the load runs before and after each shutdown."""
 RETRY_PAUSE_SECONDS = 0.01
 
 
 def healed(system: Raftcache) -> None:
-    """Until every shard has a leader and all its voters again. Raises: `TimeoutError`."""
+    """Waits until every shard has a leader and tolerates a node failure again. Raises: `TimeoutError`."""
 
     def whole() -> bool:
         try:
@@ -39,7 +39,9 @@ def healed(system: Raftcache) -> None:
 
 
 def new_leader(system: Raftcache, times: int, say: Callable[[str], None]) -> list[float]:
-    """Kills the leader so many times; seconds until a write through another node is acknowledged."""
+    """Kills the leader `times` times. Returns the seconds from each kill until a write through another node is
+    acknowledged.
+    """
     found = []
     for number in range(times):
         healed(system)
@@ -67,27 +69,29 @@ def new_leader(system: Raftcache, times: int, say: Callable[[str], None]) -> lis
 
 @dataclass
 class Stops:
-    """What clients saw while leaders were stopped in order."""
+    """What writing clients saw while nodes were stopped or repaired: requests, failures and the times of
+    acknowledgements.
+    """
 
     requests: int = 0
     failures: "Counter[str]" = field(default_factory=Counter)
     acknowledged: list[float] = field(default_factory=list)
-    """When (monotonic seconds)."""
+    """The monotonic time of each acknowledged write, in seconds."""
     stop_seconds: list[float] = field(default_factory=list)
     """From SIGTERM to the end of the process."""
     stopped: list[Node] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
 
     def longest_gap(self) -> float:
-        """Seconds without any acknowledgement."""
+        """Returns the longest time between two acknowledgements, in seconds."""
         times = sorted(self.acknowledged)
         return max((after - before for before, after in itertools.pairwise(times)), default=0.0)
 
 
 def clean_stops(system: Raftcache, times: int) -> Stops:
-    """Stops the leader with SIGTERM under load so many times, and starts it again; counts what clients see of it.
+    """Stops the leader with SIGTERM and restarts it, `times` times under load, and returns what the clients saw.
 
-    The client is ours, with sessions: it may try again, and each write happens once.
+    The clients use sessions, so they may retry, and each write still happens once.
     """
     healed(system)
     with writing(system) as stops:
@@ -102,7 +106,7 @@ def clean_stops(system: Raftcache, times: int) -> Stops:
 
 @contextlib.contextmanager
 def writing(system: Raftcache) -> Iterator[Stops]:
-    """Clients write meanwhile; yields what they see."""
+    """Runs writer threads for the duration of the block, and yields the record of what they see."""
     stopping = threading.Event()
     stops = Stops()
     with Client(system.cluster.endpoints) as client:

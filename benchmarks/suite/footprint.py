@@ -1,4 +1,4 @@
-"""What a node takes: memory with many keys, time to come back with them, and CPU time when there is nothing to do."""
+"""Measures a node's memory with many keys, its restart time with them, and its CPU time when idle."""
 
 import time
 from collections.abc import Callable
@@ -14,12 +14,12 @@ from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.processes.cluster import Node
 
 FILL_OPERATIONS = 1_000
-"""`limits.batch_operations_max`."""
+"""The puts in one batch. It is the default of `limits.batch_operations_max`."""
 CALL_SECONDS = 5.0
 RESTART_SECONDS_GIVE_UP = 300.0
 POLL_SECONDS = 0.02
 SETTLE_SECONDS = 5.0
-"""Commits, checkpoints and allocators come to rest before memory is read and idleness begins."""
+"""A pause before measuring, so that commits, checkpoints and allocators come to rest."""
 
 
 PUTS = 400_000
@@ -96,7 +96,7 @@ def restart_all(system: Raftcache, key: bytes) -> float:
 
 
 def _until_serving(nodes: list[Node], key: bytes, consistency: types_pb2.Consistency.ValueType) -> None:
-    """Until each node answers a read of `key` with its value: a stale one from its own replica, or a linearizable one."""
+    """Waits until each node returns a value for `key`, read with the given consistency."""
     give_up = time.monotonic() + RESTART_SECONDS_GIVE_UP
     request = kv_pb2.GetRequest(key=key, consistency=consistency)
     for node in nodes:
@@ -119,7 +119,7 @@ def _until_serving(nodes: list[Node], key: bytes, consistency: types_pb2.Consist
 
 
 def idle(system: Raftcache, seconds: float) -> list[float]:
-    """Share of a core that each node takes when nobody asks for anything."""
+    """Returns the share of a core that each node uses without any requests."""
     time.sleep(SETTLE_SECONDS)
     processes = system.processes()
     before = {pid: usage.cpu_seconds(pid) for pid in processes.values()}

@@ -1,7 +1,8 @@
-"""Throughput and latency as the data grows: more keys, and larger values. By itself, for it takes its time.
+"""Measures throughput and latency with more and more keys, and with larger values. It is slow, so it runs only on
+request.
 
-A step is not made, and said to be not made, where a node's memory, of files included, would exceed `NODE_BYTES_MAX`, or where
-the time that the whole part has is over, or where writing it failed. What is measured begins when the disk has all of that.
+A step is skipped, and reported as skipped, if a node's memory including mapped files would exceed `NODE_BYTES_MAX`, if
+the time is up, or if filling failed. Each measurement starts after the data is synced to disk.
 """
 
 import itertools
@@ -25,26 +26,28 @@ KEY_VALUE_BYTES = 100
 VALUE_SIZES = (1 << 10, 16 << 10, 256 << 10)
 VALUE_KEYS = 10_000
 PEER_KEYS_MAX = 1_000_000
-"""etcd is not measured beyond: filling it takes minutes, and its default quota is 2 GiB."""
+"""The most keys with which etcd is measured. More take minutes to write, and its default quota is 2 GiB."""
 PEER_VALUE_BYTES_MAX = 16 << 10
 NODE_BYTES_MAX = 3_000_000_000
 SECONDS_MAX = 840.0
-"""Of the whole part, starts and stops apart."""
+"""The time limit for all steps together."""
 FILL_SECONDS_MAX = 260.0
-"""Of writing one step, so that one which is slow leaves time for the others."""
+"""The time limit for writing the data of one step, so that a slow step leaves time for the others."""
 BATCH_BYTES_MAX = MIB
 BATCH_OPERATIONS_MAX = 100
 CHUNK_BYTES = 32 * MIB
 CHUNK_KEYS = 100_000
-"""What is written between two looks at the time and the memory."""
+"""The most keys that are written between two checks of time and memory."""
 SENT_KEYS_MAX = 200_000
 SENT_BYTES_MAX = 256 * MIB
-"""Distinct requests that are made beforehand: more than a measurement sends, unless the values are large."""
+"""The most bytes of distinct requests that are prepared. That is more than a measurement sends, unless values are
+large.
+"""
 
 
 @dataclass(frozen=True)
 class Step:
-    """So many keys with values of one size."""
+    """One data size to measure: a number of keys, and the size of their values."""
 
     keys: int
     value_bytes: int
@@ -59,11 +62,11 @@ VALUE_STEPS = tuple(Step(VALUE_KEYS, value_bytes) for value_bytes in VALUE_SIZES
 
 
 class TooMuch(Exception):
-    """A step would exceed what it may take; says what."""
+    """A step exceeds its limit of memory or time, or could not be written. The message says which."""
 
 
 def feasible(step: Step, *, peer: bool) -> str:
-    """Why a step is not even begun; empty = it is."""
+    """Returns why a step is skipped from the start, or an empty string if it is tried."""
     size = step.keys * step.value_bytes
     if size > NODE_BYTES_MAX:
         return f"{size / 1e9:.1f} GB of values alone, {NODE_BYTES_MAX / 1e9:g} a node are allowed"
@@ -75,7 +78,7 @@ def feasible(step: Step, *, peer: bool) -> str:
 def measure(
     system: System, plan: Plan, steps: tuple[Step, ...], deadline: float, say: Callable[[str], None]
 ) -> list[str]:
-    """Each step on top of the one before. Returns the steps that were not made, with why."""
+    """Fills and measures each step on top of the previous one. Returns the skipped steps, each with the reason."""
     skipped: list[str] = []
     filled = Step(0, 0)
     over = ""

@@ -15,17 +15,19 @@ CHECKPOINTS = 'raftcache_checkpoints_total{outcome="ok"}'
 
 @dataclass(frozen=True)
 class NodeLag:
-    """Of one node: its own measurement, 20 times a second. Seconds."""
+    """The event loop lag of one node, which probes it 20 times a second. The p99.9 lies between `above` and `below`, in
+    seconds.
+    """
 
     probes: int
     above: float
-    """`SHARE` of the probes were late by at most `below`; this is where the histogram's bucket begins."""
+    """The lower bound of the histogram bucket that holds the percentile `SHARE`."""
     below: float
     checkpoints: int
 
 
 def under_load(system: Raftcache, plan: Plan) -> tuple[dict[str, NodeLag], dict[str, float]]:
-    """By node, of a load of puts of random ones of 100,000 keys; and what `idle_loop` measured beside them."""
+    """Runs puts on 100,000 keys. Returns the event loop lag of each node, and that of an idle loop at the same time."""
     keys = keys_of(KEYS)
     fill(system, keys)
     addresses, requests = random_requests(system, "put", keys)
@@ -45,7 +47,7 @@ def scrape(system: Raftcache) -> dict[str, dict[str, float]]:
 
 
 def lag_between(before: Mapping[str, float], after: Mapping[str, float]) -> NodeLag:
-    """What a node noted between two scrapes."""
+    """Returns a node's event loop lag and checkpoint count between two scrapes of its metrics."""
     above, below = prometheus.percentile_between(before, after, LAG, SHARE)
     return NodeLag(
         probes=int(after[f"{LAG}_count"] - before[f"{LAG}_count"]),

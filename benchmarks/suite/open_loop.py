@@ -25,27 +25,30 @@ from benchmarks.suite.throughput import KEYS, SEED, Checked, Plan, fill, keys_of
 
 OUTSTANDING_MAX = 256
 TICK_SECONDS = 0.0001
-"""Requests that fall due within it leave together."""
+"""The shortest sleep of the sender. Requests that fall due within it are sent together."""
 RATES = tuple(round(500 * 2 ** (step / 2)) for step in range(15))
-"""A second: 500 to 64,000, each 1.4 times the one before."""
+"""The offered rates in requests per second: 500 to 64,000, each 1.4 times the previous one."""
 LATE_SHARE_MAX = 0.1
-"""A load that takes so much longer than it was offered for is more than the system can do."""
+"""If a load overruns its time by more than this share, the system is overloaded and the curve ends."""
 
 
 class OpenLoad(UnaryLoad):
-    """So many unary requests a second, for a time."""
+    """An open loop: it sends unary requests at a given mean rate, without waiting for responses."""
 
     def __init__(self, requests: Requests, rate: float, *, outstanding_max: int = OUTSTANDING_MAX) -> None:
         super().__init__(requests, outstanding_max)
         self.late_us = array("q")
-        """By how much each was sent too late, be it that this process was, or that too many were outstanding."""
+        """How late each request was sent, because this process was slow or too many were outstanding."""
         self._rate = rate
         self._dice = random.Random(SEED)
         self._due_ns = 0
         self._end_ns = 0
 
     async def run(self, seconds: float) -> LoadResult:
-        """As `UnaryLoad.run`."""
+        """Offers requests for `seconds`, waits for the last responses, and returns the result.
+
+        Raises: `TimeoutError`, `ProtocolError` or `OSError` if the server hangs or closes the connection.
+        """
         began_ns = time.perf_counter_ns()
         cpu = time.process_time()
         self.offer(began_ns, seconds)
@@ -71,11 +74,11 @@ class OpenLoad(UnaryLoad):
         return self._due_ns >= self._end_ns or any(target.lost is not None for target in self.targets)
 
     def offer(self, began_ns: int, seconds: float) -> None:
-        """From then on requests fall due, for so long."""
+        """Sets the time span in which requests fall due."""
         self._due_ns, self._end_ns = began_ns, began_ns + int(seconds * 1e9)
 
     def send_due(self, now_ns: int) -> None:
-        """Sends what has fallen due, as far as there is room."""
+        """Sends the requests that are due, up to the limit of outstanding ones."""
         while self._due_ns <= now_ns and self._in_flight < self._outstanding and not self._sent_all():
             # What is noted as the time of sending is the time at which it was due.
             self._send(self._due_ns)

@@ -50,7 +50,9 @@ def one_hop(system: Raftcache, plan: Plan) -> None:
 def _random_keys(
     system: Raftcache, plan: Plan, operation: str, keys: Sequence[bytes], outstanding: int, *, to: str = ""
 ) -> Measurement:
-    """Not recorded: the caller gives it its name. Sent to the leader of each key, or all `to` one address."""
+    """Measures a load on random keys, sent to each key's leader or all `to` one address. The caller names and records
+    the result.
+    """
     path = system.put_path if operation == "put" else system.get_path
     addresses, requests = random_requests(system, operation, keys)
     if to:

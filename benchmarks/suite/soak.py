@@ -9,16 +9,16 @@ from benchmarks.measure.systems import Raftcache
 from benchmarks.suite.throughput import ANSWERS_KEPT, KEYS, Checked, Plan, fill, keys_of, random_requests, take
 
 OUTSTANDING = 32
-"""Of puts, and as many of gets beside them."""
+"""The number of outstanding puts, and also that of outstanding gets."""
 LOADS = ("put, soak", "get, soak")
 WINDOWS_MIN = 6
-"""A third has to have some."""
+"""The fewest windows from which growth is computed, so that each third has two."""
 
 
 def minutes(system: Raftcache, plan: Plan, count: int) -> None:
-    """So many windows of puts and gets of random ones of 100,000 keys; each is recorded as a run.
+    """Runs `count` windows of concurrent puts and gets on 100,000 keys, and records each window as a run.
 
-    CPU time in each row is that of both loads. Between windows there is a pause of a blink, in which figures are read.
+    The CPU time in each row is that of both loads. A short pause between two windows reads the figures.
     """
     keys = keys_of(KEYS)
     fill(system, keys)
@@ -40,7 +40,9 @@ def minutes(system: Raftcache, plan: Plan, count: int) -> None:
 
 
 def growth(measurements: Sequence[Measurement]) -> dict[str, float]:
-    """The last third of the windows to the first: medians of p99 and of memory. Empty where there were too few windows."""
+    """Returns the median p99 and memory in the last third of the windows, divided by those in the first. Empty if there
+    are too few.
+    """
     found: dict[str, float] = {}
     for load in LOADS:
         windows = [each for each in measurements if each.load == load]

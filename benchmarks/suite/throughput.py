@@ -37,11 +37,11 @@ BATCHES = ((10, 64), (100, 16))
 """Puts in a request, and requests outstanding."""
 BATCH_OPERATIONS, BATCH_OUTSTANDING = BATCHES[-1]
 BATCH_DRAWS = 40_000
-"""Draws of a key in the distinct batches that are sent in turn, some 4 MiB."""
+"""The total number of keys in the prepared batches, which are sent in a cycle. They take about 4 MiB."""
 FILL_OPERATIONS = 100
 FILL_OUTSTANDING = 8
 ANSWER_BYTES_SLACK = 8
-"""Log index and revision are numbers of variable length, and grow meanwhile."""
+"""The tolerance for the size of a response. Its log index and revision are varints, which grow during a load."""
 H2LOAD_REQUESTS_MIN = 200
 ANSWERS_KEPT = 50
 SEED = 20_261
@@ -51,11 +51,13 @@ Record = Callable[[Measurement], None]
 
 @dataclass(frozen=True)
 class Plan:
-    """How long, where, and which repetition this is."""
+    """The parameters of one run of a load: its number, its duration, its scratch directory and where results are
+    recorded.
+    """
 
     run: int
     seconds: float
-    """Of each measurement."""
+    """The duration of each measurement."""
     warm_up_seconds: float
     directory: Path
     """Scratch space; bodies and logs of h2load."""
@@ -168,7 +170,7 @@ def _shard_by_key(system: System) -> Callable[[bytes], int]:
 
 
 def by_lease(system: System, plan: Plan) -> None:
-    """Unary Get of one key and of random ones, answered by the leader's lease where the system has such a thing."""
+    """Measures gets of one key and of random keys, with read leases on in raftcache. etcd has no such setting."""
     if isinstance(system, Raftcache):
         system.set("read-leases", "on")
     unary(system, plan, "", system.put_path, _always(framed(system.put_message(ONE_KEY, VALUE))), 1, count=1)
@@ -192,7 +194,7 @@ def by_lease(system: System, plan: Plan) -> None:
 
 
 class NotFilled(RuntimeError):
-    """Some of the batches failed; says how."""
+    """Some of the batches that fill a cluster failed. The message gives their gRPC statuses."""
 
 
 def fill(
@@ -234,7 +236,7 @@ def batches(system: System, plan: Plan) -> None:
 
 
 def batch_requests(system: System, operations: int) -> Requests:
-    """Batches of so many puts of random keys, without end."""
+    """Returns an endless cycle of batches, each with `operations` puts of random keys."""
     return itertools.cycle([(0, framed(batch_message(system, keys))) for keys in _batches_of_keys(operations)])
 
 
@@ -258,7 +260,7 @@ def _batches_of_keys(operations: int) -> Iterator[list[bytes]]:
 
 
 def _stream(system: Raftcache, plan: Plan) -> None:
-    """The stream of batches: one client, so many batches unanswered."""
+    """Measures batches of puts on one Pipeline stream, with a fixed number outstanding."""
     operations = [
         [kv_pb2.Operation(put=kv_pb2.PutRequest(key=key, value=VALUE)) for key in keys]
         for keys in _batches_of_keys(BATCH_OPERATIONS)
@@ -290,7 +292,7 @@ def _stream(system: Raftcache, plan: Plan) -> None:
 
 
 def _batch_problems(system: System, answers: Sequence[bytes]) -> list[str]:
-    """A batch whose puts all failed is a success to gRPC: the kept answers are looked into."""
+    """Returns a problem if a put in one of the responses failed. The gRPC status of a batch does not show that."""
     if not isinstance(system, Raftcache):
         return []
     for answer in answers:
@@ -304,7 +306,9 @@ def _batch_problems(system: System, answers: Sequence[bytes]) -> list[str]:
 
 
 def transactions(system: System, plan: Plan) -> None:
-    """Two keys are compared and written, of 10,000 pairs. That each has made a revision shows that its comparisons held."""
+    """Measures transactions that compare and write one of 10,000 pairs of keys. The revision shows that the comparisons
+    held.
+    """
     pairs = [(b"{%s}a" % key, b"{%s}b" % key) for key in keys_of(KEYS // 10)]
     fill(system, [key for pair in pairs for key in pair])
     random.Random(SEED).shuffle(pairs)
@@ -342,7 +346,9 @@ def unary(
     writes: bool = False,
     addresses: Sequence[str] = (),
 ) -> Measurement:
-    """Our loader's measurement; recorded if `load` has a name, else it only warms up."""
+    """Runs a closed loop of unary requests, and returns its checked measurement. It is also recorded, unless `load` is
+    empty.
+    """
     measurement = Measurement(load, "loader", system.name, outstanding, plan.run)
     if count:
         requests = itertools.islice(requests, count)
@@ -367,7 +373,7 @@ def unary(
 
 
 def take(measurement: Measurement, result: LoadResult, operations: int = 1) -> None:
-    """What came of our loader's load, into its measurement."""
+    """Copies the counts and latencies of a load into its measurement."""
     measurement.operations = result.succeeded * operations
     measurement.seconds = result.seconds
     measurement.errors = result.failed
@@ -378,14 +384,16 @@ def take(measurement: Measurement, result: LoadResult, operations: int = 1) -> N
 
 
 class Checked:
-    """A measurement with what surrounds it: who leads, what was spent, and by how much the revision went up."""
+    """A context manager around a load. It measures CPU time and memory, and checks that the leader stayed and the
+    writes happened.
+    """
 
     def __init__(self, system: System, measurement: Measurement, *, one_key_answer: bool = False) -> None:
         self.leader = ""
         self.writes = 0
-        """How many revisions the load says it made; 0 = it made none, or they are not counted."""
+        """The number of revisions that the load claims to have made. 0 skips the check."""
         self.answer_bytes = 0
-        """Of one real answer on the wire."""
+        """The size on the wire of a real response to a get of `ONE_KEY`."""
         self._system = system
         self._measurement = measurement
         self._one_key_answer = one_key_answer
@@ -394,7 +402,7 @@ class Checked:
         self._watch = Watch({}, "")
 
     def revisions_per(self, operations: int) -> int:
-        """A batch of ours makes one revision for each put, a transaction of etcd's one for all."""
+        """Returns the revisions that a batch makes: one for each put in raftcache, and one in all in etcd."""
         return operations if isinstance(self._system, Raftcache) else 1
 
     def __enter__(self) -> "Checked":
@@ -433,7 +441,7 @@ class Checked:
         fsync = prometheus.mean_between(before, after, "raftcache_wal_fsync_duration_seconds")
         details["fsync_us"] = round(fsync * 1e6, 1)
         for name in ("raftcache_raft_leader_changes_total", "raftcache_raft_elections_total"):
-            # Of the shard that is measured: the cluster moves other leads about as it likes.
+            # Only the measured shard counts: the cluster may move the other leaderships at any time.
             changed = after.get(f'{name}{{shard="{SHARD}"}}', 0.0) - before.get(f'{name}{{shard="{SHARD}"}}', 0.0)
             if changed:
                 self._measurement.problems.append(f"{name} went up by {changed:.0f}")

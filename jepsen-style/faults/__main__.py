@@ -93,7 +93,7 @@ def _arguments() -> argparse.Namespace:
 
 
 def _chosen(given: str | None, known: list[str], what: str) -> list[str]:
-    """The names that were asked for; none: all."""
+    """Returns the names in a comma-separated option, and exits if one is unknown. An empty list means all."""
     names = given.split(",") if given else []
     for name in names:
         if name not in known:

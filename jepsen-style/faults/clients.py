@@ -1,11 +1,11 @@
-"""Sequential clients that write down what they were told, and say nothing about what they think.
+"""Sequential clients that record every request and its response in the history.
 
 Rules of this file:
-- no retries here, and none in gRPC: an attempt is an operation. Who wants another sends another (`workloads/`), with the
-  same stamp if it must not count twice;
-- connect first, then send: an attempt at a node that cannot be reached is no operation at all, and is not written down;
-- the outcome is what docs/using/errors.md says of the error: definite is `fail`, all else is `info`;
-- after an `info` a client has a new number: its old one may still be at work.
+- Nothing retries, neither this code nor gRPC: each attempt is an operation. A workload may send another attempt, with
+  the same session stamp if it must not count twice.
+- A client connects before it sends. An attempt at an unreachable node is not an operation, and is not recorded.
+- The status follows docs/using/errors.md: a definite error is `fail`, and any other error is `info`.
+- After an `info`, a client takes a new number, because its last operation may still take effect.
 """
 
 import asyncio
@@ -32,13 +32,16 @@ from raftcache.client.transport.grpcio_pool import failure_from_call
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
 
 CALL_SECONDS = (0.5, 1.0, 2.5)
-"""A call's patience, drawn for each. The short ones are for looking at both sides of a partition before the old leader has
-stepped down, the long ones for waiting out an election."""
+"""The timeouts from which each call draws one. Short ones let a client see both sides of a partition before the old
+leader steps down. Long ones outlast an election.
+"""
 CONNECT_SECONDS = 0.4
 REDIS_SECONDS = 5.0
-"""Beyond `redis.deadline_ms`, so that what the Redis gateway says then is judged too."""
+"""The timeout of a Redis command. It exceeds `redis.deadline_ms`, so that the gateway's own timeout errors are checked
+too.
+"""
 HOME_SHARE = 0.75
-"""Of the calls that go to a client's own gateway."""
+"""The share of a client's calls that go to its preferred gateway."""
 RATE_SECONDS = 2.0
 OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),  # a connection of its own for each client
@@ -52,7 +55,7 @@ STALE = types_pb2.CONSISTENCY_STALE
 
 
 class Recorder:
-    """The history as it grows, and the numbers of the clients."""
+    """Collects the operations of all clients into the history, and assigns client numbers."""
 
     def __init__(self) -> None:
         self.ops: list[Op] = []
@@ -73,7 +76,7 @@ class Recorder:
             self._recent.append(time.monotonic_ns())
 
     def rate(self) -> float:
-        """Acknowledged operations a second, of the last two."""
+        """Returns the acknowledged operations per second over the last `RATE_SECONDS`."""
         since = time.monotonic_ns() - int(RATE_SECONDS * 1e9)
         while self._recent and self._recent[0] < since:
             self._recent.popleft()
@@ -82,20 +85,20 @@ class Recorder:
 
 @dataclass(frozen=True, slots=True)
 class Gateway:
-    """A node as clients reach it."""
+    """A node's addresses as clients dial them, which are those of its proxies."""
 
     name: str
     address: str
-    """Of the proxy."""
+    """The address of the proxy for the node's gRPC port."""
     incarnation: int | None
-    """Which life of the node answers what it can; None where it may have to ask another one."""
+    """How often the node has started. None if it may lack a replica, and so may forward stale reads."""
     redis_address: str
-    """Of the proxy in front of its Redis port."""
+    """The address of the proxy for the node's Redis port."""
 
 
 @dataclass(slots=True)
 class Wanted:
-    """What the history says was asked for."""
+    """The request of an operation, as the history records it."""
 
     op: str
     key: str
@@ -105,7 +108,7 @@ class Wanted:
 
 @dataclass(slots=True)
 class Outcome:
-    """What an attempt came to. `None` for `status`: nobody could be reached, and nothing was written down."""
+    """The result of one attempt. `status` is None if no node was reached, and then nothing was recorded."""
 
     status: Status | None
     reason: str = ""
@@ -118,7 +121,7 @@ class Outcome:
 
 
 class Client:
-    """See the module. One operation at a time."""
+    """A client that runs one operation at a time, without retries, and records each in the history."""
 
     def __init__(self, recorder: Recorder, dice: random.Random, gateways: Callable[[], list[Gateway]]) -> None:
         self.recorder = recorder
@@ -140,7 +143,10 @@ class Client:
         *,
         status_of: Callable[[Any], Status] = lambda response: "ok",
     ) -> Outcome:
-        """One call through a gateway, written down."""
+        """Calls the gRPC `method` once through a gateway, and records the operation.
+
+        `result_of` and `status_of` translate the response into the result and the status of the history.
+        """
         reached = await self._reach()
         if reached is None:
             return Outcome(None, "nobody was reached")
@@ -164,7 +170,7 @@ class Client:
         return Outcome(status, "", response, result)
 
     async def attempt_redis(self, wanted: Wanted, commands: Callable[[Redis], Awaitable[Json]]) -> Outcome:
-        """The same through redis-py."""
+        """Runs `commands` once through redis-py, and records them as one operation."""
         reached = await self._reach()
         if reached is None:
             return Outcome(None, "nobody was reached")
@@ -188,7 +194,9 @@ class Client:
         return Outcome("ok", "", result, result)
 
     async def listen(self, wanted: Wanted, method: str, request: Any, result_of: Callable[[Any], Json]) -> Outcome:
-        """A stream that changes nothing, read until it ends or its time is over. Its result lists those of its responses."""
+        """Reads a read-only stream until it ends or times out, and records it as one operation whose result lists the
+        responses.
+        """
         reached = await self._reach()
         if reached is None:
             return Outcome(None, "nobody was reached")
@@ -220,8 +228,8 @@ class Client:
         if header is not None:
             extra["shard"] = header.shard
         if wanted.op == "stale_read" and gateway.incarnation is not None:
-            # Of a node that was restarted meanwhile it is not known which life answered. And one that has heard no leader since its
-            # start asks it: the answer is not the node's own, and has no age.
+            # If the node restarted meanwhile, it is unknown which process responded. A node that has heard no leader
+            # since its start forwards the read, and the response then has no age.
             passed_on = header is not None and bool(header.leader_address) and not header.age_ms
             if gateway.incarnation == self._incarnation(gateway.name) and not passed_on:
                 extra["incarnation"] = gateway.incarnation
@@ -244,7 +252,7 @@ class Client:
             self.number = self.recorder.new_client()
 
     async def call(self, method: str, request: Any) -> Any:
-        """A call that is no operation of the history (a session's opening). None where it failed."""
+        """Makes a gRPC call that is not recorded, such as opening a session. Returns None if it fails."""
         reached = await self._reach()
         if reached is None:
             return None
@@ -254,7 +262,7 @@ class Client:
             return None
 
     async def administer(self, method: str, request: Any) -> Outcome:
-        """An operator's call, which is no operation of the history either."""
+        """Calls a method of the admin service. The call is not recorded."""
         reached = await self._reach()
         if reached is None:
             return Outcome(None, "nobody was reached")
@@ -265,10 +273,10 @@ class Client:
             return Outcome("info", failure_from_call(reached[0].name, error).reason)
 
     async def _reach(self) -> tuple[Gateway, Any] | None:
-        """A gateway to which there is a connection: mostly the client's own, else any.
+        """Returns a connected gateway and its stub, or None. It is usually the client's preferred gateway.
 
-        With clients at random a few writes at a node that is cut off would hold all of them up, and nobody would be left to
-        look at both sides.
+        If all clients chose at random, writes to an isolated node would block all of them, and none would observe both
+        sides of a partition.
         """
         gateways = self._gateways()
         if not gateways:
@@ -306,7 +314,7 @@ class Client:
         return await self.attempt(Wanted("stale_read", key), "Get", request, value_of_get)
 
     async def write(self, key: str, value: Json, stamp: "Stamp | None" = None) -> Outcome:
-        """A put, or, with None, a delete."""
+        """Puts a value, or deletes the key if the value is None."""
         wanted = Wanted("write", key, value, dict(facts_of(stamp)))
         if value is None:
             delete = kv_pb2.DeleteRequest(key=key.encode(), stamp=message_of(stamp))
@@ -332,12 +340,12 @@ class Client:
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """One write of a session. Sent again with the same stamp it is the same write."""
+    """The identity of one write in a session. A retry with the same stamp is the same write."""
 
     session: int
     seq: int
     shard: int
-    """Sessions belong to a shard: another one may give the same number to another session."""
+    """The shard of the session. Another shard may have a session with the same id."""
 
 
 def message_of(stamp: Stamp | None) -> types_pb2.SessionStamp | None:
@@ -352,7 +360,7 @@ def facts_of(stamp: Stamp | None) -> Mapping[str, Json]:
 
 
 def encode(value: Json) -> bytes:
-    """Values are stored as JSON; a counter's decimal digits are JSON, too."""
+    """Encodes a value as JSON for storing. The decimal digits of a counter are JSON too."""
     return json.dumps(value, separators=(",", ":")).encode()
 
 
@@ -372,7 +380,7 @@ def result_of_cas(response: kv_pb2.CompareAndSwapResponse) -> Json:
 
 
 def header_of(response: Any) -> types_pb2.ResponseHeader | None:
-    """Of a scan, that of its only shard."""
+    """Returns the header of a response. For a scan, that is the header of its only shard, or None if it has several."""
     if isinstance(response, kv_pb2.ScanResponse):
         return response.headers[0] if len(response.headers) == 1 else None
     header: types_pb2.ResponseHeader = response.header

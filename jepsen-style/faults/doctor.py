@@ -1,4 +1,4 @@
-"""Which faults this machine can do, found out by trying. What it cannot do is skipped, and said to be skipped."""
+"""Finds out by trying which faults this machine can inject. The others are skipped, and reported as skipped."""
 
 import os
 import shutil
@@ -17,7 +17,7 @@ def _root() -> str:
 
 
 def _power_cut() -> str:
-    """Mounts a file system in a file, cuts it, and looks whether what was synced is there and what was not is gone."""
+    """Tries a power cut on a loop device. Returns why it does not work here, or an empty string."""
     if why := _root():
         return why
     with tempfile.TemporaryDirectory(prefix="raftcache-doctor-") as folder:
@@ -45,7 +45,9 @@ def _power_cut() -> str:
 
 
 def _thin_disk() -> str:
-    """Mounts a file system on a device that runs out of blocks, and looks whether a sync says so."""
+    """Tries to make a sync fail on a device without free blocks. Returns why it does not work here, or an empty
+    string.
+    """
     if why := _root():
         return why
     with tempfile.TemporaryDirectory(prefix="raftcache-doctor-") as folder:
@@ -85,7 +87,7 @@ CAPABILITIES: dict[str, Callable[[], str]] = {
     "thin-disk": _thin_disk,
     "packet-filter": _packet_filter,
 }
-"""What nemeses may need, and how to find out why it is missing (empty: it is there)."""
+"""The capabilities that a nemesis may need. Each has a probe that returns why it is missing, or an empty string."""
 
 
 def missing() -> dict[str, str]:
@@ -94,7 +96,9 @@ def missing() -> dict[str, str]:
 
 
 def skipped(nodes: int, lacking: dict[str, str]) -> dict[str, str]:
-    """Each nemesis that cannot be done here with so many nodes, and why."""
+    """Returns the nemeses that cannot run with this many nodes and without the `lacking` capabilities, each with the
+    reason.
+    """
     found = {}
     for name, nemesis in NEMESES.items():
         why = next((lacking[need] for need in nemesis.needs if need in lacking), "")
@@ -106,7 +110,7 @@ def skipped(nodes: int, lacking: dict[str, str]) -> dict[str, str]:
 
 
 def report(nodes: int) -> str:
-    """The table for people."""
+    """Returns the text of `make jepsen-doctor`: every nemesis, and whether it is available here."""
     not_here = skipped(nodes, missing())
     width = max(len(name) for name in NEMESES)
     lines = [

@@ -25,7 +25,7 @@ STATUSES: tuple[Status, ...] = ("ok", "fail", "info")
 
 
 class HistoryError(ValueError):
-    """A line that is no operation. The message names file and line."""
+    """A line of a history file is not a valid operation. The message names the file and the line."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,12 +41,12 @@ class Op:
     result: Json
     start_ns: int
     end_ns: int | None
-    """None where no answer came, or the time when the client gave up (`info`)."""
+    """When the response arrived, or when the client gave up (`info`). None if there is no such time."""
     status: Status
     index: int | None = None
     """The log index that the reply claims: of a write its own, of a read the index that it waited for."""
     node: str = ""
-    """The gateway that was asked."""
+    """The name of the node that received the request."""
     revision: int | None = None
     """The shard's revision that the reply claims. A command that changed something has one of its own."""
     extra: Mapping[str, Json] = field(default_factory=dict)
@@ -58,12 +58,14 @@ class Op:
 
     @property
     def end(self) -> float:
-        """When its effect is certainly in the past: infinity, where the outcome is unknown."""
+        """The time by which the operation has certainly taken effect, if ever. It is infinite if the outcome is
+        unknown.
+        """
         return self.end_ns if self.status != "info" and self.end_ns is not None else float("inf")
 
 
 def encode(op: Op) -> str:
-    """One line of a history, without its end."""
+    """Returns an operation as one line of JSON, without a newline."""
     return json.dumps(asdict(op), ensure_ascii=False, separators=(",", ":"))
 
 
@@ -83,7 +85,7 @@ def decode(line: str) -> Op:
 
 
 def flaw_of(op: Op) -> str:
-    """Why this cannot be an operation of any history; empty if it can."""
+    """Returns why the operation is malformed, or an empty string."""
     if op.status not in STATUSES:
         return f"status {op.status!r} is none of {', '.join(STATUSES)}"
     if type(op.start_ns) is not int or not (op.end_ns is None or type(op.end_ns) is int):

@@ -1,7 +1,8 @@
-"""An incident: the files of one node are damaged, and the cluster is left to repair them.
+"""An incident: the files of one node are damaged, and the cluster must repair them without help.
 
-The harness is a supervisor and no operator: it starts a process that has ended, with the same command line, and nothing else.
-An incident is over when the cluster says that it is healthy, and the damage is gone from the files that hold promises.
+The harness acts like systemd, not like an operator: it only restarts a process that has ended, with the same command
+line. An incident is over when the cluster reports itself healthy, and the damage is gone from log, hard state and
+checkpoints.
 """
 
 import asyncio
@@ -18,53 +19,58 @@ from faults.system.damage import CHECKPOINT, CUT, FLIP, HARD_STATE, LIVE, PARTS,
 from faults.system.processes import Node
 
 SCRUBBING = {"storage.scrub_bytes_per_second": "64MiB", "log.level": "debug"}
-"""A pass every second, and a line for each: by default a small node waits half a minute between two."""
+"""Settings for one logged pass of the scrub every second. By default, a small node waits half a minute between two
+passes.
+"""
 REPAIR_SECONDS = 60.0
 LOOK_SECONDS = 0.2
 AGING_SECONDS = 0.6
-"""For clients to write what a copy, or a node that is cut off, then lacks."""
+"""How long clients write, so that a copy of the files or an isolated node falls behind."""
 ELECTION_SECONDS = 2.0
-"""Two election timeouts at least."""
+"""A wait of at least two election timeouts."""
 RESTARTS_MAX = 5
-"""Beyond them it is a crash loop."""
+"""More restarts of the victim than this count as a crash loop."""
 MAPPED_FILE_DEATHS = (-signal.SIGBUS, -signal.SIGSEGV, -signal.SIGABRT)
-"""How LMDB ends a process whose file was damaged under it."""
+"""The exit statuses of a process whose memory-mapped LMDB file was damaged."""
 REPORTS = ("damage_found", "log_damaged", "metadata_lost", "state_lost", "data_quarantined")
 OTHER_FILE = re.compile(r"no checkpoint|/checkpoints/|\.wal|entry \d|has grown")
 
 
 class Incident:
-    """See the module. The methods that strike leave nodes down; `repaired` starts them."""
+    """Damages the files of one node, the victim, and watches the repair.
+
+    The methods that cause damage may leave nodes down. `repaired` restarts them.
+    """
 
     def __init__(self, scene: NemesisContext, victim: Node) -> None:
         self.victim = victim
         self.places: list[Place] = []
         self.deaths: list[int] = []
-        """How the victim's processes ended by themselves."""
+        """The exit statuses of the victim's processes that ended by themselves."""
         self._scene = scene
         self._since = victim.log.stat().st_size
         self._began = time.monotonic()
         self._struck_life = 0
-        """The start of the process that ran when it was struck; 0: none ran."""
+        """The victim's start count when it was damaged, or 0 if it was not running."""
         scene.damaged.add(victim.name)
 
     # --- Striking -----------------------------------------------------------------------------------------------------
 
     async def end_process(self) -> None:
-        """By SIGTERM or kill -9."""
+        """Ends the victim's process by SIGTERM or SIGKILL, chosen at random."""
         if self._scene.dice.random() < 0.5:
             await self.victim.stop()
         self._scene.counts["kills"] += self.victim.kill()
 
     async def old_files(self) -> dict[Path, bytes]:
-        """The victim's files as they were some writes ago."""
+        """Copies the victim's files, waits until clients have written more, and returns the copies by path."""
         with self._standing_still():
             old = contents(self.victim.data)
         await asyncio.sleep(AGING_SECONDS)
         return old
 
     def strike(self, ways: Sequence[str], parts: Sequence[str] = PARTS, old: dict[Path, bytes] | None = None) -> None:
-        """Damages places of the victim, whether it runs or not."""
+        """Damages one place in the victim's files for each of `ways`, whether the node runs or not."""
         if self._scene.dice.random() < 0.5:
             # A replica without a checkpoint gets a snapshot, which would stand in for every other repair.
             parts = [part for part in parts if part != CHECKPOINT]
@@ -79,8 +85,11 @@ class Incident:
         self._scene.counts["damaged places"] += len(places)
 
     async def strike_last_witness(self, ways: Sequence[str]) -> None:
-        """Only the victim and a dead leader have the newest writes. If the victim hides its damage, the others elect a leader
-        without them: so NATS lost acknowledged writes to one flipped bit."""
+        """Kills the leader, and damages the victim while it is the only other node with the newest writes.
+
+        If the victim hides its damage, the others elect a leader without these writes. NATS lost acknowledged writes to
+        one flipped bit in this way.
+        """
         scene, victim = self._scene, self.victim
         leader, *others = scene.dice.sample([node for node in scene.nodes if node is not victim], len(scene.nodes) - 1)
         await scene.cluster.lead_from(leader)
@@ -97,13 +106,13 @@ class Incident:
         await asyncio.sleep(ELECTION_SECONDS)
 
     async def lose_votes(self) -> None:
-        """A flipped bit in each copy of the hard state."""
+        """Flips a bit in each copy of the hard state."""
         await self.end_process()
         self.strike([FLIP], [HARD_STATE])
         self.strike([FLIP], [HARD_STATE])
 
     async def restore_directory(self) -> None:
-        """An old copy takes the place of the whole directory."""
+        """Replaces the whole data directory by an old copy."""
         copy = self.victim.directory / "copy"
         with self._standing_still():
             shutil.copytree(self.victim.data, copy)
@@ -112,7 +121,7 @@ class Incident:
         copy.rename(self.victim.data)
 
     async def lose_directory(self) -> None:
-        """The disk is empty."""
+        """Deletes the whole data directory."""
         await self.end_process()
         self.victim.wipe()
         self._scene.counts["lost disks"] += 1
@@ -130,7 +139,11 @@ class Incident:
     # --- Watching -----------------------------------------------------------------------------------------------------
 
     async def repaired(self) -> float:
-        """Supervises until it is over. Returns the seconds since the damage. Raises: `TimeoutError`, `RuntimeError`."""
+        """Restarts nodes that end, until the damage is repaired. Returns the seconds since the damage.
+
+        Raises: `TimeoutError` if it is not repaired in time; `RuntimeError` if another node crashes, or the victim does
+        too often.
+        """
         while True:
             await self._supervise()
             if self._unread():
@@ -144,7 +157,11 @@ class Incident:
             await asyncio.sleep(LOOK_SECONDS)
 
     def _unread(self) -> bool:
-        """A start verifies all that it uses. A process that lives on needs a whole pass of the scrub, after the one under way."""
+        """Returns whether the victim may not have read the damaged places yet.
+
+        A start verifies all that it uses. A process that keeps running needs a whole pass of the scrub, after the one
+        in progress.
+        """
         if self._struck_life != self.victim.starts or all(map(self.reported, self.places)):
             return False
         return len(self.victim.events("scrub_finished", since=self._since)) < 2

@@ -23,23 +23,23 @@ from faults.workloads import WORKLOADS
 from raftcache.version import BUILD
 
 OVERHEAD_SECONDS = 11.0
-"""Of a run, apart from its faults: start 4, healing and final reads 5, judging and report 2."""
+"""The time that a run takes apart from its faults: 4 s to start, 5 s to heal and read, 2 s to check and report."""
 FAULT_SECONDS = (10.0, 60.0)
 """How long the faults of one run last, at least and at most."""
 DISPLAY_SECONDS = 10.0
-"""Between two lines of progress, where nobody looks at a terminal."""
+"""The time between two lines of progress if the output is not a terminal."""
 OK, VIOLATION, UNKNOWN = 0, 1, 2
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """What was asked for on the command line."""
+    """The options of `python -m faults run`."""
 
     minutes: float
     workloads: list[str]
-    """Empty: all."""
+    """The names of the workloads to run. Empty means all."""
     nemeses: list[str]
-    """Empty: all that the machine can do, and chaos."""
+    """The names of the nemeses to run. Empty means all that this machine supports, and chaos."""
     seed: int
     nodes: int
     folder: Path
@@ -105,7 +105,7 @@ def run_matrix(request: Request) -> int:
 
 
 class Tally:
-    """What came of the runs so far."""
+    """The counts, verdicts and failures of the runs so far."""
 
     def __init__(self) -> None:
         self.nemeses: Counter[str] = Counter()
@@ -174,7 +174,9 @@ class Tally:
 
 
 def _display() -> Callable[[str], None]:
-    """One line that is written over on a terminal; now and then a line elsewhere."""
+    """Returns a function that shows progress. It overwrites one line on a terminal, and elsewhere prints a line now and
+    then.
+    """
     if sys.stdout.isatty():
         width = shutil.get_terminal_size().columns - 1
 

@@ -40,15 +40,19 @@ from raftcache.v1 import kv_pb2
 CHAOS = "chaos"
 NONE = "none"
 GRPC_SERVERS = ("grpcio", "http2")
-"""What may speak gRPC to clients; the proxies, the clients and the checkers do not know which it is."""
+"""The values of the setting `grpc.server`. Proxies, clients and checkers work with either."""
 CLIENTS = 12
 THINK_SECONDS_MAX = 0.06
-"""Between two operations of a client, drawn from 0 to this: 200 to 300 operations a second in all, on two cores."""
+"""The longest pause between two operations of a client. It gives 200 to 300 operations a second in all, on two
+cores.
+"""
 BALLAST_BYTES = 6_000
 BALLAST_SECONDS = 0.05
-"""One value of ballast each: it makes the logs grow, so that checkpoints and snapshots happen within a run."""
+"""The pause between two ballast writes. These large values grow the logs, so that checkpoints and snapshots happen in a
+run.
+"""
 REST_SECONDS = (0.3, 2.0)
-"""Between the healing of a fault and the next one."""
+"""The range of the pause between healing one fault and injecting the next."""
 LEVEL_SECONDS = 30.0
 HISTORY, FACTS = "history.jsonl", "run.json"
 KILLED = -9
@@ -56,12 +60,12 @@ FATAL = 70
 
 Progress = Callable[[str], None]
 HARNESS_ERRORS = (TimeoutError, RuntimeError, OrderFailed, DiskFailed, ClusterUnavailable)
-"""What a nemesis may end with: it is told as a problem of the run."""
+"""The exceptions of a nemesis that are reported as a problem of the run, and do not end the program."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What reproduces a run, as far as a run can be reproduced."""
+    """The parameters of one run. They repeat its choices, but not its timing."""
 
     workload: str
     nemesis: str
@@ -71,14 +75,14 @@ class Plan:
     folder: Path
     nodes: int = 3
     bug: str = ""
-    """A deliberate one, see `launch.py`."""
+    """The name of a deliberate bug from `tests/simulation/zoo.py` that the nodes run with, or empty."""
     grpc_server: str = ""
     """The gRPC server of all nodes, one of `GRPC_SERVERS`. If it is empty, the seed draws one."""
     skipped: dict[str, str] = field(default_factory=dict)
     """Nemeses that cannot be done here, and why. Chaos leaves them out."""
 
     def command(self) -> str:
-        """What a person types to have it once more."""
+        """Returns the `make` command that repeats this run."""
         words = [f"WORKLOAD={self.workload}", f"NEMESIS={self.nemesis}", f"SEED={self.seed}", "MINUTES=1"]
         words += [f"NODES={self.nodes}"] if self.nodes != REPLICAS else []
         words += [f"GRPC_SERVER={self.grpc_server}"] if self.grpc_server else []
@@ -87,7 +91,7 @@ class Plan:
 
 
 def settings_of(seed: int) -> dict[str, object]:
-    """Settings drawn from the seed: each run looks at another corner (small logs, threads for syncs, quick ticks)."""
+    """Returns node settings drawn from the seed, so that runs cover small logs, sync threads, fast ticks and so on."""
     dice = random.Random(f"{seed}/settings")
     return {
         "raft.tick_ms": dice.choice(["50ms", "100ms"]),
@@ -106,7 +110,7 @@ def settings_of(seed: int) -> dict[str, object]:
 
 
 class Run:
-    """See the module."""
+    """One run: starts a cluster, runs a workload under a nemesis, heals the cluster, and checks the history."""
 
     def __init__(self, plan: Plan, progress: Progress) -> None:
         self.plan = plan
@@ -130,7 +134,7 @@ class Run:
         self._verdicts: list[Verdict] = []
 
     async def run(self) -> RunFacts:
-        """All of it. Raises only where the harness itself fails."""
+        """Performs the run, writes its files, and returns its data. It raises only if the harness itself fails."""
         plan = self.plan
         plan.folder.mkdir(parents=True, exist_ok=True)
         async with asyncio.TaskGroup() as tasks:
@@ -197,7 +201,7 @@ class Run:
         ]
 
     async def _disturb(self) -> None:
-        """Clients and nemesis, for the seconds of the plan."""
+        """Runs the clients and the nemeses for the plan's duration."""
         plan, loop = self.plan, asyncio.get_running_loop()
         await self.workload.prepare(self._client("prepare"))
         until = loop.time() + plan.seconds
@@ -214,7 +218,7 @@ class Run:
             display.cancel()
 
     def _choices(self) -> list[list[Nemesis]]:
-        """What each of the nemesis tasks may do: chaos has one task for each group."""
+        """Returns, for each nemesis task, the nemeses that it draws from. A chaos run has one task for each group."""
         plan = self.plan
         if plan.nemesis == NONE:
             return []
@@ -341,7 +345,7 @@ class Run:
         }
 
     def _look_at_logs(self) -> None:
-        """What the nodes say of themselves that must never be said."""
+        """Records a problem for each log event or exit status that the injected faults do not explain."""
         scene = self._scene
         disk_faults = bool(self._volume())
         for node in (*scene.nodes, *scene.cluster.left):
@@ -364,7 +368,10 @@ class Run:
 
 
 async def compare_replicas(cluster: Cluster) -> Verdict:
-    """Whether all replicas of a shard are equal at an equal index. Raises nothing: no answer is unknown."""
+    """Checks that all replicas of each shard reach the same index and have the same state hash there.
+
+    The verdict is unknown if they do not respond or catch up in time.
+    """
     loop = asyncio.get_running_loop()
     give_up = loop.time() + LEVEL_SECONDS
     said = "nobody was asked"
@@ -395,10 +402,11 @@ def _state(replica: dict[str, Any]) -> str:
 
 
 def without_lives(history: Iterable[Op], nodes: Collection[str]) -> list[Op]:
-    """The history, without a claim to know which life answered stale reads at these nodes.
+    """Returns the history without `extra.incarnation` on the operations of these nodes, so that their stale reads may
+    go back.
 
-    A replica that loses its state while its process lives begins anew, as after a restart; and until it has one again, its
-    node asks another one.
+    A replica that loses its state while its process runs starts over, as after a restart. Until it has a state again,
+    its node forwards stale reads.
     """
     return [
         replace(op, extra={name: fact for name, fact in op.extra.items() if name != "incarnation"})
@@ -409,7 +417,7 @@ def without_lives(history: Iterable[Op], nodes: Collection[str]) -> list[Op]:
 
 
 def run(plan: Plan, progress: Progress) -> RunFacts:
-    """One run, on an event loop of its own."""
+    """Performs one run on an event loop of its own, and returns its data."""
     return uvloop.run(Run(plan, progress).run())
 
 

@@ -1,4 +1,4 @@
-"""What a nemesis acts on, and what it may ask: the cluster, the seed's dice, and a tally of what it did."""
+"""What a nemesis is given: the cluster, a seeded random source, and counters of what it did."""
 
 import random
 from collections import Counter
@@ -11,15 +11,19 @@ from faults.system.processes import Node
 
 @dataclass(slots=True)
 class NemesisContext:
-    """One run's stage."""
+    """The cluster that the nemeses of one run act on, their random source, and their record of faults and problems."""
 
     cluster: Cluster
     dice: random.Random
-    """Of the nemeses: clients and proxies have their own, so that they do not change each other's draws."""
+    """The random source of the nemeses. Clients and proxies have their own, so they do not change each other's
+    draws.
+    """
     counts: Counter[str] = field(default_factory=Counter)
     """Kills, partitions, power cuts, ...: what the report shows."""
     cut_off: list[dict[str, object]] = field(default_factory=list)
-    """Reports of damage by processes whose disks had lost power a moment before they did."""
+    """The `log_damaged` events that nodes logged between the power cut of their disk and their death. They are
+    expected.
+    """
     damaged: set[str] = field(default_factory=set)
     """Nodes of which a file was damaged: they may refuse to start, or end when they find it."""
     problems: list[str] = field(default_factory=list)
@@ -43,7 +47,7 @@ class NemesisContext:
         return (len(self.nodes) - 1) // 2
 
     def some(self, count: int) -> list[Node]:
-        """Nodes at random."""
+        """Returns `count` random nodes, or all if there are fewer."""
         return self.dice.sample(self.nodes, min(count, len(self.nodes)))
 
     async def leader(self) -> Node:

@@ -1,1 +1,8 @@
-"""Campaigns: one kind of fault many times over on one cluster, and an account of each. `make flips`, `make power-cuts`."""
+"""Campaigns inject one kind of fault many times into one cluster and record each outcome: `make flips`, `make
+power-cuts`.
+
+- `runner`: starts the cluster and its load, and runs one round after another.
+- `rounds`: the kinds of round, and how many of each a campaign has.
+- `ledger`: the writers, which check every response against what they wrote.
+- `results`: the results file, and the tables in `docs/operating/faults.md`.
+"""

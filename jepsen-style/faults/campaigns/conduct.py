@@ -1,8 +1,8 @@
-"""Conducts a campaign: three nodes under load, and round after round.
+"""Runs a campaign: three nodes under load, and one round after another. A round has these steps:
 
-    fault ─► healthy again by itself ─► the victim leads and answers for every key ─► replicas equal? ─► results saved
+    fault ─► healthy again by itself ─► the victim leads and serves every key ─► replicas equal? ─► results saved
 
-A round that fails leaves its cluster's files and logs as they are, and the campaign goes on with a new cluster.
+After a failed round, the cluster's files and logs are kept, and the campaign continues with a new cluster.
 """
 
 import asyncio
@@ -37,7 +37,7 @@ SETTINGS = {
     "storage.trailing_log_bytes": "64KiB",
     "storage.memtable_bytes": "64KiB",
     "storage.disk_free_bytes_min": "16MiB",
-    # What so small a segment asks for.
+    # These limits must fit into so small a segment.
     "limits.frame_bytes_max": "1MiB",
     "limits.value_bytes_max": "64KiB",
     **{f"limits.{what}_bytes_max": "256KiB" for what in ("batch", "scan", "transaction")},
@@ -47,45 +47,50 @@ SETTINGS = {
 
 @dataclass(slots=True)
 class Stage:
-    """A cluster under load."""
+    """A running cluster, and the writers that keep it under load."""
 
     scene: NemesisContext
     writers: list[Writer]
 
     def hurry(self, hurried: bool) -> None:
-        """Whether the writers go without pauses."""
+        """Makes the writers run without pauses, or with them again."""
         for writer in self.writers:
             writer.hurried = hurried
 
     async def audit(self) -> None:
-        """Reads every key."""
+        """Reads every key of every writer, and checks its value."""
         for writer in self.writers:
             await writer.audit()
 
     async def after_writes(self, count: int) -> None:
-        """Waits until so many more are acknowledged."""
+        """Waits until `count` more writes are acknowledged."""
         goal = self.scene.counts[WRITES] + count
         await wait_until(lambda: self.scene.counts[WRITES] >= goal, f"{count} writes")
 
 
 Play = Callable[[Stage, Round], Awaitable[None]]
-"""Causes a fault, waits until it is over, and writes down what came of it."""
+"""A function that runs one round: it injects a fault, waits for the recovery, and records the outcome in the
+`Round`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Campaign:
-    """A kind of campaign."""
+    """The definition of a campaign: its name, its rounds and the disks that it needs."""
 
     name: str
     schedule: Callable[[int, random.Random, Results], Iterator[Play]]
-    """The rounds for a count; it may look at the results so far."""
+    """Yields the rounds for a requested number of faults. It may look at the results so far."""
     volume: str = ""
     request_seconds: float = 5.0
-    """The client's default."""
+    """The timeout of the writers' requests. The default is that of the Python client."""
 
 
 async def conduct(campaign: Campaign, count: int, *, seed: int, folder: Path, bug: str = "") -> Results:
-    """All rounds, or until `FAILED_ROUNDS_MAX` have failed; with a deliberate bug, until one has."""
+    """Runs a campaign with `count` faults, and returns its results.
+
+    It ends early after `FAILED_ROUNDS_MAX` failed rounds, or after the first one if the nodes have a deliberate `bug`.
+    """
     command = f"make {campaign.name} N={count} SEED={seed}" + (f" BUG={bug}" if bug else "")
     results = Results(f"`{command}`, release {VERSION}, {time.strftime('%Y-%m-%d')}")
     plays = campaign.schedule(count, random.Random(f"{seed}/schedule"), results)
@@ -130,6 +135,7 @@ async def _stage(campaign: Campaign, folder: Path, seed: str, bug: str) -> Async
 
 
 async def _played(play: Play, stage: Stage) -> Round:
+    """Runs one round, then checks all keys, the replicas' hashes and the nodes' logs. Returns the round's record."""
     scene, round_ = stage.scene, Round()
     logged = {node: node.log.stat().st_size for node in scene.nodes}
     with _noting(scene.problems):
@@ -157,6 +163,7 @@ async def _played(play: Play, stage: Stage) -> Round:
 
 @contextlib.contextmanager
 def _noting(problems: list[str]) -> Iterator[None]:
+    """Catches errors of the harness and of the client, and appends them to `problems`."""
     try:
         yield
     except* (*HARNESS_ERRORS, RaftCacheError) as errors:

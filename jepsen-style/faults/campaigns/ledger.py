@@ -13,15 +13,17 @@ from raftcache import AsyncClient, Entry, RaftCacheError, ops
 
 KEYS = 150
 HOT_KEYS = 50
-"""The others are written once: only LMDB has them, and no write covers their damage up."""
+"""How many of a writer's keys are overwritten. The others are written once, so only LMDB has them, and no write hides
+damage.
+"""
 VALUE_BYTES = (*[20] * 8, *[200] * 8, *[900] * 3, 5000)
-"""The largest takes pages of its own in LMDB."""
+"""The sizes from which a value's size is drawn. The largest needs overflow pages in LMDB."""
 THINK_SECONDS_MAX = 0.2
 PATIENT_SECONDS = 60.0
 
 
 class Ledger:
-    """What keys may hold. None is absence."""
+    """The values that each key may hold, given the writes so far. None stands for an absent key."""
 
     def __init__(self, counts: Counter[str], findings: list[str]) -> None:
         self.counts = counts
@@ -35,11 +37,11 @@ class Ledger:
         self._set(key, value)
 
     def unanswered(self, key: bytes, value: bytes | None) -> None:
-        """The write may take effect once, at any time."""
+        """Records a write with an unknown outcome. It may take effect once, at any time."""
         self._in_doubt.add((key, value))
 
     def found(self, key: bytes, value: bytes | None) -> None:
-        """Judges a linearizable read."""
+        """Checks the value that a linearizable read returned, and records a finding if it is wrong."""
         self.counts[READS] += 1
         expected = self._acknowledged.get(key)
         if value == expected:
@@ -59,11 +61,11 @@ class Ledger:
 
 
 class Writer:
-    """Puts, deletes and gets of its own keys, through the Python client."""
+    """A client that puts, deletes and gets its own keys, and checks every response against the ledger."""
 
     def __init__(self, client: AsyncClient, ledger: Ledger, number: int, dice: random.Random) -> None:
         self.turn = asyncio.Lock()
-        """Held during each request."""
+        """A lock that is held during each request. Taking it pauses the writer."""
         self.hurried = False
         self._client = client
         self._ledger = ledger
@@ -82,7 +84,7 @@ class Writer:
             self._ledger.acknowledged(key, values[key])
 
     async def work(self) -> None:
-        """Until it is cancelled."""
+        """Writes and reads random keys until it is cancelled."""
         while True:
             async with self.turn:
                 try:

@@ -1,4 +1,4 @@
-"""What came of a campaign: a file with one JSON line for each round, and the table that is made of it."""
+"""The results of a campaign: a file with one JSON line for each round, and the Markdown tables made from it."""
 
 import json
 import statistics
@@ -19,11 +19,11 @@ COLUMNS = ("tried", "detected", "repaired", "harmless", "left", "wrong reads", "
 
 @dataclass(slots=True)
 class Trial:
-    """One damaged place, or one fault of a whole node."""
+    """One injected fault and its outcome. The fault is one damaged place in a file, or affects a whole node."""
 
     fault: str
     part: str
-    """Of the directory; empty for a whole node."""
+    """The part of the data directory that was damaged. Empty if the fault affects a whole node."""
     file: str
     detected: bool
     gone: bool
@@ -31,12 +31,14 @@ class Trial:
 
 @dataclass(slots=True)
 class Round:
-    """From a healthy cluster to a healthy cluster."""
+    """The record of one round, which starts with a healthy cluster, injects faults, and ends when it is healthy
+    again.
+    """
 
     situation: str = ""
     trials: list[Trial] = field(default_factory=list)
     seconds: float | None = None
-    """From the fault until it was over; None if it never was."""
+    """The time from the fault to the recovery. None if the cluster never recovered."""
     counts: dict[str, int] = field(default_factory=dict)
     problems: list[str] = field(default_factory=list)
 
@@ -49,10 +51,10 @@ class Round:
 
 @dataclass(slots=True)
 class Results:
-    """See the module."""
+    """The rounds of one campaign, which can be saved, loaded and summarized."""
 
     origin: str
-    """The command, the release and the day."""
+    """The command, the release and the date of the campaign."""
     rounds: list[Round] = field(default_factory=list)
 
     @staticmethod
@@ -69,7 +71,7 @@ class Results:
         return [problem for each in self.rounds for problem in each.problems]
 
     def table(self) -> str:
-        """In Markdown: the same trials by fault, by file and by situation."""
+        """Returns a summary and Markdown tables of the trials by fault, by file and by situation."""
         counts = _sum(self.rounds)
         summary = (
             f"{self.origin}: {len(self.rounds)} rounds, of which {sum(bool(each.problems) for each in self.rounds)} failed. "
@@ -113,7 +115,9 @@ def _cells(trials: list[Trial], rounds: list[Round]) -> list[str]:
 
 
 def pages() -> dict[Path, str]:
-    """The page of faults with its figures renewed."""
+    """Returns the path and text of `docs/operating/faults.md`, with its figures regenerated from the published
+    results.
+    """
     before, _, rest = PAGE.read_text().partition(BEGIN)
     tables = "\n".join(Results.load(path).table() for path in sorted(PUBLISHED.glob("*.jsonl")))
     return {PAGE: f"{before}{BEGIN}{tables}{END}{rest.partition(END)[2]}"}

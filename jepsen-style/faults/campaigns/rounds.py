@@ -17,9 +17,9 @@ from faults.system.cluster import LAG_UNDER_LOAD
 from faults.system.damage import FLIP, MIDDLE, OLD, TAIL, WAYS
 
 FLIPS_PER_OTHER = 20
-"""For each of the four other ways: 200 places beside 1,000 flips."""
+"""Flipped bits for each damage of one other kind. With four other kinds, 1,000 flips come with 200 other damages."""
 FLIPS_PER_SPECIAL = 250
-"""For each kind of round with a single fault."""
+"""Flipped bits for each round of a special kind: one damaged segment, lost votes, an old or an empty directory."""
 AMNESIAS = {
     "both copies of the hard state": Incident.lose_votes,
     "whole directory: old copy": Incident.restore_directory,
@@ -33,7 +33,7 @@ POWER_CUTS = {
 
 
 def flips(count: int, dice: random.Random, results: Results) -> Iterator[Play]:
-    """So many flipped bits in the files of nodes, and a fifth as much other damage."""
+    """Flips COUNT bits in the files of nodes, and causes a fifth as much other damage."""
     wanted = Counter({way: count if way == FLIP else -(-count // FLIPS_PER_OTHER) for way in WAYS})
     situations = itertools.cycle((running, stopped, leader_killed, running, stopped, running, last_witness, stopped))
     while due := wanted - Counter(trial.fault for each in results.rounds for trial in each.trials):
@@ -44,7 +44,7 @@ def flips(count: int, dice: random.Random, results: Results) -> Iterator[Play]:
 
 
 def power_cuts(count: int, dice: random.Random, results: Results) -> Iterator[Play]:
-    """So many power cuts, of one node or of all."""
+    """Cuts the power COUNT times, of one node or of all."""
     for each in itertools.islice(itertools.cycle(POWER_CUTS.items()), count):
         yield partial(power_cut, *each)
 
@@ -53,7 +53,7 @@ CAMPAIGNS = {each.name: each for each in (Campaign("flips", flips), Campaign("po
 
 
 async def running(ways: list[str], stage: Stage, round_: Round) -> None:
-    """Under a leader every key is read at once, mostly before the scrub comes by."""
+    """Damages a running node. If it leads, every key is read at once, usually before the scrub finds the damage."""
     incident = _incident(stage)
     leads = stage.scene.dice.random() < 0.7
     round_.situation = f"running {'leader' if leads else 'follower'}"
@@ -64,7 +64,7 @@ async def running(ways: list[str], stage: Stage, round_: Round) -> None:
 
 
 async def stopped(ways: list[str], stage: Stage, round_: Round) -> None:
-    """After SIGTERM or kill -9."""
+    """Damages a node after it was stopped with SIGTERM or SIGKILL."""
     round_.situation = "stopped or killed node"
     incident = _incident(stage)
     old = await incident.old_files() if OLD in ways else None
@@ -74,7 +74,7 @@ async def stopped(ways: list[str], stage: Stage, round_: Round) -> None:
 
 
 async def leader_killed(ways: list[str], stage: Stage, round_: Round) -> None:
-    """The leader may be the victim."""
+    """Damages a running node and then kills a leader, which may be the same node."""
     round_.situation = "running node, then a leader is killed"
     incident, leader = _incident(stage), await stage.scene.leader()
     incident.strike(ways, old=await incident.old_files() if OLD in ways else None)
@@ -83,7 +83,7 @@ async def leader_killed(ways: list[str], stage: Stage, round_: Round) -> None:
 
 
 async def last_witness(ways: list[str], stage: Stage, round_: Round) -> None:
-    """See `Incident.strike_last_witness`."""
+    """Kills the leader, and damages the only other node that has its newest writes."""
     round_.situation = "only node with a dead leader's last writes"
     incident = _incident(stage)
     await incident.strike_last_witness(ways)
@@ -91,7 +91,7 @@ async def last_witness(ways: list[str], stage: Stage, round_: Round) -> None:
 
 
 async def one_segment(stage: Stage, round_: Round) -> None:
-    """Clients must not notice the repair of a segment of their leader."""
+    """Damages one log segment of the leader, and checks that no request fails during the repair."""
     round_.situation = "one segment of the leader; no request may fail"
     incident = _incident(stage)
     await stage.scene.cluster.lead_from(incident.victim)
@@ -103,7 +103,9 @@ async def one_segment(stage: Stage, round_: Round) -> None:
 
 
 async def amnesia(name: str, forget: Callable[[Incident], Awaitable[None]], stage: Stage, round_: Round) -> None:
-    """Detected means that the node has become a new member."""
+    """Makes a node lose its votes or its data by calling `forget`. It counts as detected if the node rejoins as a new
+    member.
+    """
     cluster, incident = stage.scene.cluster, _incident(stage)
     round_.trials.append(trial := Trial(name, "", "", detected=False, gone=False))
     before = await cluster.ids()
@@ -114,7 +116,9 @@ async def amnesia(name: str, forget: Callable[[Incident], Awaitable[None]], stag
 
 
 async def power_cut(name: str, nemesis: str, stage: Stage, round_: Round) -> None:
-    """A cut damages nothing that was promised, so there is nothing to detect."""
+    """Cuts the power with the named nemesis during heavy writing. No synced data is damaged, so nothing counts as
+    detected.
+    """
     scene = stage.scene
     round_.trials.append(trial := Trial(name, "", "", detected=False, gone=False))
     stage.hurry(True)  # The cut is to meet writes on their way to the disk.
@@ -132,7 +136,7 @@ def _incident(stage: Stage) -> Incident:
 
 
 async def _account(incident: Incident, stage: Stage, round_: Round, *, reading: bool = False) -> None:
-    """Waits for the repair, and says what became of each place."""
+    """Waits for the repair, and records for each damaged place whether it was detected and whether it is gone."""
     cluster, victim = stage.scene.cluster, incident.victim
     try:
         async with asyncio.TaskGroup() as tasks:

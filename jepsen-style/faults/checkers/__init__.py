@@ -1,4 +1,21 @@
-"""Judges of histories. Each is a pure function `check_x(history, *, budget=None) -> Verdict`; `judge` calls all that apply."""
+"""Checkers decide whether a history is correct. Each is a pure function `check_x(history) -> Verdict`.
+
+- `judge`: runs all checkers that apply to a history.
+- `__main__`: does so for a history file.
+- `verdict`: the result of a checker, and the budget of a search.
+- `form`: the history itself is well formed.
+- `linearizability`: registers and lists are linearizable, and the order that the servers claim is valid.
+- `shrink`: reduces a violation to few operations.
+- `counter`: each increment counts exactly once.
+- `sets`: added elements stay.
+- `bank`: transfers keep the total.
+- `sessions`: a retried write takes effect once.
+- `stale`: stale reads return past states and never go back.
+- `expiry`: keys expire on time.
+- `eviction`: evicted values never come back, and the limit holds.
+- `leases`: leases and locks keep their guarantees.
+- `watch`: watches deliver every event once and in order.
+"""
 
 from faults.checkers.bank import check_bank
 from faults.checkers.counter import check_counter

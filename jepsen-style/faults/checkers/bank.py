@@ -13,7 +13,7 @@ from faults.history import Op
 
 
 def check_bank(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """Each snapshot adds up to what the bank was opened with, without debts and without accounts from nowhere."""
+    """Checks that each snapshot of a bank has the opening total, no negative balance and no unknown account."""
     del budget
     keys = by_key(merge_attempts(history))
     verdict = judged_by_key("bank", keys, _judge)
@@ -60,5 +60,5 @@ def _snapshot(op: Op, funds: Mapping[str, int], known: set[str], opening: Op) ->
 
 
 def _around(ops: Sequence[Op], snapshot: Op) -> list[Op]:
-    """The last transfers that the snapshot may have seen half of."""
+    """Returns the last two transfers that the snapshot may have seen in part."""
     return [op for op in ops if op.op == "txn" and op.status != "fail" and op.start_ns < snapshot.end][-2:]

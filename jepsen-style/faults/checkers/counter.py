@@ -17,11 +17,11 @@ from faults.checkers.verdict import Budget, Verdict, ok, unknown
 from faults.history import Op
 
 PROOF_MAX = 6
-"""Increments that are shown with a number that is out of bounds."""
+"""The most increments that a counterexample shows with a value that is out of bounds."""
 
 
 def check_counter(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """Each read and each increment's answer is within the bounds that the increments allow."""
+    """Checks that each value that a read or an increment returned is within the bounds that the increments allow."""
     del budget
     keys = by_key(merge_attempts(history))
     verdict = judged_by_key("counter", keys, _judge)
@@ -49,7 +49,7 @@ def _judge(ops: Sequence[Op]) -> tuple[str, list[Op]] | None:
 
 
 class _Sums:
-    """Sums of differences up to a moment."""
+    """Prefix sums of timestamped amounts: the total of all amounts before a given time."""
 
     def __init__(self, entries: list[tuple[float, int]]) -> None:
         entries.sort()
@@ -61,7 +61,11 @@ class _Sums:
 
 
 def _within_bounds(increments: Sequence[Op], shown: Sequence[Op]) -> tuple[str, list[Op]] | None:
-    """Certain: ended before it started. Possible: started before it ended. An answered increment has itself in it."""
+    """Returns a violation if a returned value is outside its bounds, else None.
+
+    A value includes all increments that ended before its operation started, and may include those that started before
+    it ended. The result of an increment includes that increment.
+    """
     up = [op for op in increments if number(op.argument) > 0]
     down = [op for op in increments if number(op.argument) < 0]
     certain_up = _Sums([(op.end, number(op.argument)) for op in up])
@@ -84,12 +88,16 @@ def _within_bounds(increments: Sequence[Op], shown: Sequence[Op]) -> tuple[str, 
 
 
 def _before(op: Op, increments: Sequence[Op]) -> list[Op]:
-    """The last few that it may have counted. All would be the proof, but nobody reads hundreds."""
+    """Returns the last few increments that `op` may have counted. A full proof would list hundreds."""
     return [each for each in increments if each.start_ns <= op.end and each is not op][-PROOF_MAX:]
 
 
 def _once_each(increments: Sequence[Op], shown: Sequence[Op]) -> tuple[str, list[Op]] | None:
-    """The numbers from `result - difference` to `result` belong to one increment; the gaps belong to unknown ones."""
+    """Returns a violation if an increment counted twice or overlaps another, else None.
+
+    The numbers from `result - difference` to `result` belong to one increment. The gaps must belong to increments with
+    unknown outcomes.
+    """
     known = sorted((op for op in increments if op.ok and op.result is not None), key=lambda op: number(op.result))
     for one, other in pairwise(known):
         if number(other.result) - number(other.argument) < number(one.result):

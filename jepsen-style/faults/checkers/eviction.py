@@ -1,4 +1,6 @@
-"""A cache that evicts: any key may vanish, but no value is wrong or comes back, and every key that is gone was evicted for room."""
+"""Checks a cache that evicts: any key may vanish, but no value is wrong or comes back, and every missing key was
+evicted.
+"""
 
 from collections.abc import Mapping, Sequence
 
@@ -25,7 +27,7 @@ def check_eviction(history: Sequence[Op], *, budget: Budget | None = None) -> Ve
         return violation("eviction", f"{keys} keys stay beyond the limit of {keys_max}", [usage])
     if not evictions:
         return unknown("eviction", "nothing was evicted")
-    # A shard evicts when its own share is full, and the others may have room.
+    # A shard evicts when its own share is full, even if the others have free space.
     if 2 * keys < keys_max <= evictions:
         return violation("eviction", f"keys were evicted without need: {keys} of {keys_max} are left", [usage])
     return ok("eviction", f"{evictions} keys were evicted, and none came back", evictions=evictions, keys=keys)

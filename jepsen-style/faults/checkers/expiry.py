@@ -12,7 +12,7 @@ from faults.history import Op
 MS = 1_000_000
 ROUNDING_NS = 2 * MS
 LATE_NS_MAX = 30_000 * MS
-"""A shard may lose the time for which it had no majority. No fault lasts so long."""
+"""How late a key may expire. A shard's clock may lose the time without a majority, and no fault lasts this long."""
 
 
 def check_expiry(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:

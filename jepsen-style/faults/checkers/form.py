@@ -1,4 +1,4 @@
-"""Is it a history at all? What is not well formed cannot be judged, and must not pass either."""
+"""Checks that a history is well formed. A malformed history cannot be judged, and must not pass either."""
 
 from collections.abc import Sequence
 
@@ -7,9 +7,11 @@ from faults.history import Op, flaw_of
 
 
 def check_form(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """Each operation is one, and each client waits for its answer, and is retired after an unknown outcome.
+    """Checks that each operation is valid, that each client waits for its response, and that none continues after an
+    unknown outcome.
 
-    Attempts of one session and number may follow an unknown one: they are the same operation.
+    Only a retry with the same session and sequence number may follow an unknown outcome, because it is the same
+    operation.
     """
     del budget
     last: dict[int, Op] = {}

@@ -1,4 +1,4 @@
-"""All checks that apply to a history: what is on a key follows from what was done to it."""
+"""Runs all checkers that apply to a history. The type of the object at a key is inferred from the operations on it."""
 
 from collections.abc import Callable, Sequence
 from typing import Literal, TypeAlias
@@ -22,7 +22,7 @@ from faults.history import Op
 Thing: TypeAlias = Literal["register", "list", "counter", "set", "bank"]
 
 MARKS: dict[str, Thing] = {"add": "set", "append": "list", "list": "list", "increment": "counter", "txn": "bank"}
-"""Operations that only one kind of object has."""
+"""The operations that only one type of object has, and that type."""
 
 CHECKS: dict[Thing, Callable[..., Verdict]] = {
     "register": check_register,
@@ -34,7 +34,7 @@ CHECKS: dict[Thing, Callable[..., Verdict]] = {
 
 
 def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdict]:
-    """One verdict of each check that has something to judge. `combine` makes one of them."""
+    """Returns the verdict of each checker that applies to the history. `combine` reduces them to one."""
     verdicts = [check_form(history)]
     if any(op.ok and op.index is not None for op in history):
         verdicts.append(check_index_order(history))
@@ -64,7 +64,7 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
 
 
 def things_of(history: Sequence[Op]) -> dict[str, Thing]:
-    """What each key holds. One that was only read holds what all the others hold."""
+    """Returns the type of object at each key. A key that was only read gets the type of all the others."""
     marked: dict[str, set[Thing]] = {
         key: {MARKS[op.op] for op in ops if op.op in MARKS} for key, ops in by_key(history).items()
     }

@@ -1,6 +1,8 @@
-"""Leases end neither early nor by halves. A lock has one holder, and what it guards loses no update.
+"""Checks that a lease never ends early or for only some of its keys, that a lock has one holder, and that no guarded
+update is lost.
 
-Times compare as in `expiry`. The ids of the leases that claim one lock rise with their tokens.
+Nodes and clients share one monotonic clock, so times compare directly. The ids of the leases that claim one lock rise
+with their tokens.
 """
 
 from collections.abc import Mapping, Sequence
@@ -41,14 +43,16 @@ def _number(facts: Json, name: str) -> int:
 
 
 def _promised(ops: Sequence[Op]) -> float:
-    """Until when the lease of these operations certainly lives."""
+    """Returns the time in nanoseconds until which the lease of these operations is certainly alive."""
     renewals = [op for op in ops if op.ok and op.op in ("grant", "lock", "keep_alive")]
     until = max((op.start_ns + _number(op.argument, "ttl_ms") * MS - ROUNDING_NS for op in renewals), default=-NEVER)
     return min([until, *(op.start_ns for op in ops if op.op == "revoke" and op.status != "fail")])
 
 
 def _there(op: Op) -> set[bool]:
-    """What an answer says of whether the lease lives."""
+    """Returns what a response says about whether the lease is alive: True, False, both if its keys disagree, or
+    nothing.
+    """
     if op.extra.get("reason") == "LEASE_EXPIRED":
         return {False}
     if op.ok and isinstance(op.result, list):

@@ -17,11 +17,15 @@ from faults.checkers.verdict import Budget, Verdict, ok, unknown, violation
 from faults.history import Op
 
 Attempts: TypeAlias = dict[tuple[str, str, int], list[Op]]
-"""By key, session and number. Sessions are those of a shard, so keys elsewhere may have the same numbers."""
+"""The attempts of each write, by key, session and sequence number. Sessions belong to a shard, so numbers may repeat on
+other keys.
+"""
 
 
 def check_sessions(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """Attempts agree, numbers are applied in order, and each client's revisions on a shard never fall."""
+    """Checks that retries get the same response, that writes apply in sequence order, and that no client sees a
+    revision fall.
+    """
     del budget
     attempts: Attempts = {}
     for op in history:
@@ -50,7 +54,7 @@ def _differently_answered(attempts: Attempts) -> tuple[str, list[Op]] | None:
 
 
 def _out_of_order(attempts: Attempts) -> tuple[str, list[Op]] | None:
-    """A client sends the next number after the answer to the last one, so its revisions rise, shard by shard."""
+    """Finds two consecutive writes of a session whose revisions do not rise with their sequence numbers."""
     sessions: dict[Hashable, list[tuple[int, Op]]] = {}
     for (_, session, seq), ops in attempts.items():
         for op in merge_attempts(ops):
@@ -81,6 +85,6 @@ def _changes(op: Op) -> bool:
 
 
 def _shard(op: Op) -> Hashable:
-    """Revisions of different shards do not compare; a key is within one."""
+    """Returns the scope in which the operation's revision is comparable: its shard if known, else its key."""
     shard = op.extra.get("shard")
     return ("key", op.key) if shard is None else ("shard", str(shard))

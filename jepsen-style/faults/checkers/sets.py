@@ -9,9 +9,10 @@ from faults.history import Op
 
 
 def check_set(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """Each read has all elements whose add had ended, or which a read that had ended showed; and none but those begun.
+    """Checks that each read has every element that was added or seen before it began, and none whose add had not begun.
 
-    Unknown adds may be there or not; once seen, they stay. Sets of 10,000 elements read 100 times take a second.
+    An add with an unknown outcome may be missing, but stays once it was seen. 100 reads of 10,000 elements take a
+    second.
     """
     del budget
     keys = by_key(merge_attempts(history))

@@ -20,15 +20,15 @@ from faults.checkers.verdict import Budget
 from faults.history import Json, Op
 
 TRIAL = Budget(states_max=20_000, seconds_max=1.0)
-"""For one candidate. A part is searched faster than the whole, and what is not refuted in time just stays."""
+"""The budget for searching one candidate. A candidate that is not refuted within it is not taken."""
 
 
 def shrink(
     part: Sequence[Op], make_model: Callable[[], Model], *, within: Sequence[Op], seconds_max: float = 10.0
 ) -> list[Op]:
-    """The smallest violation in a part of a key's operations, with those of `within` that it needs.
+    """Returns a minimal violation among the operations of `part`, plus the writes from `within` that they observe.
 
-    All come by start. Empty where the part is no violation, or is not refuted within `TRIAL`.
+    Both are sorted by start. The result is empty if `part` is no violation, or is not refuted within `TRIAL`.
     """
     deadline = time.thread_time() + seconds_max
 
@@ -55,7 +55,9 @@ def violates(ops: Sequence[Op], make_model: Callable[[], Model]) -> bool:
 def _least(
     ops: list[Op], close: Callable[[list[Op]], list[Op]], bad: Callable[[list[Op]], bool], deadline: float
 ) -> list[Op]:
-    """Takes out halves, quarters, ..., and single operations, until none can go any more."""
+    """Removes halves, quarters and finally single operations, as long as the rest is still a violation (delta
+    debugging).
+    """
     size = max(1, len(ops) // 2)
     while True:
         before = len(ops)
@@ -72,7 +74,7 @@ def _least(
 
 
 def _closed(kept: list[Op], ops: Sequence[Op], make_model: Callable[[], Model]) -> list[Op]:
-    """These, and all that wrote what they see, and so on; in the order of `ops`."""
+    """Returns `kept` plus, transitively, the writers of all values that they observe, in the order of `ops`."""
     model = make_model()
     feet = {id(op): model.footprint(op) for op in ops}
     if any(feet[id(op)].blurred for op in kept):
@@ -94,7 +96,7 @@ def _closed(kept: list[Op], ops: Sequence[Op], make_model: Callable[[], Model]) 
 
 
 def _fewer_elements(ops: list[Op], make_model: Callable[[], Model], deadline: float) -> list[Op]:
-    """Leaves elements out of all lists; `extra` says of how many the list was."""
+    """Removes elements from all lists while the violation remains. `extra` keeps each list's original length."""
     names = sorted({name for op in ops for name in map(name_of, _named(op))}, key=repr)
     size = max(1, len(names) // 2)
     while True:

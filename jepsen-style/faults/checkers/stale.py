@@ -1,9 +1,10 @@
-"""Stale reads may be old, but not wrong: each is a state that there was, and one life of a node never goes back.
+"""Checks that stale reads are old but not wrong: each returns a past state, and one incarnation of a node never goes
+back.
 
-Judged on registers: the value of a stale read is the initial one, or that of a write that began before the read ended and was
-not refused. Of two stale reads from the same life of a node (`extra.incarnation`), the later one is no older: by revision or
-applied index where answers carry them, and by real time alone where the write of the one had ended before the write of the
-other began.
+An incarnation is one process of a node, from its start to its end (`extra.incarnation`). The checks are made on
+registers. A stale read returns the initial value, or that of a write that began before the read ended and did not fail.
+Of two stale reads from one incarnation, the later one is no older. They are compared by revision or applied index if
+the responses have them, and by the real-time order of the two writes.
 """
 
 from collections.abc import Hashable, Sequence
@@ -25,7 +26,7 @@ from faults.history import Op
 
 
 def check_stale_reads(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """Each stale read is a past state, and each node's are monotone while it lives."""
+    """Checks that each stale read returns a past state, and that those of one process of a node never go back."""
     del budget
     checked = 0
     for key, ops in by_key(merge_attempts(history)).items():
@@ -48,7 +49,7 @@ def check_stale_reads(history: Sequence[Op], *, budget: Budget | None = None) ->
 
 
 def _lives(stale: Sequence[Op]) -> list[list[Op]]:
-    """Those of each life. Which life answered is not always known, and nothing follows from two unknown ones."""
+    """Groups stale reads by the node process that served them. Reads whose process is unknown are left out."""
     lives: dict[Hashable, list[Op]] = {}
     for op in stale:
         if op.extra.get("incarnation") is not None:
@@ -91,7 +92,7 @@ def _past_states(ops: Sequence[Op], stale: Sequence[Op]) -> tuple[str, list[Op]]
 
 
 def _back_by_time(stale: Sequence[Op], calls: Sequence[Call], model: Model) -> tuple[str, list[Op]] | None:
-    """The write of the later read had ended before the write of an earlier read began."""
+    """Finds two stale reads from one node process where the later read returns the earlier write."""
     only = writers(calls)
 
     def write_of(op: Op) -> Call | None:

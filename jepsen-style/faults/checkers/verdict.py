@@ -17,9 +17,9 @@ class Budget:
     states_max: int = 1_000_000
     """Configurations that a search of one key remembers; each takes about 200 bytes."""
     seconds_max: float = 10.0
-    """For one key: valid histories take milliseconds, and what takes longer than this takes hours."""
+    """CPU time for one key. Valid histories take milliseconds, and a search that exceeds this would take hours."""
     total_seconds_max: float = 120.0
-    """For all keys of one history."""
+    """CPU time for all keys of one history."""
 
     def deadline(self) -> float:
         """The moment at which a search of one key that begins now gives up, on `time.thread_time`."""
@@ -33,11 +33,11 @@ class Verdict:
     kind: Kind
     checker: str
     reason: str
-    """One sentence for people. Of a violation: what must never happen, and did."""
+    """One sentence for people. For a violation, it says which rule was broken."""
     counterexample: tuple[Op, ...] = ()
-    """Of a violation: few operations that no correct system can have answered so, in the order of their starts."""
+    """For a violation: a few operations that no correct system can produce, sorted by start."""
     facts: Mapping[str, Json] = field(default_factory=dict)
-    """Numbers: how much was checked, how long it took."""
+    """Statistics of the check, such as how much was checked and how long it took."""
 
     @property
     def ok(self) -> bool:
@@ -58,7 +58,7 @@ def violation(checker: str, reason: str, counterexample: Sequence[Op], **facts: 
 
 
 def combine(verdicts: Sequence[Verdict], *, checker: str = "all") -> Verdict:
-    """One violation makes a violation, one unknown makes unknown, and nothing at all is unknown, too.
+    """Reduces verdicts to one: a violation if there is any, else unknown if there is any or the list is empty, else ok.
 
     The reason and the counterexample are those of the violation with the smallest counterexample.
     """

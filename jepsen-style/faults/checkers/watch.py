@@ -23,7 +23,7 @@ HALVES = ["a", "b"]
 
 
 def check_watch(history: Sequence[Op]) -> Verdict:
-    """Judges each `watch`, object by object."""
+    """Checks that each watch in the history is ordered, unique, atomic, reliable, resumable and bookmarkable."""
     writes = {op.argument: op for op in history if op.op == "write_pair" and op.status != "fail"}
     watches: list[Any] = [op for op in history if op.op == "watch" and op.ok]
     revisions = {value: op.revision for value, op in writes.items() if op.revision is not None}

@@ -1,4 +1,18 @@
-"""The faults, by name: `NEMESES`. Each module registers its own."""
+"""The faults. A nemesis injects one kind of fault and heals it. Each module registers its nemeses in `NEMESES`.
+
+- `nemesis`: the definition of a nemesis, and the decorator that registers one.
+- `nodes`: killed, paused and restarted processes.
+- `points`: crashes at a failpoint.
+- `partitions`: network partitions, made by the proxies.
+- `packets`: network partitions, made by the kernel's packet filter.
+- `links`: slow, narrow, flaky and refused connections.
+- `timing`: slow syncs, stalled event loops and jumping clocks.
+- `disks`: power cuts, failing disks and full disks.
+- `shortage`: a leader that lacks disk space, disk speed or memory.
+- `damage`: corrupted files, and old or empty data directories.
+- `membership`: nodes that join and leave, and leader transfers.
+- `operations`: crashes and partitions during healing, decommissioning and upgrades.
+"""
 
 from faults.nemeses import (
     damage,

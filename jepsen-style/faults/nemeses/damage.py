@@ -1,6 +1,7 @@
-"""Files that are not what was written to them (`faults/system/damage.py`), and directories that are not what they were.
+"""Nemeses that corrupt files, or replace a data directory by an old or an empty one.
 
-One node at a time, and the next one only when the cluster is healthy again. So nothing may be lost, and nobody has to help.
+They damage one node at a time, and the next one only when the cluster is healthy again. So no data may be lost, and no
+operator is needed.
 """
 
 from collections.abc import AsyncIterator
@@ -41,7 +42,7 @@ async def damage_stopped(scene: NemesisContext) -> AsyncIterator[str]:
 
 @damaging("damage-running")
 async def damage_running(scene: NemesisContext) -> AsyncIterator[str]:
-    """The same under a running node; half of the time a leader is killed before the repair."""
+    """Damages the files of a running node. Half of the time, a leader is killed before the repair."""
     incident, leader = _incident(scene), await scene.leader()
     incident.strike(_ways(scene), old=await incident.old_files())
     if scene.dice.random() < 0.5:

@@ -9,7 +9,7 @@ from faults.system.disks import Loop, Thin
 from faults.system.processes import Node, came_true
 
 FATAL_STATUS = 70
-"""How a node ends by itself after a failed sync."""
+"""The exit status of a node after a failed sync."""
 NOTICE_SECONDS = 10.0
 
 
@@ -57,7 +57,9 @@ async def power_cut_all(scene: NemesisContext) -> AsyncIterator[str]:
 
 
 async def _fatal(scene: NemesisContext, node: Node) -> None:
-    """Until the node has ended by itself, as it must. A node that has nothing to write may live on."""
+    """Waits for the node to exit after a disk error, and checks its exit status. A node with nothing to write may keep
+    running.
+    """
     await came_true(lambda: not node.running, NOTICE_SECONDS)
     if node.exit_status == FATAL_STATUS:
         scene.counts["fatal syncs"] += 1
@@ -99,7 +101,9 @@ async def disk_eio(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("disk-full", needs=("power-cut",), volume="loop", hold=(2.0, 6.0))
 async def disk_full(scene: NemesisContext) -> AsyncIterator[str]:
-    """No room on the disks of some nodes. They refuse writes, hand over, and go on when there is room."""
+    """Fills the disks of some nodes. They must refuse writes, transfer their leaderships, and recover when there is
+    free space.
+    """
     victims = scene.some(scene.dice.randint(1, len(scene.nodes)))
     for node in victims:
         _disk(node).fill()

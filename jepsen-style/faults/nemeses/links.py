@@ -1,4 +1,4 @@
-"""Links that are bad without being cut."""
+"""Nemeses that degrade connections without partitioning the nodes."""
 
 from collections.abc import AsyncIterator, Iterable
 
@@ -18,7 +18,7 @@ async def _bad(scene: NemesisContext, links: Iterable[Link], said: str) -> Async
 
 
 def _some_links(scene: NemesisContext) -> list[Link]:
-    """A part of all links, those of clients included."""
+    """Returns a random subset of all links, including those of clients."""
     links = [*scene.network.between(), *scene.network.of_clients()]
     return scene.dice.sample(links, scene.dice.randint(1, len(links)))
 
@@ -52,7 +52,7 @@ async def narrow_links(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("half-open")
 async def half_open(scene: NemesisContext) -> AsyncIterator[str]:
-    """One end of the connections is gone, and the other has not heard."""
+    """One end of some connections is gone, and the other end is not told."""
     links = _some_links(scene)
     for link in links:
         link.leave_half_open()
@@ -73,7 +73,7 @@ async def refuse(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("reset", hold=(0.1, 1.0))
 async def reset(scene: NemesisContext) -> AsyncIterator[str]:
-    """Every connection there is ends with a reset."""
+    """Every open connection is reset."""
     links = [*scene.network.links.values()]
     for link in links:
         link.reset()
@@ -83,7 +83,7 @@ async def reset(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("lost-replies", hold=(1.0, 4.0))
 async def lost_replies(scene: NemesisContext) -> AsyncIterator[str]:
-    """What clients ask arrives, and what they are answered does not."""
+    """The requests of clients arrive, but the responses are dropped."""
     count = scene.dice.randint(1, len(scene.nodes))
     links = [*scene.network.of_clients(*(node.name for node in scene.some(count)))]
     for link in links:
@@ -95,7 +95,7 @@ async def lost_replies(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("clients-cut")
 async def clients_cut(scene: NemesisContext) -> AsyncIterator[str]:
-    """Clients do not get through to some nodes, which are well."""
+    """Clients cannot reach some nodes, which are otherwise healthy."""
     links = [*scene.network.of_clients(*(node.name for node in scene.some(scene.minority or 1)))]
     for link in links:
         link.forward.blocked = link.backward.blocked = True

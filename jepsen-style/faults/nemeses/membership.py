@@ -1,4 +1,4 @@
-"""Nodes that come and go while clients write, and leaderships that do not stay."""
+"""Nemeses that add and remove nodes, or transfer leaderships, while clients write."""
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine
@@ -15,7 +15,7 @@ from raftcache.admin.v1 import admin_pb2
 
 @nemesis("grow-shrink", hold=(0.5, 3.0), chaos=False)
 async def grow_shrink(scene: NemesisContext) -> AsyncIterator[str]:
-    """A node joins and gets a voter in every shard; later one of all nodes, perhaps a leader, loses its and leaves."""
+    """A node joins and gets a voter in every shard. Then a random node, perhaps a leader, is emptied and removed."""
     cluster = scene.cluster
     added = await cluster.add_node()
     await added.start()
@@ -39,7 +39,7 @@ async def grow_shrink(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("wipe-replace", hold=(0.5, 2.0), chaos=False)
 async def wipe_replace(scene: NemesisContext) -> AsyncIterator[str]:
-    """A node dies with its disk; a new one takes its places."""
+    """A node dies and loses its disk. A new node takes over its replicas."""
     victim = scene.dice.choice(scene.nodes)
     scene.counts["kills"] += victim.kill()
     victim.wipe()
@@ -51,7 +51,7 @@ async def wipe_replace(scene: NemesisContext) -> AsyncIterator[str]:
 
 
 async def replace(scene: NemesisContext, victim: Node) -> None:
-    """A new node takes the places of one that is dead, and must not come back."""
+    """Moves the replicas of a dead node to a new node, and removes the dead one, which must not come back."""
     cluster = scene.cluster
     old_id = (await cluster.ids())[victim.name]
     replacement = await cluster.add_node()
@@ -66,7 +66,7 @@ async def replace(scene: NemesisContext, victim: Node) -> None:
 
 @nemesis("membership-kills", hold=(0.5, 2.0), chaos=False)
 async def membership_kills(scene: NemesisContext) -> AsyncIterator[str]:
-    """As grow-shrink, and all the while nodes are killed, some of them while they apply a configuration."""
+    """A node joins and one leaves while nodes are killed, some of them as they apply a configuration change."""
 
     async def kill_on() -> None:
         while True:
@@ -89,7 +89,7 @@ async def membership_kills(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("membership-partitions", hold=(0.5, 2.0), chaos=False)
 async def membership_partitions(scene: NemesisContext) -> AsyncIterator[str]:
-    """As grow-shrink, and all the while a node is cut off, mostly one that leads, or that joins or leaves."""
+    """A node joins and one leaves while nodes are isolated in turn, half of the time a leader."""
 
     async def cut_on() -> None:
         while True:
@@ -106,7 +106,7 @@ async def membership_partitions(scene: NemesisContext) -> AsyncIterator[str]:
 
 
 async def _meanwhile(scene: NemesisContext, disturbance: Coroutine[None, None, None]) -> AsyncIterator[str]:
-    """A node joins and a node leaves, while something else happens as well."""
+    """Runs the nemesis `grow_shrink` while `disturbance` runs in the background."""
     async with asyncio.TaskGroup() as tasks:
         running = tasks.create_task(disturbance, name="disturbance")
         try:
@@ -118,7 +118,7 @@ async def _meanwhile(scene: NemesisContext, disturbance: Coroutine[None, None, N
 
 @nemesis("transfer-storm")
 async def transfer_storm(scene: NemesisContext) -> AsyncIterator[str]:
-    """Leaderships are handed over several times a second."""
+    """Leaderships are transferred several times a second."""
     cluster = scene.cluster
 
     async def storm() -> None:

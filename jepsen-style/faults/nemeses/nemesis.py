@@ -24,24 +24,24 @@ Fault = Callable[[NemesisContext], AsyncIterator[str]]
 
 @dataclass(frozen=True, slots=True)
 class Nemesis:
-    """One fault by name."""
+    """A named fault: how to inject and heal it, and what it needs."""
 
     name: str
-    """As on the command line: words joined by dashes."""
+    """The name on the command line, such as `kill-leader`."""
     about: str
-    """The first line of its docstring."""
+    """A one-line description: the first line of the fault function's docstring."""
     strike: Callable[[NemesisContext], contextlib.AbstractAsyncContextManager[str]]
     hold: tuple[float, float]
-    """Seconds that it lasts, from and to."""
+    """The minimum and maximum number of seconds that the fault lasts."""
     needs: tuple[str, ...]
     """Capabilities of the machine (`doctor.CAPABILITIES`); none: it works everywhere."""
     volume: str
-    """Where the nodes' data must lie for it: "" (a directory), "loop" or "thin" (`disks.py`)."""
+    """The kind of disk that the nodes need: "" for an ordinary directory, "loop" or "thin" (`disks.py`)."""
     nodes_min: int
     chaos: bool
-    """Whether it may run beside others."""
+    """Whether the fault may be combined with others in a `chaos` run."""
     settings: Mapping[str, object]
-    """Of the nodes, in the place of those that the seed draws."""
+    """Node settings that override those that the seed draws."""
     group: str
     """`process`, `network` or `time`. Two of one group never run at once: they would undo each other's work."""
 
@@ -56,7 +56,7 @@ _GROUPS = {
     "timing": "time",
     "membership": "time",
 }
-"""By module; the others are of the network."""
+"""The group of each module's nemeses. Modules that are not listed belong to the group `network`."""
 
 NEMESES: dict[str, Nemesis] = {}
 """All of them by name; filled by the modules of this package."""
@@ -72,7 +72,9 @@ def nemesis(
     chaos: bool = True,
     settings: Mapping[str, object] | None = None,
 ) -> Callable[[Fault], Fault]:
-    """Registers a fault."""
+    """Returns a decorator that registers a fault function in `NEMESES`. The arguments become the fields of its
+    `Nemesis`.
+    """
 
     def register(fault: Fault) -> Fault:
         about = (fault.__doc__ or "").strip().partition("\n")[0]

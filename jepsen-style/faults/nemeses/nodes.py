@@ -1,4 +1,4 @@
-"""Processes that are killed, stand still, or are restarted in good order."""
+"""Nemeses that kill, pause or cleanly restart processes."""
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
@@ -42,14 +42,14 @@ async def kill_leader(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("kill-minority")
 async def kill_minority(scene: NemesisContext) -> AsyncIterator[str]:
-    """kill -9 of as many nodes as may fail."""
+    """kill -9 of the largest minority of the nodes."""
     async for said in _dead(scene, scene.some(max(1, scene.minority))):
         yield said
 
 
 @nemesis("kill-majority", hold=(0.5, 3.0))
 async def kill_majority(scene: NemesisContext) -> AsyncIterator[str]:
-    """kill -9 of one node more than may fail."""
+    """kill -9 of a majority of the nodes."""
     async for said in _dead(scene, scene.some(scene.minority + 1)):
         yield said
 
@@ -101,7 +101,7 @@ async def pause_leader(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("pause-majority", hold=(0.5, 4.0))
 async def pause_majority(scene: NemesisContext) -> AsyncIterator[str]:
-    """SIGSTOP of one node more than may fail."""
+    """SIGSTOP of a majority of the nodes."""
     async for said in _paused(scene, scene.some(scene.minority + 1)):
         yield said
 

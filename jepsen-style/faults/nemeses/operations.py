@@ -1,6 +1,7 @@
-"""The cluster heals, balances and is upgraded, and mishaps strike at random moments of that.
+"""Nemeses that crash and isolate nodes at random moments while the cluster heals, decommissions a node or is upgraded.
 
-The harness is the operator of the documents: it types their commands, and starts and stops processes. It moves no replica.
+The harness acts as the operator in the documentation: it runs the commands, and starts and stops processes. It moves no
+replica itself.
 """
 
 import asyncio
@@ -20,7 +21,7 @@ from tests.framework.processes.releases import NEXT, NEXT_LEVEL, ORDER
 
 MOVE_POINTS = (*MEMBERSHIP_POINTS, *SNAPSHOT_POINTS)
 FAILPOINT_SECONDS = 8.0
-"""For the planner to begin a move; then the node crashes anyway."""
+"""How long to wait for a move to reach an armed failpoint. After that, the node is killed anyway."""
 
 operating = partial(nemesis, hold=(0.1, 1.0), nodes_min=3, chaos=False)
 with_power_cuts = partial(operating, needs=("power-cut",), volume="loop")
@@ -29,7 +30,9 @@ with_power_cuts = partial(operating, needs=("power-cut",), volume="loop")
 @with_power_cuts("heal-power-cut")
 @operating("heal")
 async def heal(scene: NemesisContext) -> AsyncIterator[str]:
-    """A node joins, one dies, the planner rebuilds its replicas, one is decommissioned; amid crashes and partitions."""
+    """A node joins, one dies, the balancer rebuilds its replicas, one is decommissioned; amid crashes and
+    partitions.
+    """
     cluster = scene.cluster
     await cluster.hurry_planner()
     ids = await cluster.ids()
@@ -70,7 +73,9 @@ def _is_whole(info: admin_pb2.GetClusterResponse) -> bool:
 @with_power_cuts("upgrade-power-cut")
 @operating("upgrade")
 async def upgrade(scene: NemesisContext) -> AsyncIterator[str]:
-    """From this release to a made-up next one, at times back and forth, then rolling restarts; amid crashes and partitions."""
+    """A rolling upgrade to a made-up next release, at times with a rollback, then a restart; amid crashes and
+    partitions.
+    """
     cluster = scene.cluster
     if not any(node.upgraded for node in scene.nodes):
         if scene.dice.random() < 0.5:
@@ -84,7 +89,9 @@ async def upgrade(scene: NemesisContext) -> AsyncIterator[str]:
 
 
 async def _roll(scene: NemesisContext, *words: str, upgraded: bool = True) -> None:
-    """Does what the command says, until it ends."""
+    """Runs `raftcache upgrade` or `raftcache restart`, and restarts each node when the command asks for it, with random
+    faults.
+    """
     await scene.cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
     restarted = set()
     async with contextlib.aclosing(scene.cluster.command(*words)) as lines:
@@ -104,7 +111,7 @@ async def _roll(scene: NemesisContext, *words: str, upgraded: bool = True) -> No
 
 
 async def _amid_mishaps(scene: NemesisContext, work: Coroutine[None, None, None], nodes: list[Node]) -> None:
-    """Up to three, so that the work can end."""
+    """Runs `work` while random faults hit `nodes`. There are at most three, so that the work can finish."""
     try:
         async with asyncio.TaskGroup() as tasks:
             working = tasks.create_task(work, name="operation")
@@ -116,7 +123,9 @@ async def _amid_mishaps(scene: NemesisContext, work: Coroutine[None, None, None]
 
 
 async def _mishap(scene: NemesisContext, nodes: list[Node], points: tuple[str, ...] = MOVE_POINTS) -> None:
-    """One of the nodes is cut off, crashes, or dies at one of the `points`. Half of the time it is the catalog's leader."""
+    """Isolates or crashes one of the nodes, perhaps at one of the failpoints, and heals it. Half of the time it is the
+    catalog's leader.
+    """
     leader = await scene.cluster.leader(0)
     victim = leader if leader in nodes and scene.dice.random() < 0.5 else scene.dice.choice(nodes)
     assert victim is not None
@@ -139,7 +148,7 @@ async def _mishap(scene: NemesisContext, nodes: list[Node], points: tuple[str, .
 
 
 def _crash(scene: NemesisContext, node: Node) -> None:
-    """kill -9; a power cut if the node has a disk of its own."""
+    """Kills a node with SIGKILL, and also cuts the power if it has a disk of its own."""
     if isinstance(node.volume, Loop):
         node.volume.shut_down()
         node.kill()

@@ -1,4 +1,4 @@
-"""Networks that fall apart. Clients still reach every node, so that a node without its majority is asked, too."""
+"""Nemeses that partition the nodes. Clients still reach every node, so a node in a minority gets requests too."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -7,7 +7,7 @@ from faults.nemeses.nemesis import nemesis
 from faults.scene import NemesisContext
 
 SWIZZLE_SECONDS = (0.1, 1.5)
-"""Between one node and the next."""
+"""The range of the pause between isolating or healing one node and the next."""
 
 
 async def _cut(scene: NemesisContext, said: str) -> AsyncIterator[str]:
@@ -24,7 +24,7 @@ def _isolate(scene: NemesisContext, name: str) -> None:
 
 @nemesis("partition-leader")
 async def partition_leader(scene: NemesisContext) -> AsyncIterator[str]:
-    """The node that leads a shard is alone."""
+    """The node that leads a shard is isolated."""
     name = (await scene.leader()).name
     _isolate(scene, name)
     async for said in _cut(scene, f"{name} alone"):
@@ -33,7 +33,7 @@ async def partition_leader(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("partition-one")
 async def partition_one(scene: NemesisContext) -> AsyncIterator[str]:
-    """A node at random is alone."""
+    """A random node is isolated."""
     name = scene.dice.choice(scene.names)
     _isolate(scene, name)
     async for said in _cut(scene, f"{name} alone"):
@@ -42,7 +42,7 @@ async def partition_one(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("partition-halves")
 async def partition_halves(scene: NemesisContext) -> AsyncIterator[str]:
-    """Two parts, as equal as can be."""
+    """The nodes are split into two halves."""
     names = scene.dice.sample(scene.names, len(scene.nodes))
     one, other = names[: len(names) // 2], names[len(names) // 2 :]
     scene.network.separate(one, other)
@@ -52,7 +52,7 @@ async def partition_halves(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("partition-in")
 async def partition_in(scene: NemesisContext) -> AsyncIterator[str]:
-    """One way: a node hears nothing, and is heard."""
+    """One-way partition: a node can send, but receives nothing."""
     name = scene.dice.choice(scene.names)
     for other in scene.names:
         scene.network.block(other, name)
@@ -62,7 +62,7 @@ async def partition_in(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("partition-out")
 async def partition_out(scene: NemesisContext) -> AsyncIterator[str]:
-    """One way: a node is not heard, and hears."""
+    """One-way partition: a leader receives, but cannot send."""
     name = (await scene.leader()).name
     for other in scene.names:
         scene.network.block(name, other)
@@ -72,7 +72,7 @@ async def partition_out(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("partition-everyone", hold=(1.0, 4.0))
 async def partition_everyone(scene: NemesisContext) -> AsyncIterator[str]:
-    """Every node is alone."""
+    """Every node is isolated from all others."""
     for name in scene.names:
         _isolate(scene, name)
     async for said in _cut(scene, "all alone"):
@@ -121,7 +121,7 @@ async def partition_ring(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("partition-bridge", nodes_min=5)
 async def partition_bridge(scene: NemesisContext) -> AsyncIterator[str]:
-    """Two halves that only one node sees both of."""
+    """The nodes are split into two halves, and one node reaches both."""
     bridge, *rest = scene.dice.sample(scene.names, len(scene.nodes))
     one, other = rest[: len(rest) // 2], rest[len(rest) // 2 :]
     scene.network.separate(one, other)

@@ -12,9 +12,9 @@ from faults.system.processes import Node, came_true
 PASSES_MAX = 30
 START_PASSES_MAX = 3
 DEATH_SECONDS = 5.0
-"""To come by the point; a node that does not is left alone."""
+"""How long a node has to reach its armed failpoint. If it does not, it keeps running."""
 SHORT_LOGS = {"storage.log_bytes_per_checkpoint": "64KiB", "storage.trailing_log_bytes": "0"}
-"""So that a node which was away needs a snapshot."""
+"""Settings that compact the log early, so that a node that was down needs a snapshot."""
 AWAY_SECONDS = (3.0, 6.0)
 """How long a follower is gone before it needs a snapshot."""
 

@@ -9,7 +9,7 @@ from faults.system.disks import Loop
 from faults.system.processes import Node, came_true
 
 REACTION_SECONDS = 20.0
-"""It takes about one; a busy machine must not fail the run."""
+"""How long a node may take to react. It needs about a second, but a busy machine must not fail the run."""
 LOOK_SECONDS = 0.2
 MEMORY_MIB = 512
 
@@ -19,6 +19,7 @@ async def _leader(scene: NemesisContext) -> Node:
 
 
 async def _gives_way(scene: NemesisContext, victim: Node, why: str) -> None:
+    """Waits until another node leads shard 1, and records a problem if the victim keeps its leadership."""
     for _ in range(round(REACTION_SECONDS / LOOK_SECONDS)):
         if await scene.cluster.leader() not in (victim, None):
             scene.counts["hand-overs"] += 1
@@ -37,7 +38,7 @@ async def _recovers(scene: NemesisContext, victim: Node, what: str) -> None:
 
 @nemesis("disk-full-in-turn", needs=("power-cut",), volume="loop", nodes_min=3, chaos=False, hold=(2.0, 4.0))
 async def disk_full_in_turn(scene: NemesisContext) -> AsyncIterator[str]:
-    """The leader's disk fills up, then its successor's; they get room in the same order."""
+    """The leader's disk fills up, then its successor's. Space is freed in the same order."""
     full: list[tuple[Node, Loop]] = []
     try:
         for _ in range(2):
@@ -57,7 +58,7 @@ async def disk_full_in_turn(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("slow-disk-leader", nodes_min=3, chaos=False)
 async def slow_disk_leader(scene: NemesisContext) -> AsyncIterator[str]:
-    """The leader's disk crawls, or hangs for seconds: it must hand over."""
+    """The leader's disk is very slow, or hangs for seconds. The node must transfer its leadership."""
     victim, delay_ms = await _leader(scene), scene.dice.choice([80, 300, 3000])
     await victim.try_order("disk", delay_ms=delay_ms)
     scene.counts["slow disks"] += 1
@@ -70,7 +71,7 @@ async def slow_disk_leader(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("memory-full", nodes_min=3, chaos=False, settings={"limits.memory_bytes_max": f"{MEMORY_MIB}MiB"})
 async def memory_full(scene: NemesisContext) -> AsyncIterator[str]:
-    """The leader's process allocates most of its memory, or all of it: it must hand over, and recover afterwards."""
+    """The leader's process uses most or all of its memory. It must transfer its leadership, and recover afterwards."""
     victim, mib = await _leader(scene), scene.dice.choice([MEMORY_MIB * 3 // 4, MEMORY_MIB])
     await victim.try_order("ballast", mib=mib)
     scene.counts["full memories"] += 1

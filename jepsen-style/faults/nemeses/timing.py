@@ -1,4 +1,6 @@
-"""Nodes whose disk, loop or clock is not what they think. By orders to the launcher; gone when a node restarts."""
+"""Nemeses that slow a node's syncs, stall its event loop or shift its wall clock. A restart of the node ends the
+fault.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -25,7 +27,7 @@ async def slow_disk(scene: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("loop-stall", hold=(0.5, 4.0))
 async def loop_stall(scene: NemesisContext) -> AsyncIterator[str]:
-    """The event loop of some nodes stands still for longer than an election takes; their kernel answers for them."""
+    """The event loop of some nodes stalls for up to four seconds, while their kernel still acknowledges packets."""
     victims, stall_ms = scene.some(scene.dice.randint(1, len(scene.nodes))), scene.between(300, 4000)
     scene.counts["stalls"] += len(victims)
     for node in victims:

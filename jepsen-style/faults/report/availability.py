@@ -17,20 +17,20 @@ SECOND = 1_000_000_000
 SILENCE_MIN_NS = SECOND // 4
 """Shorter pauses are no outage: an operation on a busy machine takes milliseconds, an election a second."""
 REST_NS = SECOND // 2
-"""Between a refusal and the next try; after longer ones nobody asked."""
+"""The longest pause between a refusal and the next attempt during which a client still counts as waiting."""
 AFTERMATH_NS = 5 * SECOND
 """A silence that begins this soon after a fault was healed still belongs to it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """The time of a run."""
+    """The start and the end of a run, in nanoseconds on the clock of the history."""
 
     start_ns: int
     end_ns: int
 
     def seconds(self, moment_ns: float) -> float:
-        """Since the beginning."""
+        """Returns the seconds from the start of the run to a moment."""
         return (moment_ns - self.start_ns) / SECOND
 
     @property
@@ -40,13 +40,13 @@ class Span:
 
 @dataclass(frozen=True, slots=True)
 class Silence:
-    """Nobody was answered."""
+    """An outage of one shard: a time in which clients waited and none got a successful response."""
 
     shard: str
     start_ns: int
     end_ns: int
     during: tuple[str, ...]
-    """The faults in force at some time of it; where there is none, those healed shortly before."""
+    """The names of the faults that were active during the outage, or else of those healed shortly before it."""
 
     @property
     def seconds(self) -> float:
@@ -55,23 +55,23 @@ class Silence:
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What one nemesis did to availability, over all times that it struck."""
+    """The effect of one nemesis on availability, over all its injections in a run."""
 
     name: str
     times: int
     seconds: float
-    """In force, all together."""
+    """The total time for which the fault was active."""
     ok_per_second: float
-    """Answered while it was in force."""
+    """Successful operations per second while the fault was active."""
     longest_silence: float
-    """Seconds; 0 where there was none."""
+    """The longest outage in seconds, or 0 if there was none."""
     recovered_median: float
     """Seconds from healing until every shard had answered an operation that began after it."""
     recovered_max: float
 
 
 def span_of(run: RunFacts) -> Span:
-    """From the first start to the last end, faults included."""
+    """Returns the time span that covers all operations and faults of a run."""
     times = [op.start_ns for op in run.history] + [op.end_ns for op in run.history if op.end_ns is not None]
     for event in events_of(run):
         times += [event.start_ns, event.start_ns if event.end_ns is None else event.end_ns]
@@ -79,7 +79,7 @@ def span_of(run: RunFacts) -> Span:
 
 
 def events_of(run: RunFacts) -> list[NemesisEvent]:
-    """By their starts."""
+    """Returns the faults of a run, sorted by start."""
     return sorted((NemesisEvent(*event) for event in run.nemesis_events), key=lambda event: event.start_ns)
 
 
@@ -96,7 +96,9 @@ def shards_of(history: Sequence[Op]) -> dict[str, list[Op]]:
 
 
 def silences(run: RunFacts) -> list[Silence]:
-    """The longest first. A silence begins when the last answer has come and somebody waits for the next one."""
+    """Returns the outages of all shards, the longest first. An outage begins when a client waits after the last
+    successful response.
+    """
     span, events = span_of(run), events_of(run)
     found = []
     for shard, ops in shards_of(run.history).items():
@@ -114,7 +116,9 @@ def silences(run: RunFacts) -> list[Silence]:
 def _waits(
     asked: Sequence[tuple[int, int]], waiting_until: Sequence[int], last: int, answered: int
 ) -> Iterator[tuple[int, int]]:
-    """When somebody waited, between one answer and the next. Whoever was refused and rests still waits."""
+    """Yields the intervals between two successful responses in which some client waited. A short pause after a refusal
+    counts as waiting.
+    """
     position = bisect_left(asked, (last, 0))
     start = waited = last
     if position:
@@ -129,7 +133,7 @@ def _waits(
 
 
 def together(found: Sequence[Silence]) -> list[list[Silence]]:
-    """Silences of several shards that began at about the same time, the longest of them first."""
+    """Groups the outages of different shards that began within a second of each other, and keeps their order."""
     groups: list[list[Silence]] = []
     for silence in found:
         for group in groups:
@@ -144,7 +148,7 @@ def together(found: Sequence[Silence]) -> list[list[Silence]]:
 
 
 def _in_force(events: Sequence[NemesisEvent], start: int, end: int) -> Iterator[str]:
-    """The faults in force; where there is none, those that were healed shortly before."""
+    """Yields the names of the faults that were active in an interval, or else of those healed shortly before it."""
 
     def names(aftermath: int) -> dict[str, None]:
         return {
@@ -157,7 +161,7 @@ def _in_force(events: Sequence[NemesisEvent], start: int, end: int) -> Iterator[
 
 
 def recoveries(run: RunFacts, found: Sequence[Silence]) -> list[Recovery]:
-    """One line for each nemesis, in the order of their first strikes."""
+    """Returns the effect of each nemesis on availability, in the order of their first injections."""
     span, events = span_of(run), events_of(run)
     answered = sorted(op.end_ns for op in run.history if op.ok and op.end_ns is not None)
     by_start = [
@@ -192,5 +196,5 @@ def _first_answer(ops: Sequence[tuple[int, int]], healed: int) -> float:
 
 
 def quantile(values: Sequence[float], share: float) -> float:
-    """Of sorted values."""
+    """Returns a quantile of sorted values, or 0 if there are none. `share` is between 0 and 1."""
     return values[min(len(values) - 1, int(share * len(values)))] if values else 0.0

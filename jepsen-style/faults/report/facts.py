@@ -14,18 +14,18 @@ class NemesisEvent(NamedTuple):
     """A fault, from its injection until it was healed. A plain tuple in this order will do."""
 
     start_ns: int
-    """On the clock of the history."""
+    """When the fault was injected, on the clock of the history."""
     end_ns: int | None
-    """None: never healed. A kill ends when the process was started again."""
+    """When the fault was healed, or None if it never was. A kill ends when the process has restarted."""
     name: str
-    """Of the nemesis: `kill leader`, `partition halves`. Equal names get the same colour."""
+    """The name of the nemesis, such as `kill-leader`. Equal names get the same colour."""
     detail: str
-    """For people: which nodes, which links."""
+    """A description of the affected nodes or links."""
 
 
 @dataclass(frozen=True, slots=True)
 class RunFacts:
-    """One run, all of it."""
+    """Everything that a report shows about one run: its configuration, history, faults and verdicts."""
 
     workload: str
     nemesis: str
@@ -38,15 +38,15 @@ class RunFacts:
     counts: Mapping[str, int]
     """Operations, kills, partitions, power cuts, ...: a tile for each, in this order."""
     files: Sequence[str] = ()
-    """Of the run: paths relative to the report's folder; they become links."""
+    """The files of the run, relative to the report's folder. The report links to them."""
     skipped: Mapping[str, str] = field(default_factory=dict)
     """What this machine cannot do, and why: shown as skipped, never as passed."""
     started_at: str = ""
-    """Date and time, for people."""
+    """The date and time of the start, as text."""
 
 
 def write_facts(path: Path, run: RunFacts) -> None:
-    """All but the history, as JSON for other programs. Times are those of the history."""
+    """Writes everything about a run except its history as JSON. Times are on the clock of the history."""
     document = {
         "workload": run.workload,
         "nemesis": run.nemesis,

@@ -1,7 +1,7 @@
-"""A counter-example as a picture: one lane for each client, one box for each operation, from its start to its end.
+"""Draws a counterexample: one lane for each client, and one box for each operation, from its start to its end.
 
-Times are stretched so that every box has room for its words; their order is exact, their lengths are not. Equal values have
-equal colours, so that an old value that comes back is seen before anything is read.
+Time is stretched so that every label fits its box: the order is exact, the lengths are not. Equal values have equal
+colours, so an old value that comes back stands out.
 """
 
 import json
@@ -14,17 +14,17 @@ GUTTER = 92
 LANE = 46
 BOX = 30
 COLUMN_MIN = 60
-"""Room for the time below it."""
+"""The minimum distance between two moments, in pixels, so that their time labels fit."""
 CHARACTER = 7.3
-"""Width of one, in the boxes' font."""
+"""The width of one character of a label, in pixels."""
 LABEL_MAX = 44
 OPERATIONS_MAX = 40
-"""Of more, the last ones are shown: what is wrong shows at the end."""
+"""The most operations that are drawn. The last ones are kept, because the violation shows at the end."""
 HUES = ("#3b7dd8", "#e08a2e", "#2f9e6e", "#c2549b", "#7d6bd6", "#b7902a")
 
 
 def lanes(counterexample: Sequence[Op]) -> str:
-    """One SVG. Operations come by start."""
+    """Returns an SVG drawing of a counterexample, whose operations are sorted by start."""
     ops = list(counterexample)[-OPERATIONS_MAX:]
     ends = [op.end_ns if op.status != "info" else None for op in ops]
     moments = sorted({op.start_ns for op in ops} | {end for end in ends if end is not None})
@@ -62,7 +62,7 @@ def lanes(counterexample: Sequence[Op]) -> str:
 
 
 def _columns(ops: Sequence[Op], firsts: Sequence[int], finals: Sequence[int], count: int) -> list[float]:
-    """Where each moment is drawn: far enough from the ones before that each box has room for its words."""
+    """Returns the x coordinate of each moment, spaced so that every label fits its box."""
     x = [GUTTER + COLUMN_MIN * number for number in range(count)]
     places: list[float] = [float(each) for each in x]
     for first, final, op in sorted(zip(firsts, finals, ops, strict=True), key=lambda entry: entry[1]):
@@ -75,7 +75,7 @@ def _columns(ops: Sequence[Op], firsts: Sequence[int], finals: Sequence[int], co
 
 
 def label(op: Op) -> str:
-    """What was asked and answered, in as few characters as can be understood."""
+    """Returns a short description of an operation's request and result."""
     if op.op == "cas" and isinstance(op.argument, list | tuple) and len(op.argument) == 2:
         words = f"cas {_short(op.argument[0])} to {_short(op.argument[1])}"
         if op.ok and isinstance(op.result, dict) and not op.result.get("swapped"):

@@ -1,6 +1,6 @@
-"""All runs of one command on one page: a line for each, with its verdict, its shape over time, and the way to its report.
+"""The index page of all runs of one command: a row for each, with its verdict, a small chart and a link to its report.
 
-Written anew after each run, so that it can be looked at meanwhile.
+It is rewritten after each run, so it can be read while the command runs.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,15 +17,15 @@ from faults.report.page import MARKS, document
 WIDTH, HEIGHT = 300.0, 34.0
 BUCKETS = 75
 WORDS = {"ok": "No violation", "violation": "Violation", "unknown": "Not all could be judged"}
-"""Of all runs together."""
+"""The page's heading for each combined verdict."""
 
 
 @dataclass(frozen=True, slots=True)
 class Line:
-    """One run."""
+    """One row of the index page: the summary of one run."""
 
     link: str
-    """Its report, from the page."""
+    """The path of the run's report, relative to the index page."""
     kind: Kind
     workload: str
     nemesis: str
@@ -34,12 +34,12 @@ class Line:
     operations: int
     faults: int
     longest_silence: float
-    """Seconds; 0: there was none."""
+    """The longest outage in seconds, or 0 if there was none."""
     picture: str
 
 
 def line_of(run: RunFacts, link: str) -> Line:
-    """What the page keeps of a run: not its history."""
+    """Returns the row of a run for the index page. The row does not keep the history."""
     verdict, found = combine(run.verdicts), silences(run)
     return Line(
         link=link,

@@ -1,4 +1,4 @@
-"""The page around the pictures. One file, nothing from elsewhere: it can be mailed, and opened in ten years."""
+"""The HTML report of one run. It is a single file without external resources."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
@@ -24,7 +24,7 @@ def write_report(folder: Path, run: RunFacts) -> Path:
 
 
 def page(run: RunFacts) -> str:
-    """The whole report."""
+    """Returns the HTML of a run's report."""
     verdict = combine(run.verdicts)
     found = silences(run)
     title = f"{WORDS[verdict.kind]}: {run.workload} under {run.nemesis}, seed {run.seed}"
@@ -45,7 +45,7 @@ def page(run: RunFacts) -> str:
 
 
 def document(title: str, body: str) -> str:
-    """A whole HTML file."""
+    """Returns a complete HTML document with this title and body, and the style sheet inlined."""
     return (
         '<!doctype html>\n<html lang="en">\n<head>\n<meta charset="utf-8">\n'
         '<meta name="viewport" content="width=device-width, initial-scale=1">\n'

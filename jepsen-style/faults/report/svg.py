@@ -15,7 +15,7 @@ def line(x1: float, y1: float, x2: float, y2: float, style: str) -> str:
 def rect(
     x: float, y: float, width: float, height: float, style: str, *, title: str = "", radius: float = 0, fill: str = ""
 ) -> str:
-    """`fill` is a CSS colour that the class does not set."""
+    """Returns a rectangle. `style` is its CSS class, `title` its tooltip, and `fill` an optional CSS colour."""
     inner = f"<title>{escape(title)}</title>" if title else ""
     colour = f' style="--hue:{fill}"' if fill else ""
     shape = f'x="{x:.1f}" y="{y:.1f}" width="{max(width, 0.6):.1f}" height="{height:.1f}" rx="{radius:g}"'
@@ -29,7 +29,7 @@ def path(points: Sequence[tuple[float, float]], style: str) -> str:
 
 
 def area(upper: Sequence[tuple[float, float]], lower: Sequence[tuple[float, float]], style: str) -> str:
-    """What lies between two lines."""
+    """Returns the filled area between two lines."""
     steps = "L".join(f"{x:.1f} {y:.1f}" for x, y in [*upper, *reversed(lower)])
     return f'<path d="M{steps}Z" class="{style}"/>' if upper else ""
 
@@ -41,14 +41,14 @@ def dots(points: Iterable[tuple[float, float]], style: str) -> str:
 
 
 def figure(width: float, height: float, shapes: Iterable[str], label: str) -> str:
-    """The style sheet may scale it; without one it has its natural size."""
+    """Returns an `<svg>` element with these shapes. `label` describes it for screen readers."""
     inner = "\n".join(shape for shape in shapes if shape)
     size = f'viewBox="0 0 {width:.0f} {height:.0f}" width="{width:.0f}" height="{height:.0f}"'
     return f'<svg {size} role="img" aria-label="{escape(label)}">\n{inner}\n</svg>'
 
 
 def ticks(limit: float, count: int = 8) -> list[float]:
-    """Round numbers from 0 to a limit, about so many."""
+    """Returns about `count` round numbers from 0 to `limit`, for the ticks of an axis."""
     raw = max(limit, 1e-9) / count
     scale = 1.0
     while scale * 10 <= raw:

@@ -14,20 +14,20 @@ from faults.report.facts import NemesisEvent, RunFacts
 
 WIDTH = 1180
 GUTTER = 168
-"""For names, on the left."""
+"""The width of the labels on the left, in pixels."""
 RIGHT = WIDTH - 12
 BUCKETS = 160
-"""Of time; fewer where a run is so short that they would be emptier than this needs."""
+"""The most time buckets of a chart. A short run has fewer, so that each lasts at least `BUCKET_MIN_NS`."""
 BUCKET_MIN_NS = SECOND // 5
 DOTS_MAX = 6_000
-"""Operations drawn one by one; of more, every n-th. What was not answered is always drawn, up to as many again."""
+"""The most operations of one status that are drawn as dots. If there are more, every n-th is drawn."""
 LANES_MAX = 14
 SHARDS_MAX = 12
 DETAIL_CHARACTER = 6.0
-"""Width of one, in the words on a fault's bar."""
+"""The width of one character on a fault's bar, in pixels."""
 
 HUES = ("#7c6cf0", "#e0862f", "#2f9e8f", "#d2557f", "#4a90d9", "#8a9a2b", "#b3689b", "#c0883e", "#5b8c5a", "#a06a50")
-"""Of nemeses, by order of appearance. They lie behind data, so none is the blue, amber or red of outcomes."""
+"""The colours of nemeses, in order of appearance. They differ from the blue, amber and red of the outcomes."""
 
 
 @dataclass(slots=True)
@@ -58,7 +58,7 @@ class _Canvas:
 
 
 def timeline(run: RunFacts, silences: Sequence[Silence]) -> str:
-    """One SVG."""
+    """Returns an SVG drawing of a run's faults, throughput, latency and outages over time."""
     events = events_of(run)
     hues = {name: HUES[number % len(HUES)] for number, name in enumerate(dict.fromkeys(event.name for event in events))}
     canvas = _Canvas(span_of(run), [(event, hues[event.name]) for event in events])
@@ -102,14 +102,14 @@ def _faults(canvas: _Canvas, hues: dict[str, str]) -> None:
 
 
 def _buckets(span: Span) -> tuple[int, float]:
-    """How many, and nanoseconds of each."""
+    """Returns the number of time buckets, and the nanoseconds of each."""
     whole = span.end_ns - span.start_ns
     count = max(1, min(BUCKETS, int(whole / BUCKET_MIN_NS)))
     return count, max(whole / count, 1.0)
 
 
 def _moment(op: Op) -> int:
-    """When it was over for its client."""
+    """Returns when an operation ended for its client, or its start if it has no end."""
     return op.start_ns if op.end_ns is None else op.end_ns
 
 
@@ -177,7 +177,7 @@ def _latency(canvas: _Canvas, history: Sequence[Op]) -> None:
 
 
 def _quantiles(canvas: _Canvas, timed: Sequence[Op], share: float) -> Iterator[list[tuple[float, float]]]:
-    """A line for each stretch without a silence."""
+    """Yields the lines of a latency quantile over time. A bucket without a successful response ends a line."""
     count, width = _buckets(canvas.span)
     buckets: list[list[float]] = [[] for _ in range(count)]
     for op in timed:
@@ -237,7 +237,7 @@ def _runs(numbers: Sequence[int]) -> Iterator[tuple[int, int]]:
 
 
 def _wrong(canvas: _Canvas, run: RunFacts) -> None:
-    """Where the first counter-example ends."""
+    """Marks the time at which the first counterexample ends."""
     ends = [max(map(_moment, each.counterexample)) for each in run.verdicts if each.counterexample]
     if ends:
         x = canvas.x(min(ends))

@@ -1,6 +1,6 @@
-"""A cluster of real nodes behind the network of proxies, and the questions that the harness asks it.
+"""A cluster of real nodes behind a network of proxies, and the admin calls of the harness.
 
-The harness asks past the proxies (client ports directly), so that it sees what clients that are cut off do not.
+The harness bypasses the proxies and dials the client ports directly, so partitions do not affect it.
 """
 
 import asyncio
@@ -20,7 +20,7 @@ from faults.system.processes import POLL_SECONDS, Node
 from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
 
 REPLICAS = 3
-"""Of a shard."""
+"""The number of replicas of each shard."""
 ADMIN_SECONDS = 10.0
 CHANGE_SECONDS = 60.0
 LEADER_SECONDS = 60.0
@@ -28,7 +28,7 @@ LAG_UNDER_LOAD = 50
 """Entries that a healthy replica may lack for the moment, while clients write."""
 OPERATION_SECONDS = 120.0
 HURRIED = {"heal.after": "3s", "balance.after": "2s"}
-"""By default the planner waits for longer than a run lasts."""
+"""Cluster settings that make the balancer act within seconds. By default, it waits longer than a run lasts."""
 CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.max_reconnect_backoff_ms", 300),
@@ -41,7 +41,7 @@ class ClusterUnavailable(Exception):
 
 
 class Cluster:
-    """See the module."""
+    """The node processes of one run and the proxies between them, with methods to inspect and change the cluster."""
 
     def __init__(
         self,
@@ -57,24 +57,24 @@ class Cluster:
     ) -> None:
         self.root = root.resolve()
         self.shards = shards
-        """Apart from the catalog, which is shard 0."""
+        """The number of data shards. The catalog, which is shard 0, is not counted."""
         self.settings = dict(settings)
         self.volume = volume
-        """Where the nodes' data lie: "" is a directory (`disks.VOLUMES`)."""
+        """The kind of disk that the nodes use: a key of `disks.VOLUMES`, or "" for an ordinary directory."""
         self.bug = bug
         self.network = Network(dice, tasks)
         self.nodes: list[Node] = []
-        """The members; those that have left are not among them."""
+        """The current members of the cluster."""
         self.left: list[Node] = []
-        """Those that have left."""
+        """The nodes that were removed from the cluster."""
         self._first_count = nodes
         self._numbers = 0
         self._channels: dict[str, grpc.aio.Channel] = {}
 
-    # --- Life ---------------------------------------------------------------------------------------------------------
+    # --- Starting and stopping ----------------------------------------------------------------------------------------
 
     async def add_node(self) -> Node:
-        """A node on an empty directory, not started, with links from and to all others."""
+        """Creates a node with an empty directory and links to all others, and returns it without starting it."""
         self._numbers += 1
         node = Node(f"n{self._numbers}", self.root / f"n{self._numbers}", self.settings, bug=self.bug)
         if self.volume:
@@ -89,7 +89,7 @@ class Cluster:
         return node
 
     async def start(self) -> None:
-        """All nodes up, one cluster, a leader in every shard."""
+        """Starts the nodes, initializes the cluster, and waits until every shard has a leader."""
         for _ in range(self._first_count):
             await self.add_node()
         for node in self.nodes:
@@ -101,7 +101,7 @@ class Cluster:
         await self.wait_serving()
 
     async def start_all(self) -> None:
-        """Every member runs: resumed or started."""
+        """Resumes or restarts every member, and waits until all listen."""
         for node in self.nodes:
             node.resume()
             await node.start(wait=False)
@@ -109,7 +109,7 @@ class Cluster:
             await node.wait_ready()
 
     async def forget(self, node: Node) -> None:
-        """The node has left and its process ends."""
+        """Kills a node that was removed from the cluster, and closes its links."""
         self.nodes.remove(node)
         self.left.append(node)
         node.close()
@@ -119,7 +119,7 @@ class Cluster:
             await channel.close()
 
     async def close(self) -> None:
-        """No process, port or mount remains."""
+        """Kills all nodes, and releases their ports and mounts."""
         for channel in self._channels.values():
             await channel.close()
         for node in self.nodes:
@@ -131,7 +131,7 @@ class Cluster:
         """Whether each node has a replica of each shard for certain: three nodes, and never another one."""
         return self._numbers == self._first_count == REPLICAS
 
-    # --- Questions ----------------------------------------------------------------------------------------------------
+    # --- Status -------------------------------------------------------------------------------------------------------
 
     def node(self, name: str) -> Node:
         return next(node for node in self.nodes if node.name == name)
@@ -165,9 +165,11 @@ class Cluster:
         return None
 
     async def wait_serving(self, *, lag_max: int = 0) -> None:
-        """Until every shard has a leader, and every replica all that its leader has but for the last `lag_max` entries.
+        """Waits until every shard has a leader, and every replica is at most `lag_max` entries behind it.
 
-        While clients write, somebody nearly always lacks one: then only a `lag_max` comes true. Raises: `TimeoutError`.
+        While clients write, some replica nearly always lags, so `lag_max` must then be above 0.
+
+        Raises: `TimeoutError`.
         """
         loop = asyncio.get_running_loop()
         give_up = loop.time() + LEADER_SECONDS
@@ -195,7 +197,9 @@ class Cluster:
         return "; ".join(info.problems) or self._missing(info, LAG_UNDER_LOAD)
 
     def _missing(self, info: admin_pb2.GetClusterResponse, lag_max: int) -> str:
-        """Why it is not as it should be; empty if it is."""
+        """Returns which shard lacks a leader or has a replica more than `lag_max` entries behind, or an empty
+        string.
+        """
         if len(info.shards) != self.shards + 1:
             return f"{len(info.shards)} shards of {self.shards + 1} are known"
         for shard in info.shards:
@@ -227,7 +231,9 @@ class Cluster:
         return [each.shard for each in shards if any(replica.node == node_id for replica in each.replicas)]
 
     async def ask(self, call: str, request: Any, what: str) -> Any:
-        """An admin call, repeated on any node until it is taken. Raises: `TimeoutError`."""
+        """Retries an admin RPC on all running nodes until one accepts it, and returns the response. Raises:
+        `TimeoutError`.
+        """
         loop = asyncio.get_running_loop()
         give_up = loop.time() + CHANGE_SECONDS
         said = "nobody was asked"
@@ -243,7 +249,7 @@ class Cluster:
         raise TimeoutError(f"{what} was not accepted in {CHANGE_SECONDS:.0f} s: {said}")
 
     async def lead_from(self, node: Node) -> None:
-        """Hands it the leadership of each shard with keys that it has a replica of. Raises: `TimeoutError`."""
+        """Transfers to a node the leadership of each data shard that it has a replica of. Raises: `TimeoutError`."""
         node_id = (await self.ids())[node.name]
         for shard in (await self.info()).shards:
             if shard.shard and shard.leader_node != node_id and any(each.node == node_id for each in shard.replicas):
@@ -251,13 +257,13 @@ class Cluster:
                 await self.ask("TransferLeader", request, f"the hand-over of shard {shard.shard} to {node.name}")
 
     async def join(self, node: Node) -> int:
-        """Takes a started node in; returns its id."""
+        """Adds a started node to the cluster, and returns its node id."""
         request = admin_pb2.JoinNodeRequest(peer_address=node.peer_address)
         answer = await self.ask("JoinNode", request, f"the join of {node.name}")
         return int(answer.node)
 
     async def change(self, shard: int, action: str, node: int, target: int | None = None) -> None:
-        """A change of a shard's replicas, until it is done. Raises: `TimeoutError`."""
+        """Adds, removes or moves a replica of a shard, and waits until the change is done. Raises: `TimeoutError`."""
         value = admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action}")
         request = admin_pb2.ChangeReplicasRequest(shard=shard, action=value, node=node, target_node=target)
         what = f"{action} in shard {shard}"
@@ -276,13 +282,13 @@ class Cluster:
         raise TimeoutError(f"{what} was not done in {CHANGE_SECONDS:.0f} s: {change}")
 
     async def remove(self, node_id: int) -> None:
-        """Forgets a node that holds nothing any more."""
+        """Removes a node without replicas from the cluster."""
         await self.ask("RemoveNode", admin_pb2.RemoveNodeRequest(node=node_id), f"the removal of node {node_id}")
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
     async def hurry_planner(self) -> None:
-        """From now on it heals and balances within seconds."""
+        """Makes the cluster heal and balance within seconds."""
         for name, value in HURRIED.items():
             await self.set(name, value)
 
@@ -291,7 +297,7 @@ class Cluster:
         await self.ask("ChangeSetting", admin_pb2.ChangeSettingRequest(name=name, value=value), name)
 
     async def decommission(self, node_id: int) -> None:
-        """Until the cluster has emptied the node and forgotten it. Raises: `TimeoutError`."""
+        """Decommissions a node, and waits until it has left the cluster. Raises: `TimeoutError`."""
         what = f"the decommission of node {node_id}"
         request = admin_pb2.ChangeNodesRequest(
             action=admin_pb2.NODE_ACTION_DECOMMISSION, nodes=[node_id], key=f"out-{node_id}"
@@ -300,7 +306,7 @@ class Cluster:
         await self.until(lambda info: all(each.node != node_id for each in info.nodes), what)
 
     async def until(self, is_so: Callable[[admin_pb2.GetClusterResponse], bool], what: str) -> None:
-        """Waits for what the cluster does by itself. Raises: `TimeoutError`."""
+        """Polls the cluster's status until `is_so` accepts it. `what` names the condition. Raises: `TimeoutError`."""
         loop = asyncio.get_running_loop()
         give_up = loop.time() + OPERATION_SECONDS
         said = ["no node responds"]

@@ -22,7 +22,9 @@ PAGE = os.sysconf("SC_PAGE_SIZE")
 TAIL_PAGES = 2
 SEGMENT_HEADER_BYTES = 64
 DRAWS_MAX = 200
-"""Many draws come to nothing: the file is taken, or is as its old copy."""
+"""The most attempts to find a place for one damage. Many fail, because the file is already damaged or equals its old
+copy.
+"""
 
 TAIL, MIDDLE, HARD_STATE = "log, tail", "log, middle", "hard state"
 LIVE, CHECKPOINT, SMALL = "live state", "checkpoint", "directory, identity, markers"
@@ -50,14 +52,14 @@ _PATTERNS = {
 
 @dataclass(frozen=True, slots=True)
 class Place:
-    """Damage that was done."""
+    """One damaged place in a file: where it is, how it was damaged, and the bytes that it has since."""
 
     part: str
     way: str
     file: Path
     offset: int
     content: bytes
-    """What stands from `offset` on since. Bytes that were cut off count as zeros."""
+    """The bytes at `offset` after the damage. Truncated bytes count as zeros."""
 
     def __str__(self) -> str:
         return f"{self.way} in {Path(*self.file.parts[-3:])} near {self.offset}"
@@ -87,7 +89,10 @@ def damage(
     old: Mapping[Path, bytes] | None = None,
     spared: Collection[Path] = (),
 ) -> list[Place]:
-    """Damages a place for each of `ways`, as far as there are places. `old` is what `contents` returned earlier."""
+    """Damages one place in a data directory for each of `ways`, as far as it finds places, and returns them.
+
+    `old` is an earlier result of `contents`. Files in `spared` are not touched.
+    """
     targets = _targets(data)
     # The small files are many, and would get most of the places.
     weights = [0 if not targets[part] else 1 if part == SMALL else 3 for part in parts]
@@ -154,7 +159,9 @@ def _files(data: Path, part: str) -> list[Path]:
 
 
 def _newest_checkpoint(directory: Path) -> Path:
-    """Older ones only wait for their removal."""
+    """Returns the newest checkpoint in a directory. Older ones are about to be deleted, so damage there proves
+    nothing.
+    """
     return max(directory.glob("[0-9]*"), key=lambda each: int(each.name.partition("-")[0]))
 
 
@@ -190,7 +197,9 @@ _BRANCH = _BIG_VALUE = 1
 
 
 def lmdb_spans(content: bytes) -> Iterator[range]:
-    """What the newest transaction of an LMDB 0.9 file reaches, as far as the tree can be followed."""
+    """Yields the byte ranges of an LMDB 0.9 file that its newest transaction uses, as far as the tree can be
+    followed.
+    """
     try:
         meta = max(0, PAGE, key=lambda at: _META.unpack_from(content, at)[1])
         yield range(meta, meta + _META.size)

@@ -22,7 +22,7 @@ from tests.framework.processes.cluster import POLL_SECONDS
 FS_IOC_SHUTDOWN = 0x8004587D
 """_IOR('X', 125, __u32), of linux/fs.h; ext4 and xfs know it."""
 NO_LOG_FLUSH = 2
-"""The journal is not flushed either."""
+"""The flag of `FS_IOC_SHUTDOWN` that flushes neither data nor journal."""
 IMAGE_MIB = 192
 THIN_MIB = 160
 COMMAND_SECONDS = 30
@@ -43,7 +43,7 @@ def _run(*command: str) -> str:
 
 
 def _insist(attempt: Callable[[], object]) -> None:
-    """Repeats it while it raises `DiskFailed`, for `COMMAND_SECONDS` at most."""
+    """Retries `attempt` while it raises `DiskFailed`, for at most `COMMAND_SECONDS`."""
     give_up = time.monotonic() + COMMAND_SECONDS
     while True:
         try:
@@ -57,7 +57,7 @@ def _insist(attempt: Callable[[], object]) -> None:
 
 
 class Loop:
-    """See the module."""
+    """An ext4 file system in a file, mounted through a loop device. It can lose power or be filled. It needs root."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -77,11 +77,15 @@ class Loop:
         _run("mount", "-o", "loop", str(self.image), str(self.path))
 
     def unmount(self) -> None:
-        """Waits while it is busy: a child that verifies a checkpoint outlives its node for a moment."""
+        """Unmounts the disk, and retries while it is busy: a child that verifies a checkpoint outlives its node for a
+        moment.
+        """
         _insist(lambda: _run("umount", str(self.path)))
 
     def shut_down(self) -> None:
-        """From now on every write and sync fails, and what was not synced is lost. `remount` makes it a disk again."""
+        """Cuts the power: every write and sync fails from now on, and unsynced data is lost. `remount` makes the disk
+        usable again.
+        """
         descriptor = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(descriptor, FS_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
@@ -89,7 +93,7 @@ class Loop:
             os.close(descriptor)
 
     def remount(self) -> None:
-        """After a cut: the journal is replayed, as at a start."""
+        """Mounts the disk again after a power cut, which replays its journal."""
         self.unmount()
         self.mount()
 
@@ -98,7 +102,7 @@ class Loop:
         return self.path / "ballast"
 
     def fill(self) -> int:
-        """Takes all the room there is; returns the bytes taken."""
+        """Fills all free space with one file, and returns its size in bytes."""
         free = os.statvfs(self.path)
         size = free.f_bavail * free.f_frsize
         with self._ballast.open("wb") as ballast:
@@ -111,18 +115,18 @@ class Loop:
             return ballast.tell()
 
     def free(self) -> None:
-        """Gives the room back."""
+        """Frees the space that `fill` took."""
         self._ballast.unlink(missing_ok=True)
 
     def close(self) -> None:
-        """No mount and no image remain."""
+        """Unmounts the disk and deletes its image."""
         with contextlib.suppress(DiskFailed):
             _run("umount", "-l", str(self.path))
         self.image.unlink(missing_ok=True)
 
 
 class Thin(Loop):
-    """See the module."""
+    """A loop disk whose sparse image lies on a tmpfs. When the tmpfs is full, fdatasync fails with a real EIO."""
 
     def _place(self) -> Path:
         store = self.directory / "store"
@@ -131,7 +135,7 @@ class Thin(Loop):
         return store
 
     def starve(self) -> None:
-        """The device takes no block that it does not have already: EIO."""
+        """Makes writes to new blocks fail with EIO, by shrinking the tmpfs to its current use."""
         # The node may take more blocks meanwhile, and tmpfs refuses a size below its use.
         _insist(self._shrink_to_use)
 
@@ -141,7 +145,7 @@ class Thin(Loop):
         _run("mount", "-o", f"remount,size={max(used, 1 << 20)}", str(self.image.parent))
 
     def feed(self) -> None:
-        """The device works again."""
+        """Undoes `starve`, so that the device takes new blocks again."""
         _run("mount", "-o", f"remount,size={THIN_MIB}m", str(self.image.parent))
 
     def close(self) -> None:

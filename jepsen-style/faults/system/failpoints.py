@@ -20,11 +20,11 @@ from typing import Any
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """Where in the code a failpoint is."""
+    """The location of a failpoint: a method of the node, and whether the process dies before or after it."""
 
     module: str
     owner: str
-    """The class."""
+    """The name of the class that has the method."""
     method: str
     after: bool
     """Whether the step has been done when the process dies."""
@@ -56,7 +56,7 @@ ALL_POINTS: Mapping[str, Point] = {
     # Promises and replies.
     "before-promises": Point("raftcache.node.engine", "Engine", "_on_persisted", after=False),
     "after-promises": Point("raftcache.node.engine", "Engine", "_on_persisted", after=True),
-    # A step of a change of members, or another change of the directory.
+    # A step of a membership change, or another change of the cluster metadata.
     **_around("configuration-record", "raftcache.shard.reconcile.replicated_document", "ReplicatedDocument", "update"),
     # Checkpoints and snapshots.
     **_around("checkpoint-begin", "raftcache.storage.state.store", "StateStore", "begin_checkpoint"),
@@ -85,22 +85,22 @@ def _is_compiled(module: str) -> bool:
 POINTS: Mapping[str, Point] = {name: point for name, point in ALL_POINTS.items() if not _is_compiled(point.module)}
 """The points at which a node of this build can be made to die."""
 SNAPSHOT_POINTS = tuple(name for name in POINTS if "snapshot" in name or name == "after-log-restart")
-"""Those that a replica passes only while it is filled by a snapshot, or sends one."""
+"""The failpoints that a replica passes only while it sends or receives a snapshot."""
 MEMBERSHIP_POINTS = tuple(name for name in POINTS if "configuration" in name)
 START_POINTS = tuple(name for name in POINTS if name.endswith(("recovery", "state-open", "hard-state", "rename")))
-"""Those that every start passes."""
+"""The failpoints that every start passes."""
 ORDINARY_POINTS = tuple(
     name for name in POINTS if name not in SNAPSHOT_POINTS and name not in MEMBERSHIP_POINTS and "recovery" not in name
 )
-"""Those that a node under load passes sooner or later."""
+"""The failpoints that a node under load passes sooner or later."""
 
 
 class Failpoints:
-    """What is armed in this process."""
+    """The armed failpoints of this process. Reaching one kills the process with SIGKILL."""
 
     def __init__(self) -> None:
         self._armed: dict[str, int] = {}
-        """Name to the passes that still go by."""
+        """For each armed failpoint, how many more times it is passed before it kills."""
         self._lock = threading.Lock()
 
     def install(self) -> None:

@@ -38,14 +38,14 @@ if TYPE_CHECKING:
     from raftcache.node.node import Node
 
 ZOO = "tests.simulation.zoo"
-"""Has `infect(name)`: from then on this process has the bug."""
+"""The module of the deliberate bugs. Its `infect(name)` installs one in this process."""
 ANSWER_SECONDS = 5.0
-"""For what is asked of the node's loop."""
+"""The timeout of a command that runs on the node's event loop."""
 Address = tuple[str, int]
 
 
 class Handles:
-    """What the harness can do to this process."""
+    """The hooks through which the harness injects faults into this node process and reads its state."""
 
     def __init__(self) -> None:
         self.failpoints = Failpoints()
@@ -100,10 +100,10 @@ class Handles:
 
         _replace(Node, "__init__", made)
 
-    # --- What the harness asks ----------------------------------------------------------------------------------------
+    # --- Commands of the harness --------------------------------------------------------------------------------------
 
     def handle(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Does what one line says; returns the answer."""
+        """Executes one command of the harness, and returns the response."""
         match request["do"]:
             case "arm":
                 self.failpoints.arm(request["point"], request["passes"])
@@ -144,7 +144,9 @@ class Handles:
         return answer.result(ANSWER_SECONDS)
 
     def _states(self) -> list[dict[str, Any]]:
-        """Each replica's state as it is between two turns of the loop."""
+        """Returns the applied index, role and state hash of each running replica. It must run on the node's event
+        loop.
+        """
         if self.host is None or self.host.engine is None:
             return []
         return [
@@ -163,7 +165,7 @@ class Handles:
         ]
 
     def serve(self, control: socket.socket) -> None:
-        """Answers until the harness goes; then this process goes too."""
+        """Executes commands from the control socket. When the harness closes it, the process exits."""
         with control.makefile("rwb") as lines:
             for line in lines:
                 request = json.loads(line)

@@ -1,4 +1,6 @@
-"""Namespaces of the runner's own, where it is root: its mounts end with it, and its packet filter is nobody else's."""
+"""Linux namespaces for a runner that is root, so that its mounts end with it and its packet filter affects nobody
+else.
+"""
 
 import contextlib
 import os
@@ -12,7 +14,9 @@ TABLE = "raftcache_faults"
 
 
 def enter() -> None:
-    """Runs this program again in network and mount namespaces of its own, if it may; returns inside, or where it may not."""
+    """Re-executes this program in new network and mount namespaces. Returns if it is already inside them, or cannot
+    create them.
+    """
     if os.geteuid() != 0 or os.environ.get(ENTERED) or not works():
         return
     command = ["unshare", "--net", "--mount", "--propagation", "private", sys.executable, *sys.orig_argv[1:]]
@@ -20,7 +24,7 @@ def enter() -> None:
 
 
 def inside() -> bool:
-    """Whether this process is in namespaces of its own; the loopback of a new one is up afterwards."""
+    """Returns whether this process runs in its own namespaces, and if so brings their loopback interface up."""
     if not os.environ.get(ENTERED):
         return False
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
@@ -39,7 +43,9 @@ def works() -> bool:
 
 
 def drop(ports: Iterable[tuple[int, bool]]) -> None:
-    """Drops what goes to a port (True), or comes from it. The kernel retransmits, backs off and gives up, as over a cable."""
+    """Drops the TCP packets to (True) or from (False) each port. The kernel then retransmits and backs off, as with a
+    cut cable.
+    """
     rules = "".join(f"    tcp {'dport' if to else 'sport'} {port} drop\n" for port, to in ports)
     _nft(f"table ip {TABLE} {{\n  chain out {{\n    type filter hook output priority 0;\n{rules}  }}\n}}\n")
 

@@ -13,18 +13,20 @@ from faults.system.proxy import Conditions, Link
 CLIENTS = "clients"
 REDIS_CLIENTS = "redis clients"
 OUTSIDE = (CLIENTS, REDIS_CLIENTS)
-"""The names of the ends that are no nodes."""
+"""The names of the link sources that are clients, not nodes."""
 
 
 class Network:
-    """See the module. Nodes are known by their names."""
+    """The proxied links of a cluster, by the names of their source and target, with methods to partition and heal
+    them.
+    """
 
     def __init__(self, dice: random.Random, tasks: asyncio.TaskGroup) -> None:
         self._dice = dice
         self._tasks = tasks
         self.links: dict[tuple[str, str], Link] = {}
         self._nodes: dict[str, int] = {}
-        """Name to peer port."""
+        """The peer port of each node, by name."""
 
     async def add_node(self, name: str, *, client_port: int, peer_port: int) -> None:
         """Makes the links from and to a new node."""
@@ -39,7 +41,7 @@ class Network:
         await self._add_link(REDIS_CLIENTS, name, port)
 
     async def remove_node(self, name: str) -> None:
-        """The node is gone for good."""
+        """Closes all links from and to a node."""
         self._nodes.pop(name, None)
         for pair in [pair for pair in self.links if name in pair]:
             await self.links.pop(pair).close()
@@ -50,7 +52,7 @@ class Network:
         self.links[source, target] = link
 
     def routes(self, name: str) -> dict[str, str]:
-        """What a node is to dial in the place of the others' peer addresses."""
+        """Maps the peer addresses of the other nodes to the proxies that this node must dial instead."""
         return {
             f"127.0.0.1:{port}": f"127.0.0.1:{self.links[name, other].port}"
             for other, port in self._nodes.items()
@@ -82,7 +84,7 @@ class Network:
                 yield link
 
     def block(self, source: str, target: str) -> None:
-        """Nothing gets from `source` to `target` any more. The other way is as it was."""
+        """Blocks all traffic from `source` to `target`. The opposite direction is unchanged."""
         self._on_way(source, target, lambda conditions: setattr(conditions, "blocked", True))
 
     def _on_way(self, source: str, target: str, change: Callable[[Conditions], None]) -> None:
@@ -101,12 +103,12 @@ class Network:
                 self.block(b, a)
 
     async def heal(self, links: Iterable[Link] | None = None) -> None:
-        """A good network again, or good links."""
+        """Removes all faults from the given links, or from all links."""
         for link in [*self.links.values()] if links is None else [*links]:
             await link.heal()
 
     async def close(self) -> None:
-        """The end of all links."""
+        """Closes all links."""
         for link in self.links.values():
             await link.close()
         self.links.clear()

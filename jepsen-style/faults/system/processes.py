@@ -1,9 +1,9 @@
-"""Node processes: started, killed, paused and restarted, with a line of orders into each (`launch.py`).
+"""Starts, kills, pauses and restarts node processes, and sends commands to their fault hooks (`launch.py`).
 
 Rules of this file:
-- only processes that were started here are signalled, by their id;
-- every wait has a bound;
-- `kill` is kill -9, always: a clean stop has a name of its own.
+- Only processes that were started here are signalled, by their id.
+- Every wait has a bound.
+- `kill` always sends SIGKILL. A clean shutdown is `stop`.
 """
 
 import asyncio
@@ -32,11 +32,11 @@ PROJECT_ROOT = PACKAGE_ROOT.parent
 
 
 class OrderFailed(Exception):
-    """The node did not do it: dead, paused, or it said why not."""
+    """A node did not execute a command of the harness: it is dead or paused, or it returned an error."""
 
 
 class Volume(Protocol):
-    """Where a node's data lie, if not in an ordinary directory (`disks.py`)."""
+    """A disk of its own that holds a node's data directory (`disks.py`)."""
 
     path: Path
 
@@ -44,7 +44,7 @@ class Volume(Protocol):
 
 
 async def came_true(condition: Callable[[], bool], seconds: float) -> bool:
-    """Polls; whether it came true in this time."""
+    """Polls a condition, and returns whether it became true within `seconds`."""
     loop = asyncio.get_running_loop()
     give_up = loop.time() + seconds
     while not condition():
@@ -55,13 +55,13 @@ async def came_true(condition: Callable[[], bool], seconds: float) -> bool:
 
 
 async def wait_until(condition: Callable[[], bool], what: str, seconds: float = START_SECONDS) -> None:
-    """Polls. Raises: `TimeoutError` that says what was waited for."""
+    """Polls a condition until it is true. Raises: `TimeoutError`, whose message names `what`."""
     if not await came_true(condition, seconds):
         raise TimeoutError(f"waited {seconds:.0f} s for {what}")
 
 
 class Node:
-    """One node: its place and its settings outlive its processes."""
+    """One node under test. Its directory, ports and settings stay the same across restarts of its process."""
 
     def __init__(self, name: str, directory: Path, settings: Mapping[str, object], *, bug: str = "") -> None:
         self.name = name
@@ -79,7 +79,7 @@ class Node:
         self.exits: list[int] = []
         """The status of every process that ended, in order; -9: killed."""
         self.routes: dict[str, str] = {}
-        """What it dials in the place of the others' peer addresses."""
+        """The proxy address that the node dials for each peer address."""
         self._control: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
         self._orders = itertools.count(1)
         self._ordering = asyncio.Lock()
@@ -95,7 +95,7 @@ class Node:
 
     @property
     def address(self) -> str:
-        """The client port itself, past the proxy: for the harness's own questions."""
+        """The address of the node's gRPC port without a proxy, which the harness uses for its own calls."""
         return f"127.0.0.1:{self.client_port}"
 
     @property
@@ -108,20 +108,21 @@ class Node:
 
     @property
     def up(self) -> bool:
-        """Running, and not paused."""
+        """Whether the process runs and is not paused."""
         return self.running and not self.paused
 
     @property
     def listening(self) -> bool:
-        """Up, and done with its start."""
+        """Whether the process runs, is not paused, and has finished starting."""
         return self.up and self._ready_file.exists()
 
-    # --- Life ---------------------------------------------------------------------------------------------------------
+    # --- Starting and stopping ----------------------------------------------------------------------------------------
 
     async def start(self, *, arm: Mapping[str, int] | None = None, wait: bool = True) -> None:
-        """A new process on the data as it is, with failpoints armed from the start; nothing to do where one runs.
+        """Starts a process on the existing data, unless one runs. `arm` maps failpoints to the number of passes before
+        they kill.
 
-        Raises: `TimeoutError`, `RuntimeError` if it ends before it listens (with `wait`, and nothing armed).
+        Raises: `TimeoutError`; `RuntimeError` if it exits before it listens, with `wait` and nothing armed.
         """
         if self.running:
             return
@@ -165,7 +166,7 @@ class Node:
             await self.wait_ready(may_die=bool(arm))
 
     async def wait_ready(self, *, may_die: bool = False) -> None:
-        """Until it listens, or, where it may, is dead."""
+        """Waits until the node listens or, with `may_die`, has exited. Raises: `TimeoutError`, `RuntimeError`."""
 
         def ready() -> bool:
             if self._ready_file.exists():
@@ -187,7 +188,7 @@ class Node:
         return None if self.process is None else self.process.poll()
 
     def kill(self) -> bool:
-        """kill -9, and it is gone on return; whether there was anything to kill."""
+        """Sends SIGKILL, and waits until the process is gone. Returns whether one was running."""
         if self.process is None or not self.running:
             return False
         os.kill(self.process.pid, signal.SIGKILL)
@@ -196,7 +197,7 @@ class Node:
         return True
 
     def pause(self) -> bool:
-        """SIGSTOP, and all its threads stand still on return."""
+        """Sends SIGSTOP, and waits until all threads have stopped. Returns whether the node was up."""
         if self.process is None or not self.up:
             return False
         os.kill(self.process.pid, signal.SIGSTOP)
@@ -210,7 +211,7 @@ class Node:
         self.paused = False
 
     async def stop(self) -> int | None:
-        """SIGTERM, and until it has ended. Raises: `TimeoutError`."""
+        """Sends SIGTERM, waits for the exit, and returns its status. Raises: `TimeoutError`."""
         if self.process is None or not self.up:
             return self.exit_status
         os.kill(self.process.pid, signal.SIGTERM)
@@ -218,12 +219,12 @@ class Node:
         return self.exit_status
 
     def wipe(self) -> None:
-        """The disk is lost. The process must be dead."""
+        """Deletes the data directory. The process must not be running."""
         assert not self.running, f"{self.name} runs"
         shutil.rmtree(self.data, ignore_errors=True)
 
     def close(self) -> None:
-        """No process and no mount remain."""
+        """Kills the process and unmounts its disk."""
         self.resume()
         self.kill()
         self._close_control()
@@ -236,10 +237,12 @@ class Node:
             self._control[1].close()
             self._control = None
 
-    # --- Orders -------------------------------------------------------------------------------------------------------
+    # --- Commands -----------------------------------------------------------------------------------------------------
 
     async def order(self, do: str, **details: object) -> dict[str, Any]:
-        """One order to the process (`launch.Handles.handle`) and its answer. Raises: `OrderFailed`."""
+        """Sends a command to the node's fault hooks (`launch.Handles.handle`), and returns the response. Raises:
+        `OrderFailed`.
+        """
         async with self._ordering:
             if self._control is None or not self.up:
                 raise OrderFailed(f"{self.name} does not run")
@@ -263,17 +266,19 @@ class Node:
         return answer
 
     async def try_order(self, do: str, **details: object) -> None:
-        """As `order`; a node that is down or stands still is left alone."""
+        """Sends a command to the node's fault hooks, and ignores a failure, such as that of a dead or paused node."""
         with contextlib.suppress(OrderFailed):
             await self.order(do, **details)
 
-    # --- What it said -------------------------------------------------------------------------------------------------
+    # --- The node's log -----------------------------------------------------------------------------------------------
 
     def tail(self, lines: int = 15) -> str:
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-lines:]) if self.log.exists() else ""
 
     def events(self, *names: str, since: int = 0) -> list[dict[str, Any]]:
-        """The lines of its log with these events, of all its processes, from an offset in bytes on."""
+        """Returns the log records with these event names, from all processes of the node, starting at byte offset
+        `since`.
+        """
         found = []
         if self.log.exists():
             for line in self.log.read_bytes()[since:].splitlines():

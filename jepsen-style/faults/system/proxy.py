@@ -27,12 +27,12 @@ from tests.framework.processes.ports import free_port
 
 NS_PER_SECOND = 1_000_000_000
 QUEUED_BYTES_MAX = 1 << 20
-"""Delayed bytes of one direction of one connection; past it the sender waits."""
+"""The most delayed bytes in one direction of one connection. Beyond that, the proxy stops reading."""
 
 
 @dataclass(slots=True)
 class Conditions:
-    """One direction of a link, for all its connections. The defaults are a good network."""
+    """The faults on one direction of a link, for all its connections. The defaults are a healthy network."""
 
     blocked: bool = False
     """Nothing moves, and nothing is read."""
@@ -42,9 +42,9 @@ class Conditions:
     jitter_ms: float = 0.0
     """Added to the delay, drawn evenly from 0 to this. Order is kept."""
     bytes_per_second: float = 0.0
-    """0: as fast as it goes."""
+    """The bandwidth. 0 means no limit."""
     cut_chance: float = 0.0
-    """Of each chunk: half of it passes, then both sides see a reset. Mostly in the middle of a frame."""
+    """The probability for each chunk that only half of it passes and both sides then see a reset."""
 
     @property
     def clear(self) -> bool:
@@ -55,13 +55,13 @@ class Conditions:
 
 
 class _Side(asyncio.Protocol):
-    """One socket of a pair."""
+    """One of the two sockets of a proxied connection."""
 
     def __init__(self, pair: "_Pair") -> None:
         self.pair = pair
         self.transport: asyncio.Transport | None = None
         self.flow: _Flow | None = None
-        """Takes what is received here."""
+        """The flow that forwards what this socket receives."""
         self._congested = False
         self._held = False
 
@@ -101,7 +101,7 @@ class _Side(asyncio.Protocol):
 
 
 class _Flow:
-    """One direction of one connection."""
+    """One direction of one proxied connection. It delays, drops or cuts bytes as its `Conditions` say."""
 
     def __init__(self, conditions: Conditions, source: _Side, sink: _Side, dice: random.Random) -> None:
         self._conditions = conditions
@@ -131,7 +131,7 @@ class _Flow:
         self._add(data)
 
     def end(self, *, reset: bool) -> None:
-        """The source has closed, or is to be thought so."""
+        """Queues the end of the connection behind the bytes that are still delayed."""
         self._reset = self._reset or reset
         self._add(None)
 
@@ -146,7 +146,7 @@ class _Flow:
         self.pump()
 
     def pump(self) -> None:
-        """Lets pass what may pass now."""
+        """Forwards the queued bytes that are due, unless the direction is blocked."""
         queue, sink = self._queue, self._sink
         while queue and sink.transport is not None and not self._conditions.blocked:
             due_ns, data = queue[0]
@@ -182,7 +182,7 @@ class _Pair:
         self.dialer.flow = self.forward = _Flow(link.forward, self.dialer, self.target, link.dice)
         self.target.flow = self.backward = _Flow(link.backward, self.target, self.dialer, link.dice)
         self.tainted = False
-        """Bytes are missing: to be reset when the link heals."""
+        """Whether bytes were dropped. Such a connection is reset when the link heals."""
         self.dialed = False
 
     def other(self, side: _Side) -> _Side:
@@ -200,7 +200,7 @@ class _Pair:
         self.backward.pump()
 
     def finish(self, *, reset: bool) -> None:
-        """Both sides end."""
+        """Closes or resets both sockets."""
         self.link.pairs.discard(self)
         for side in (self.dialer, self.target):
             if side.transport is not None:
@@ -218,7 +218,7 @@ class Link:
         self.target = target
         self.dice = dice
         self.port = free_port()
-        """Where to dial."""
+        """The port on which the proxy listens."""
         self.forward = Conditions()
         self.backward = Conditions()
         self.half_open = False
@@ -229,13 +229,13 @@ class Link:
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listens."""
+        """Starts listening on the link's port."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(lambda: _Pair(self).dialer, "127.0.0.1", self.port)
         self.refusing = False
 
     async def refuse(self) -> None:
-        """Nobody listens any more, and all connections are reset."""
+        """Stops listening, and resets all connections."""
         self.refusing = True
         if self._server is not None:
             self._server.close()
@@ -258,13 +258,13 @@ class Link:
                 _reset(pair.target.transport)
 
     def changed(self) -> None:
-        """To be called after a change of `forward` or `backward`."""
+        """Applies a change of `forward` or `backward` to the open connections. Call it after each change."""
         for pair in [*self.pairs]:
             self.begin(pair)
             pair.pump()
 
     async def heal(self) -> None:
-        """A good network again."""
+        """Removes all faults from the link, and resets the connections that have lost bytes."""
         for conditions in (self.forward, self.backward):
             for each in fields(conditions):
                 setattr(conditions, each.name, each.default)
@@ -277,7 +277,7 @@ class Link:
             await self.start()
 
     async def close(self) -> None:
-        """The end of the link."""
+        """Stops listening for good, and resets all connections."""
         if self._server is not None:
             self._server.close()
             self._server = None

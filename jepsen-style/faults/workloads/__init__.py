@@ -1,7 +1,17 @@
-"""What clients do while faults happen, and how it is judged.
+"""Workloads: what clients do while faults are injected, and which checkers judge it. `WORKLOADS` has them by name.
 
-A workload is one class: `step` is one thing that one client does, `finish` reads everything once the faults are over, and
-`check` hands the history to the checkers. `WORKLOADS` has all of them by name.
+- `workload`: the base class, and helpers for sessions and retries.
+- `judging`: the checkers for each type of object.
+- `registers`: reads, writes and compare-and-swaps, also with sessions and stale reads.
+- `numbers`: counters.
+- `lists`: lists that grow by compare-and-swap.
+- `redis_lists`: lists that grow through the Redis port.
+- `sets`: sets that are read by scans.
+- `bank`: transfers by transactions.
+- `expiring`: keys with a TTL.
+- `evicting`: a namespace that evicts.
+- `leases`: leases and locks.
+- `watching`: watches that resume.
 """
 
 from faults.workloads.bank import Bank

@@ -16,7 +16,9 @@ BANKS = 2
 
 
 class Bank(Workload):
-    """A transfer reads all balances at one moment, and writes two of them if they are still what was read."""
+    """A workload of bank transfers. Each reads all balances atomically, and writes two of them if they are
+    unchanged.
+    """
 
     async def prepare(self, client: Client) -> None:
         for number in range(BANKS):
@@ -84,7 +86,7 @@ def _name(number: int) -> str:
 
 
 def _key(bank: str, account: str) -> bytes:
-    """All accounts of a bank in one slot."""
+    """Returns the key of an account. A hash tag puts all accounts of a bank into one slot."""
     return f"{{{bank}}}.{account}".encode()
 
 

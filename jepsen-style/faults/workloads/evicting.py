@@ -1,4 +1,4 @@
-"""A cache of a fifth of its keys: clients write what they miss, and overwrite now and then."""
+"""A workload on a cache that holds a fifth of its keys."""
 
 import asyncio
 import time
@@ -15,17 +15,19 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2
 
 NAMESPACE = "cache"
-"""Not the default one, where the evictions of the runner's ballast would count, too."""
+"""The namespace of the cache. In the default one, evictions of the runner's ballast would count too."""
 KEYS = 300
 KEYS_MAX = 60
 TTL_MS = 3_600_000
-"""Longer than a run. The policy `ttl` evicts no key without one."""
+"""The TTL of every key, which outlasts a run. The policy `ttl` evicts only keys that have one."""
 LOOKS_MAX = 200
-"""At the usage in the end, until it is within the limit: half a minute."""
+"""How often the namespace's usage is polled at the end, until it is within the limit. That is half a minute."""
 
 
 class Evicting(Workload):
-    """See the module."""
+    """A workload on a namespace that holds a fifth of its keys. Clients write the keys that they miss, and sometimes
+    overwrite one.
+    """
 
     async def prepare(self, client: Client) -> None:
         self.keys = [self.name(number) for number in range(KEYS)]

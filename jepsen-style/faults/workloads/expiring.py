@@ -12,14 +12,16 @@ from faults.workloads.workload import Workload, pause_unless
 from raftcache.v1 import kv_pb2
 
 TTLS_MS = (100, 400, 1_500, 5_000)
-"""Shorter and longer than an election."""
+"""The TTLs that keys get. Some are shorter than an election, and some longer."""
 MISSES = 6
 SLIDING_READS = 60
-"""Then a sliding key is left alone: read for ever, it would never make room for another."""
+"""How often a key with a sliding TTL is read. If it were read for ever, it would never expire."""
 
 
 class Expiring(Workload):
-    """See the module."""
+    """A workload of keys with a fixed or sliding TTL. Each is written once, and read until several reads have missed
+    it.
+    """
 
     keys_at_once = 12
 

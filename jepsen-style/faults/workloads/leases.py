@@ -14,7 +14,7 @@ from faults.workloads.workload import Workload, pause_unless
 from raftcache.v1 import kv_pb2, lease_pb2, types_pb2
 
 TTLS_MS = (300, 1_000, 2_500)
-"""Shorter and longer than an election."""
+"""The TTLs that leases get. Some are shorter than an election, and some longer."""
 MISSES = 3
 
 
@@ -41,7 +41,9 @@ class Tenure:
 
 
 class Leases(Workload):
-    """Grant, put both keys, renew a few times, and read until they are gone."""
+    """A workload in which each client grants a lease, attaches two keys, renews it a few times, and reads until the
+    keys are gone.
+    """
 
     async def step(self, client: Client) -> None:
         tenure, chance = client.memory.get("tenure"), client.dice.random()
@@ -73,7 +75,7 @@ class Leases(Workload):
         return outcome
 
     async def read(self, client: Client, key: str) -> Outcome:
-        """Whether one key is there, or each of both."""
+        """Reads one of a lease's two keys, or both atomically. The result says for each whether it exists."""
         gets, wanted = [kv_pb2.GetRequest(key=each) for each in _pair(key)], Wanted("read", key)
         if client.dice.random() < 0.7:
             return await client.attempt(
@@ -93,7 +95,9 @@ def _pair(key: str) -> list[bytes]:
 
 
 class Locks(Workload):
-    """Queue, wait, read a counter in another slot, perhaps pause beyond the TTL, write it back plus 1, release."""
+    """A workload of counters under locks. A holder reads the counter, may pause beyond its TTL, writes it back plus 1,
+    and releases.
+    """
 
     keys_at_once = 3
 

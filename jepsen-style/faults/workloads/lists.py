@@ -11,7 +11,9 @@ from raftcache.v1 import kv_pb2
 
 
 class Lists(Workload):
-    """See the module. The client appends to the list as it knows it; where that is not the latest, nothing happens."""
+    """A workload of lists that grow by compare-and-swap. A client appends to the list that it last saw, which fails if
+    that is outdated.
+    """
 
     keys_at_once = 3
     ops_per_key = 150

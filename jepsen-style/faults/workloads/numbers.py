@@ -10,7 +10,7 @@ from faults.workloads.workload import Workload, pause_unless, within_session
 
 
 class Counter(Workload):
-    """See the module."""
+    """A workload of counters. Each increment is retried in a session until it succeeds, and must count exactly once."""
 
     keys_at_once = 3
     ops_per_key = 400

@@ -19,7 +19,9 @@ SCRIPT = "local list = (redis.call('GET', KEYS[1]) or '') .. ARGV[1] redis.call(
 
 
 class RedisLists(Workload):
-    """See the module."""
+    """A workload that appends to Redis strings through redis-py: alone, in a pipeline, in MULTI, under WATCH, or by a
+    script.
+    """
 
     keys_at_once = 3
     ops_per_key = 150
@@ -50,7 +52,9 @@ async def _alone(key: str, element: bytes, redis: Redis) -> Json:
 
 
 async def _piped(key: str, element: bytes, redis: Redis) -> Json:
-    """The GET must see the APPEND before it. Only the APPEND's error decides the outcome."""
+    """Appends and reads in one pipeline. The GET must see the APPEND, and only the APPEND's error decides the
+    outcome.
+    """
     pipeline = redis.pipeline(transaction=False)
     for command in (("EXISTS", key), ("APPEND", key, element), ("GET", key)):
         pipeline.execute_command(*command)

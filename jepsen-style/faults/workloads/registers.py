@@ -9,11 +9,13 @@ from faults.workloads import judging
 from faults.workloads.workload import Workload, pause_unless, within_session
 
 READ_SHARES = (0.15, 0.4, 0.95)
-"""Of a client's operations; each client has one of these."""
+"""The possible shares of reads among a client's operations. Each client draws one."""
 
 
 class Registers(Workload):
-    """Each operation once, without a session: an unknown outcome stays unknown."""
+    """A workload of reads, writes, deletes and compare-and-swaps. Each is sent once, so an unknown outcome stays
+    unknown.
+    """
 
     async def step(self, client: Client) -> None:
         key, chance = self.key(), client.dice.random()
@@ -41,7 +43,9 @@ class Registers(Workload):
 
 
 class Sessions(Registers):
-    """The writes are sent until they are answered: across lost replies, leader changes and restarts they count once."""
+    """A register workload whose writes are retried in a session. They must count once across lost responses, elections
+    and restarts.
+    """
 
     async def step(self, client: Client) -> None:
         key, chance = self.key(), client.dice.random()
@@ -65,7 +69,7 @@ class Sessions(Registers):
 
 
 class StaleReads(Registers):
-    """Writes and linearizable reads on few keys, and many reads that may be old."""
+    """A register workload on few keys, in which most operations are stale reads."""
 
     keys_at_once = 2
     ops_per_key = 400

@@ -11,11 +11,11 @@ from faults.workloads.workload import Workload, pause_unless
 from raftcache.v1 import kv_pb2
 
 PAGE = 2_000
-"""More than a set ever holds, so that one page is all of it, read at one moment."""
+"""The limit of a scan. No set is this large, so one page reads a whole set atomically."""
 
 
 class Sets(Workload):
-    """See the module."""
+    """A workload of sets. Each element is a key, all keys of a set share a slot, and a scan reads the set."""
 
     keys_at_once = 2
     ops_per_key = 500

@@ -16,12 +16,14 @@ from raftcache.v1 import kv_pb2, watch_pb2
 
 OBJECTS = [f"w{number}" for number in range(6)]
 WATCH_SHARE = 0.02
-"""Of the steps. A watch lasts as long as a hundred writes."""
+"""The share of a client's steps that are watches. A watch lasts as long as a hundred writes."""
 FROM_NOW_SHARE = 0.15
 
 
 class Watching(Workload):
-    """See the module."""
+    """A workload of transactions that write two keys, and of watches on them. A client resumes its last watch on any
+    node.
+    """
 
     async def step(self, client: Client) -> None:
         if client.dice.random() < WATCH_SHARE:
@@ -57,7 +59,7 @@ class Watching(Workload):
         return await client.listen(wanted, "Watch", watch_pb2.WatchRequest(create=create), result_of)
 
     async def finish(self, client: Client) -> None:
-        """Also where the faults have let no watch resume, the healed cluster must."""
+        """Watches, writes and resumes once on the healed cluster, in case the faults let no watch resume."""
         watch = partial(self.read, client, "{w")
         for step in (watch, partial(self._write, client), watch):
             await until_answered(step)
@@ -67,6 +69,6 @@ class Watching(Workload):
 
 
 def _revisions(position: str) -> dict[str, int]:
-    """How far it has come for each object."""
+    """Returns the revision that a watch position has reached for each object."""
     spans = WatchPosition.decode(position).spans
     return {key: revision for key in OBJECTS for lo, hi, revision in spans if lo <= slot_of(key.encode()) < hi}

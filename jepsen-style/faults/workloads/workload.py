@@ -12,42 +12,44 @@ from faults.history import Op
 from raftcache.v1 import kv_pb2
 
 FINAL_SECONDS = 60.0
-"""For one final read, on a healed cluster."""
+"""How long one final read may take, with retries, on the healed cluster."""
 ATTEMPTS_MAX = 12
-"""Of one write under one stamp: half a minute of lost replies."""
+"""The most attempts of one write in a session. They cover half a minute of lost responses."""
 PAUSE_SECONDS = 0.15
-"""After a refusal: an election takes about a second, and a busy loop of refusals says nothing new."""
+"""The pause after a failed operation. An election takes about a second, and faster retries would show nothing new."""
 
 
 class Workload(ABC):
-    """See the package. One instance for one run."""
+    """The base class of workloads, which define what clients do and how the history is checked. Each run has one
+    instance.
+    """
 
     ops_per_key = 200
-    """Then a fresh key takes its place: the search over one key's history must stay short."""
+    """How often a key is used before a new one replaces it. This keeps the search over one key's history short."""
     keys_at_once = 4
 
     def __init__(self, dice: random.Random) -> None:
         self.dice = dice
         self.keys: list[str] = []
-        """All that were ever used."""
+        """All keys that were ever used."""
         self._active: list[str] = []
         self._uses: dict[str, int] = {}
         self._values = 0
 
     @abstractmethod
     async def step(self, client: Client) -> None:
-        """One thing that one client does."""
+        """Performs the next action of one client. The runner calls it in a loop."""
 
     @abstractmethod
     async def read(self, client: Client, key: str) -> Outcome:
-        """A linearizable read of a whole object."""
+        """Reads the whole object at a key linearizably, and records the operation."""
 
     @abstractmethod
     def check(self, history: Sequence[Op]) -> list[Verdict]:
-        """The verdicts of all checkers that fit."""
+        """Returns the verdicts of all checkers that apply to this workload."""
 
     async def prepare(self, client: Client) -> None:
-        """Before the first fault."""
+        """Sets up the workload's data before the first fault."""
         return
 
     async def finish(self, client: Client) -> None:
@@ -60,7 +62,7 @@ class Workload(ABC):
         return f"k{number}"
 
     def key(self) -> str:
-        """A key to use now."""
+        """Returns a random one of the active keys, and retires it after `ops_per_key` uses."""
         while len(self._active) < self.keys_at_once:
             self._active.append(self.name(len(self.keys)))
             self.keys.append(self._active[-1])
@@ -71,7 +73,7 @@ class Workload(ABC):
         return key
 
     def fresh(self) -> int:
-        """A value that no write had before."""
+        """Returns a value that no write has had before."""
         self._values += 1
         return self._values
 
@@ -103,7 +105,7 @@ async def within_session(client: Client, key: str, write: Callable[[Stamp], Awai
 
 
 async def until_answered(attempt: Callable[[], Awaitable[Outcome]]) -> Outcome:
-    """Tries again and again, on a cluster that should be well. Raises: `TimeoutError`."""
+    """Retries `attempt` until it gets a response. The cluster should be healthy. Raises: `TimeoutError`."""
     async with asyncio.timeout(FINAL_SECONDS):
         while True:
             outcome = await attempt()
@@ -113,6 +115,6 @@ async def until_answered(attempt: Callable[[], Awaitable[Outcome]]) -> Outcome:
 
 
 async def pause_unless(outcome: Outcome) -> None:
-    """A moment's rest after anything but success."""
+    """Sleeps for `PAUSE_SECONDS` unless the operation succeeded."""
     if not outcome.ok:
         await asyncio.sleep(PAUSE_SECONDS)

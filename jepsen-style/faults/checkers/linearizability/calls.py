@@ -23,32 +23,34 @@ from faults.checkers.verdict import Verdict, unknown, violation
 from faults.history import Op
 
 State: TypeAlias = int
-"""States are numbered by their model; the initial one is 0."""
+"""A state of a sequential model, as the number that the model gave it. The initial state is 0."""
 Step: TypeAlias = Callable[[State], State]
-"""The state after the operation, or -1 where it cannot have been answered so."""
+"""A function from the state before an operation to the state after it. It returns -1 if the response is impossible in
+that state.
+"""
 
 NEVER = float("inf")
 
 
 class NotJudged(ValueError):
-    """An operation that the model does not know, or an answer of the wrong form: no verdict but unknown."""
+    """The model does not know an operation, or a result has the wrong form. The verdict is then unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Footprint:
-    """What links an operation to others."""
+    """The value that an operation writes and the values that it observes. These link it to other operations."""
 
     writes: Hashable | None = None
-    """The value that it makes visible; None: it changes nothing."""
+    """The value that the operation makes visible. None if it changes nothing."""
     sees: tuple[Hashable, ...] = ()
-    """Values that must have been written before it."""
+    """The values that must have been written before the operation."""
     blurred: bool = False
-    """Its answer depends on the state without naming it."""
+    """Whether the response depends on the state without saying which value it found."""
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """An operation that takes effect between `start` and `end`; at `NEVER` also not at all."""
+    """An operation that takes effect between `start` and `end`. If `end` is `NEVER`, it may also never take effect."""
 
     op: Op
     start: int
@@ -58,12 +60,12 @@ class Call:
 
     @property
     def pure(self) -> bool:
-        """It changes no state, whichever it meets."""
+        """Whether the operation leaves every state unchanged."""
         return self.footprint.writes is None
 
 
 class Model(Protocol):
-    """A sequential object. One instance numbers the states of one key."""
+    """The sequential specification of an object. One instance numbers the states of one key."""
 
     def footprint(self, op: Op) -> Footprint: ...
 
@@ -82,9 +84,10 @@ def by_key(history: Iterable[Op]) -> dict[str, list[Op]]:
 
 
 def merge_attempts(history: Sequence[Op]) -> list[Op]:
-    """Attempts on a key with one session and number are one operation: from the first start to the first end of an answer.
+    """Merges the retries of each write (same key, session and sequence number) into one operation.
 
-    It is `ok` if any attempt was answered, else `info` if any is unknown, else `fail`.
+    The result lasts from the first start to the first response. It is `ok` if any attempt was, else `info` if any was,
+    else `fail`.
     """
     attempts: dict[Hashable, list[Op]] = {}
     for number, op in enumerate(history):
@@ -105,9 +108,10 @@ def _merged(attempts: list[Op]) -> Op:
 
 
 def calls_of(ops: Iterable[Op], model: Model) -> list[Call]:
-    """Everything that an order must explain, by start. Failures are no part of it, nor unknown reads.
+    """Returns the calls that a linearization must explain, sorted by start: all but failures and reads with unknown
+    outcomes.
 
-    Raises: NotJudged.
+    Raises: `NotJudged`.
     """
     calls = []
     for op in ops:
@@ -122,23 +126,25 @@ def calls_of(ops: Iterable[Op], model: Model) -> list[Call]:
 
 
 def refused_writes(ops: Iterable[Op], model: Model) -> dict[Hashable, Op]:
-    """What certainly had no effect, by the value that nobody may see.
+    """Returns the writes that definitely failed, by their value. No client may see these values.
 
-    Raises: NotJudged.
+    Raises: `NotJudged`.
     """
     refused = [(model.footprint(op).writes, op) for op in ops if op.status == "fail"]
     return {name: op for name, op in refused if name is not None}
 
 
 def writers(calls: Iterable[Call]) -> dict[Hashable, Call]:
-    """The only writer of each value that has only one."""
+    """Maps each value that exactly one call wrote to that call."""
     calls = list(calls)
     times = Counter(call.footprint.writes for call in calls)
     return {call.footprint.writes: call for call in calls if not call.pure and times[call.footprint.writes] == 1}
 
 
 def prune(calls: Sequence[Call], *, initial: Hashable | None) -> list[Call]:
-    """Leaves unknown writes out that nobody saw, and bounds those that somebody saw."""
+    """Simplifies writes with unknown outcomes: drops those that nobody observed, and ends the others with their first
+    observer.
+    """
     unknown = [call for call in calls if call.end == NEVER]
     if not unknown:
         return list(calls)
@@ -158,7 +164,9 @@ def prune(calls: Sequence[Call], *, initial: Hashable | None) -> list[Call]:
 
 
 def _first_seen(calls: Sequence[Call], names: set[Hashable], only: Mapping[Hashable, Call]) -> dict[Hashable, float]:
-    """Of each value that was seen: the end of its first observer; `NEVER` of those that only an unknown one may have seen."""
+    """Maps each observed value to the end time of its first observer, or to `NEVER` if only calls with unknown outcomes
+    may have seen it.
+    """
     bounds: dict[Hashable, float] = {}
     # An unknown one that is kept as it is, because its own value has other writers, may have seen what it expects.
     todo = [(call, call.end) for call in calls if call.end < NEVER or call.footprint.writes not in names]
@@ -175,9 +183,9 @@ def _first_seen(calls: Sequence[Call], names: set[Hashable], only: Mapping[Hasha
 def judged_by_key(
     checker: str, keys: Mapping[str, Sequence[Op]], judge: Callable[[Sequence[Op]], tuple[str, list[Op]] | None]
 ) -> Verdict | None:
-    """The verdict of the first key that is not ok; None where all are. `judge` gives a reason and its proof, or nothing.
+    """Applies `judge` to each key's operations, and returns the verdict of the first key that is not ok, or None.
 
-    A key that it cannot judge (`NotJudged`) is unknown.
+    `judge` returns a reason and a counterexample, or None. If it raises `NotJudged`, the verdict is unknown.
     """
     for key, ops in keys.items():
         try:

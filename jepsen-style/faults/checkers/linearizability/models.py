@@ -16,7 +16,7 @@ Balances: TypeAlias = tuple[tuple[str, int], ...]
 
 
 def name_of(value: Json) -> Hashable:
-    """A name for a JSON value: equal for equal values, also where Python's `==` is laxer (1 and True)."""
+    """Returns a hashable stand-in for a JSON value. Unlike Python's `==`, it tells 1 from True."""
     return value if type(value) is str or type(value) is int else (json.dumps(value, sort_keys=True),)
 
 
@@ -24,7 +24,7 @@ ABSENT = name_of(None)
 
 
 class RegisterModel:
-    """`read`, `write` and `cas` on one value, absent at first."""
+    """The specification of a register: `read`, `write` and `cas` on one value, which is absent at first."""
 
     def __init__(self) -> None:
         self._numbers: dict[Hashable, State] = {ABSENT: 0}
@@ -79,9 +79,9 @@ class ListModel:
     def __init__(self) -> None:
         self._children: dict[tuple[State, Hashable], State] = {}
         self._answered: set[State] = set()
-        """Nodes on the way to an answered list."""
+        """The tree nodes that are a prefix of a list that some response returned."""
         self._continued: set[State] = set()
-        """Nodes from which an answered list goes on."""
+        """The tree nodes that are a proper prefix of a list that some response returned."""
 
     def initial(self) -> Hashable | None:
         return None
@@ -123,7 +123,7 @@ class ListModel:
 
 
 class CounterModel:
-    """`increment` and `read`; absent is 0. Its states are not small, so they are numbered like all others."""
+    """The specification of a counter with `increment` and `read`. An absent counter is 0."""
 
     def __init__(self) -> None:
         self._values: list[int] = [0]
@@ -158,7 +158,9 @@ class CounterModel:
 
 
 class BankModel:
-    """`write` opens it, `txn` moves money within it, `read` sees all accounts at one moment."""
+    """The specification of a bank: `write` opens it, `txn` transfers money, and `read` returns all balances
+    atomically.
+    """
 
     def __init__(self) -> None:
         self._numbers: dict[Balances | None, State] = {None: 0}
@@ -214,7 +216,7 @@ def _becomes(new: State) -> Step:
 
 
 def model_for(ops: Sequence[Op]) -> Model | None:
-    """The model of a key, by what was done to it; None for a set, whose checker needs none."""
+    """Returns a model that fits the operations on a key, or None for a set, whose checker needs no model."""
     kinds = {op.op for op in ops}
     if "add" in kinds:
         return None
@@ -271,7 +273,9 @@ def transfer(op: Op) -> tuple[str, str, int]:
 
 
 def expectation(op: Op) -> Mapping[str, int]:
-    """The balances without which a transfer does nothing. They tell which unknown transfers can have happened."""
+    """Returns the balances that were the condition of a transfer. They tell which transfers with unknown outcomes can
+    have happened.
+    """
     if isinstance(op.argument, dict) and op.argument.get("expected") is not None:
         return accounts(op.argument["expected"]) or {}
     return {}

@@ -27,17 +27,17 @@ from faults.checkers.verdict import Budget, Verdict, ok, unknown, violation
 from faults.history import Json, Op
 
 ROUNDS = (0.01, 0.1, 1.0)
-"""Shares of the budget. Nearly all keys are decided in the first round."""
+"""The share of the budget that each round of the search gets. Nearly all keys are decided in the first round."""
 
 
 def check_register(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """Each key is a linearizable register. Stale reads are left to `check_stale_reads`."""
+    """Checks that each key is a linearizable register. Stale reads are left to `check_stale_reads`."""
     found = (passes.seen_but_not_written, passes.stretches_overlap)
     return _check("register", history, RegisterModel, found, budget or Budget())
 
 
 def check_list(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """Each key is a linearizable list, to which unique elements are appended."""
+    """Checks that each key is a linearizable list, to which unique elements are appended."""
     found = (passes.seen_but_not_written, passes.lists_disagree, passes.lists_go_back)
     return _check("list", history, ListModel, found, budget or Budget())
 
@@ -46,7 +46,7 @@ def check_list(history: Sequence[Op], *, budget: Budget | None = None) -> Verdic
 class _Key:
     ops: list[Op]
     calls: list[Call]
-    """Pruned."""
+    """The key's calls after `prune`."""
 
 
 def _check(
@@ -110,7 +110,9 @@ def _check(
 
 
 def _smallest(ops: Sequence[Op], proof: Sequence[Op], make_model: Callable[[], Model]) -> list[Op]:
-    """The proof, closed and shrunk; all of the key where the proof alone convinces nobody."""
+    """Returns a minimal counterexample. It is shrunk from `proof`, or from all of `ops` if `proof` alone is no
+    violation.
+    """
     mine = {id(op) for op in proof}
     part = [op for op in ops if id(op) in mine]
     for candidate in (part, ops):

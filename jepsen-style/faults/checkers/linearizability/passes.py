@@ -28,17 +28,17 @@ Pass: TypeAlias = Callable[["Evidence"], Found | None]
 
 @dataclass(frozen=True, slots=True)
 class Evidence:
-    """All about one key."""
+    """The input of a fast check: the calls and failed writes of one key, and its initial value."""
 
     calls: Sequence[Call]
-    """Pruned, by start."""
+    """The key's calls after `prune`, sorted by start."""
     failed: Mapping[Hashable, Op]
     """Writes that certainly had no effect, by their value."""
     initial: Hashable | None
 
 
 def seen_but_not_written(evidence: Evidence) -> Found | None:
-    """An answer names a value that nobody wrote, or whose write was refused, or began after the answer."""
+    """Finds a response with a value that nobody wrote, whose write failed, or whose write began after the response."""
     started: dict[Hashable, Call] = {}
     for call in evidence.calls:
         if not call.pure:
@@ -60,17 +60,19 @@ def seen_but_not_written(evidence: Evidence) -> Found | None:
 
 @dataclass(frozen=True, slots=True)
 class _Zone:
+    """The time span that the operations on one value of a register pin down (Gibbons and Korach)."""
+
     low: float
     """When the first operation of the value had ended."""
     high: float
-    """When the last one started. A forward zone has `low < high`."""
+    """When the last operation on the value started. A forward zone has `low < high`."""
     first: Call | None
-    """None: the initial value, held since ever."""
+    """The call that ended first. None for the initial value."""
     last: Call | None
 
 
 def stretches_overlap(evidence: Evidence) -> Found | None:
-    """A register went back to an older value, or skipped one."""
+    """Finds a register that went back to an older value, or skipped one, by comparing the zones of its values."""
     zones = _zones(evidence)
     forward = sorted((zone for zone in zones if zone.low < zone.high), key=lambda zone: zone.low)
     for one, other in pairwise(forward):
@@ -118,7 +120,7 @@ def _ops(*zones: _Zone) -> list[Op]:
 
 
 def lists_disagree(evidence: Evidence) -> Found | None:
-    """A list with an element twice, or two lists of which neither begins with the other."""
+    """Finds a returned list with a duplicate element, or two lists of which neither is a prefix of the other."""
     shown = [call for call in evidence.calls if call.op.ok and call.op.result is not None]
     shown.sort(key=lambda call: len(elements(call.op.result)))
     for call in shown:
@@ -134,7 +136,7 @@ def lists_disagree(evidence: Evidence) -> Found | None:
 
 
 def lists_go_back(evidence: Evidence) -> Found | None:
-    """A list without an element that had been appended or answered before; or in an order against real time."""
+    """Finds a returned list that lacks an element which had been appended or returned before the read began."""
     reads = [call for call in evidence.calls if call.op.ok and call.op.result is not None]
     if not reads:
         return None
@@ -157,14 +159,16 @@ def lists_go_back(evidence: Evidence) -> Found | None:
 
 
 def _order(call: Call) -> list[Hashable]:
-    """The names of the elements that it answered, in their order."""
+    """Returns the elements of the list that the call returned, in order."""
     if call.pure:
         return list(call.footprint.sees)
     return [*call.footprint.sees, call.footprint.writes]
 
 
 def _reached(call: Call, length: Mapping[Hashable, int]) -> float:
-    """How long the list certainly was when this ended; without end for an element that no list ever shows."""
+    """Returns the minimum length of the list when the call ended. It is infinite for an appended element that no list
+    shows.
+    """
     if call.op.ok and call.op.result is not None:
         return len(elements(call.op.result))
     return length.get(call.footprint.writes, NEVER) if not call.pure else 0

@@ -1,4 +1,4 @@
-"""Real time against a claimed order: the sweep that several checkers share."""
+"""Compares a claimed order with real time. Several checkers share this sweep."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeAlias
@@ -9,9 +9,10 @@ Position: TypeAlias = Callable[[Op], float]
 
 
 def preceded(ops: Iterable[Op], position: Position) -> Iterator[tuple[Op, Op]]:
-    """Each operation, by start, with the one of greatest position among all that had ended before it started.
+    """Yields each operation together with the operation of the greatest `position` among all that ended before it
+    started.
 
-    Operations that touch are concurrent. Those that nothing precedes are left out.
+    Operations that touch are concurrent. An operation that nothing precedes is left out.
     """
     by_start = sorted(ops, key=lambda op: op.start_ns)
     by_end = sorted((op for op in by_start if op.ok), key=lambda op: op.end)

@@ -26,15 +26,15 @@ STATES_BETWEEN_LOOKS_AT_THE_CLOCK = 4096
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """What a search found."""
+    """The result of a search for a linearization."""
 
     kind: Kind
     states: int
-    """Configurations that were entered."""
+    """The number of configurations that the search visited."""
     needed: int = 0
-    """Of a violation: no call from this one on (by start) was looked at."""
+    """For a violation: how many calls, in the order of their starts, suffice to show it."""
     blocked: Call | None = None
-    """Of a violation: the call that no order could place, in those orders that went farthest."""
+    """For a violation: the call that could not be placed in the longest partial orders."""
 
 
 class _Timeline:
@@ -75,8 +75,11 @@ class _Timeline:
             before[after[node]] = node
 
     def fitting(self, state: State, steps: Sequence[Step], pure: Sequence[bool]) -> list[int]:
-        """What can come next, the best last: one that changes nothing, and then nothing else; those that must be placed before
-        those that need not be. Empty: the first end comes too early."""
+        """Returns the calls that can be placed next, the best last. An empty list means that the search must backtrack.
+
+        A fitting call that changes nothing is returned alone. Completed calls are better than those with unknown
+        outcomes.
+        """
         must: list[int] = []
         may: list[int] = []
         node = self.next[0]
@@ -98,7 +101,9 @@ class _Timeline:
 
 
 def search(calls: Sequence[Call], budget: Budget | None = None) -> Outcome:
-    """Whether some order of the calls, which come by start, agrees with real time and with every answer."""
+    """Searches for an order of the calls that agrees with real time and with every response. `calls` must be sorted by
+    start.
+    """
     budget = budget or Budget()
     deadline = budget.deadline()
     timeline = _Timeline(calls)

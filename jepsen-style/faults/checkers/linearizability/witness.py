@@ -39,7 +39,9 @@ from faults.history import Op
 
 
 def check_witness(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """The order that the replies claim explains all answers and agrees with real time. Sets are left to `check_set`."""
+    """Checks that the order of the revisions in the responses explains all results and agrees with real time. Sets are
+    skipped.
+    """
     judged, left_out = 0, 0
     undecided = ""
     for key, ops in by_key(merge_attempts([op for op in history if op.op != "stale_read"])).items():
@@ -89,7 +91,7 @@ def _deletes(call: Call) -> bool:
 
 
 def _real_time(key: str, order: Sequence[Sequence[Call]]) -> Verdict | None:
-    """Nobody stands before a call that had ended when it started."""
+    """Returns a violation if the claimed order puts a call before one that had ended when it started, else None."""
     earliest: Call | None = None
     for slot in reversed(order):
         for call in slot:
@@ -103,7 +105,7 @@ def _real_time(key: str, order: Sequence[Sequence[Call]]) -> Verdict | None:
 def _replay(
     key: str, order: Sequence[Sequence[Call]], calls: Sequence[Call], model: Model, budget: Budget | None
 ) -> Verdict:
-    """The slots one after the other, and the unknown calls from the first place that real time allows them."""
+    """Replays the claimed order on the model, and searches for the positions of the calls with unknown outcomes."""
     width = 2 * len(calls) + 2
     ranked: list[Call] = []
     moments: list[list[float]] = []
@@ -134,7 +136,9 @@ def _replay(
 
 
 def _unexplained(key: str, blocked: Call, before: Sequence[Op], calls: Sequence[Call]) -> Verdict:
-    """The answer, what wrote the values that it names, and the last change before it."""
+    """Returns a violation that shows the unexplained response, the writes of the values that it saw, and the last
+    change before it.
+    """
     only = writers(calls)
     proof = [only[name].op for name in blocked.footprint.sees if name in only][-3:]
     proof += [op for op in before if op not in proof]
@@ -144,7 +148,7 @@ def _unexplained(key: str, blocked: Call, before: Sequence[Op], calls: Sequence[
 
 
 def check_index_order(history: Sequence[Op], *, budget: Budget | None = None) -> Verdict:
-    """Log indexes never go back in real time: within a shard where it is known, else within a key."""
+    """Checks that log indexes never go back in real time: within a shard if it is known, else within a key."""
     del budget
     groups: dict[str, list[Op]] = {}
     for op in merge_attempts([op for op in history if op.op != "stale_read"]):
@@ -165,5 +169,5 @@ def check_index_order(history: Sequence[Op], *, budget: Budget | None = None) ->
 
 
 def _changed(op: Op) -> bool:
-    """It certainly took an entry of the log that changed something."""
+    """Returns whether the operation certainly has a log entry that changed something."""
     return op.op in ("write", "increment", "append", "add")
