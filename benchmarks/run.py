@@ -4,7 +4,7 @@ Compares a cluster of three raftcache nodes with a fresh cluster of three etcd m
 with all load generators on the same processors and all data on the same disk. Ratios are what counts: figures of one machine
 and hour do not compare with those of another.
 
-Exit status: 0 = measured; 1 = something was not what it claimed to be (see "problems"); 3 = etcd or h2load is not installed
+Exit status: 0 = measured; 1 = a measurement is invalid (see "problems"); 3 = etcd or h2load is not installed
 and the comparison was skipped; 130 = ended by Ctrl-C or SIGTERM. A figure below what is wanted is reported, and does not fail the run.
 """
 
@@ -65,7 +65,7 @@ COMPARED: dict[str, Callable[[systems.System, Plan], None]] = {
 """The parts that measure both raftcache and etcd, in every run."""
 REPEATED = ("shards", "hop", "client")
 """The parts that measure only raftcache, in every run."""
-ONCE = ("lag", "openloop", "failover", "handover", "footprint", "idle", "costs")
+ONCE = ("lag", "openloop", "failover", "leader-transfer", "footprint", "idle", "costs")
 ASKED_FOR = ("sizes", "soak")
 """The long parts, which run only if `--only` names them."""
 PARTS = (*COMPARED, *REPEATED, *ONCE, *ASKED_FOR)
@@ -119,7 +119,7 @@ class Bench:
             "lag": self._lag,
             "openloop": self._openloop,
             "failover": self._failover,
-            "handover": self._handover,
+            "leader-transfer": self._leader_transfer,
             "footprint": self._footprint,
             "idle": self._idle,
             "costs": self._costs,
@@ -244,13 +244,13 @@ class Bench:
             times = QUICK_KILLS if self.options.quick else KILLS
             self.absolute.new_leader_seconds = failures.new_leader(ours, times, say)
 
-    def _handover(self) -> None:
+    def _leader_transfer(self) -> None:
         with self._ours() as ours:
             stops = failures.clean_stops(ours, QUICK_STOPS if self.options.quick else STOPS)
-        self.absolute.handover_requests = stops.requests
-        self.absolute.handover_failures = dict(stops.failures)
-        self.absolute.handover_longest_gap_seconds = stops.longest_gap()
-        self.absolute.handover_stop_seconds = max(stops.stop_seconds)
+        self.absolute.transfer_requests = stops.requests
+        self.absolute.transfer_failures = dict(stops.failures)
+        self.absolute.transfer_longest_gap_seconds = stops.longest_gap()
+        self.absolute.transfer_stop_seconds = max(stops.stop_seconds)
         say(
             f"  {stops.requests:,} requests, {sum(stops.failures.values())} failed; no acknowledgement for"
             f" {stops.longest_gap():.2f} s at most; stops took {', '.join(f'{s:.1f}' for s in stops.stop_seconds)} s"
@@ -294,7 +294,7 @@ class Bench:
                 say("\nOur loader beside h2load, the same request:\n" + beside)
             say(
                 "\nh2load knows no gRPC status. Puts were checked by the revision, which went up by as many as it counted;"
-                "\ngets by the bytes of data in its answers and one read of a real client. The loader reads every status."
+                "\ngets by the bytes of data in its responses and one read of a real client. The loader reads every status."
             )
         if verdicts:
             say("\n" + tables.verdict_table(verdicts))
@@ -359,16 +359,20 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--runs", type=int, default=0, help="repetitions, of which the median counts (default 3)")
     parser.add_argument("--quick", action="store_true", help="one short run: to see that it works, not to measure")
-    parser.add_argument("--seconds", type=float, default=0.0, help=f"of each measurement (default {SECONDS:g})")
+    parser.add_argument(
+        "--seconds", type=float, default=0.0, help=f"duration of each measurement (default {SECONDS:g})"
+    )
     parser.add_argument(
         "--only",
         nargs="+",
         choices=PARTS,
         default=[part for part in PARTS if part not in ASKED_FOR],
         metavar="PART",
-        help=f"of: {', '.join(PARTS)} (default: all but {' and '.join(ASKED_FOR)})",
+        help=f"the parts to run, from: {', '.join(PARTS)} (default: all but {' and '.join(ASKED_FOR)})",
     )
-    parser.add_argument("--minutes", type=int, default=SOAK_MINUTES, help=f"of the soak (default {SOAK_MINUTES})")
+    parser.add_argument(
+        "--minutes", type=int, default=SOAK_MINUTES, help=f"duration of the soak (default {SOAK_MINUTES})"
+    )
     parser.add_argument(
         "--grpc-server",
         choices=tuple(targets.RATIOS_WANTED),

@@ -12,11 +12,11 @@ import argparse
 import contextlib
 import itertools
 import math
-import random
 import statistics
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from random import Random
 
 from benchmarks.load.loader import Requests
 from benchmarks.load.messages import framed
@@ -28,18 +28,18 @@ from benchmarks.suite.throughput import KEYS, SEED, VALUE, Plan, fill, keys_of, 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2, types_pb2
 
-TURN_SECONDS = 0.5
-LAG_TURN_SECONDS = 3.0
-BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_TURN = 100, 8, 400
+SAMPLE_SECONDS = 0.5
+LAG_SAMPLE_SECONDS = 3.0
+BATCH_PUTS, BATCHES_OUTSTANDING, BATCHES_PER_SAMPLE = 100, 8, 400
 """The puts per batch, batches in flight and batches per sample. The puts in flight fit into `limits.session_window`."""
 RESTART_KEYS = 300_000
 NEW_KEYS = 1_000_000
 
-Turn = Callable[[], float]
+Sampler = Callable[[], float]
 """A function that takes one sample and returns its value. Lower is better."""
 
 
-class Spoiled(Exception):
+class InvalidSample(Exception):
     """A sample is invalid, for example because the leader changed during it."""
 
 
@@ -53,7 +53,7 @@ def mean_ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, floa
     return math.exp(mean), math.exp(mean - error), math.exp(mean + error)
 
 
-def compare(what: str, count: int, first: Turn, second: Turn) -> None:
+def compare(what: str, count: int, first: Sampler, second: Sampler) -> None:
     """Takes `count` samples of each side, alternating which goes first, and prints both medians and the ratio second /
     first.
     """
@@ -61,7 +61,7 @@ def compare(what: str, count: int, first: Turn, second: Turn) -> None:
     for number in range(count):
         try:
             pairs.append((first(), second()) if number % 2 else (second(), first())[::-1])
-        except Spoiled as problems:
+        except InvalidSample as problems:
             say(f"  a pair is left out: {problems}")
     ratio, lo, hi = mean_ratio(pairs)
     medians = [statistics.median(side) for side in zip(*pairs, strict=True)]
@@ -73,14 +73,14 @@ def cpu_us(
     path: str,
     requests: Requests,
     outstanding: int,
-    seconds: float = TURN_SECONDS,
+    seconds: float = SAMPLE_SECONDS,
     operations: int = 1,
 ) -> float:
-    """Runs a load, and returns the CPU time of all nodes per operation, in microseconds. Raises: `Spoiled`."""
+    """Runs a load, and returns the CPU time of all nodes per operation, in microseconds. Raises: `InvalidSample`."""
     plan = Plan(1, seconds, 0.0, system.cluster.root, lambda _: None)
     measured = unary(system, plan, "", path, requests, outstanding, operations=operations, writes=path != GET)
     if measured.problems:
-        raise Spoiled(measured.problems)
+        raise InvalidSample(measured.problems)
     return measured.cpu_us
 
 
@@ -93,8 +93,8 @@ def trees(old: Raftcache, new: Raftcache, count: int, *, slow_count: int) -> Non
     """
     loads = {PUT: random_requests(new, "put", keys_of(KEYS))[1], GET: random_requests(new, "get", keys_of(KEYS))[1]}
 
-    def both(what: str, pairs: int, turn: Callable[..., float], *arguments: object) -> None:
-        compare(what, pairs, partial(turn, old, *arguments), partial(turn, new, *arguments))
+    def both(what: str, pairs: int, sample: Callable[..., float], *arguments: object) -> None:
+        compare(what, pairs, partial(sample, old, *arguments), partial(sample, new, *arguments))
 
     for path, outstanding in ((GET, 1), (GET, 64), (GET, 256), (PUT, 64)):
         what = f"{path.rpartition('/')[2].lower()} at {outstanding}, CPU us"
@@ -107,7 +107,7 @@ def trees(old: Raftcache, new: Raftcache, count: int, *, slow_count: int) -> Non
 
 def _lag_ms(system: Raftcache, puts: Requests) -> float:
     before = lag.scrape(system)
-    cpu_us(system, PUT, puts, lag.OUTSTANDING, LAG_TURN_SECONDS)
+    cpu_us(system, PUT, puts, lag.OUTSTANDING, LAG_SAMPLE_SECONDS)
     after = lag.scrape(system)
     return 1000 * statistics.fmean(prometheus.mean_between(before[name], after[name], lag.LAG) for name in after)
 
@@ -134,7 +134,7 @@ def variants(system: Raftcache, count: int) -> None:
 
 
 def _puts(first: int, ttl_ms: int | None, namespace: str = "") -> Requests:
-    keys = random.Random(SEED).sample(keys_of(KEYS // 5, first), KEYS // 5)
+    keys = Random(SEED).sample(keys_of(KEYS // 5, first), KEYS // 5)
     puts = [kv_pb2.PutRequest(key=key, value=VALUE, ttl_ms=ttl_ms, namespace=namespace) for key in keys]
     return itertools.cycle([(0, framed(put.SerializeToString())) for put in puts])
 
@@ -142,11 +142,11 @@ def _puts(first: int, ttl_ms: int | None, namespace: str = "") -> Requests:
 def _batches_us(system: Raftcache, *, stamped: bool) -> float:
     stub = system.cluster.kv(system.leader_node())
     session = stub.OpenSession(kv_pb2.OpenSessionRequest(shard=SHARD), timeout=CALL_SECONDS).session
-    dice, keys, bodies = random.Random(SEED), keys_of(KEYS), []
-    for first in range(1, BATCHES_PER_TURN * BATCH_PUTS, BATCH_PUTS):
+    random, keys, bodies = Random(SEED), keys_of(KEYS), []
+    for first in range(1, BATCHES_PER_SAMPLE * BATCH_PUTS, BATCH_PUTS):
         batch = kv_pb2.BatchRequest()
         unacked = max(1, first - BATCHES_OUTSTANDING * BATCH_PUTS)
-        for sequence, key in enumerate(dice.sample(keys, BATCH_PUTS), first):
+        for sequence, key in enumerate(random.sample(keys, BATCH_PUTS), first):
             stamp = types_pb2.SessionStamp(session=session, sequence=sequence, first_unacked=unacked)
             batch.operations.add(put=kv_pb2.PutRequest(key=key, value=VALUE, stamp=stamp if stamped else None))
         bodies.append((0, framed(batch.SerializeToString())))
@@ -156,8 +156,12 @@ def _batches_us(system: Raftcache, *, stamped: bool) -> float:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--old", type=Path, metavar="TREE", help="a directory with another `raftcache` package in it")
-    parser.add_argument("--pairs", type=int, default=20, help="of each short measurement (default 20)")
-    parser.add_argument("--slow-pairs", type=int, default=6, help="of those that take seconds (default 6; 0: none)")
+    parser.add_argument(
+        "--pairs", type=int, default=20, help="pairs of samples for each short measurement (default 20)"
+    )
+    parser.add_argument(
+        "--slow-pairs", type=int, default=6, help="pairs of samples for each long measurement (default 6; 0: none)"
+    )
     options = parser.parse_args()
     numbers = itertools.count()
     with scratch_directory(TOP / "build") as scratch:
@@ -178,15 +182,15 @@ def main() -> None:
         if not options.slow_pairs:
             return
         with filled(options.old.resolve(), RESTART_KEYS) as old, filled(None, RESTART_KEYS) as new:
-            turns = [partial(footprint.restart_all, each, keys_of(RESTART_KEYS)[-1]) for each in (old, new)]
-            compare(f"kill -9 of all to serving, {RESTART_KEYS:,} keys, s", options.slow_pairs, *turns)
+            samples = [partial(footprint.restart_all, each, keys_of(RESTART_KEYS)[-1]) for each in (old, new)]
+            compare(f"kill -9 of all to serving, {RESTART_KEYS:,} keys, s", options.slow_pairs, *samples)
 
         def new_keys_seconds(tree: Path | None) -> float:
             with filled(tree, 0) as system:
-                return fill(system, random.Random(SEED).sample(keys_of(NEW_KEYS), NEW_KEYS)).seconds
+                return fill(system, Random(SEED).sample(keys_of(NEW_KEYS), NEW_KEYS)).seconds
 
-        turns = [partial(new_keys_seconds, tree) for tree in (options.old.resolve(), None)]
-        compare(f"{NEW_KEYS:,} new keys in random order, s", options.slow_pairs, *turns)
+        samples = [partial(new_keys_seconds, tree) for tree in (options.old.resolve(), None)]
+        compare(f"{NEW_KEYS:,} new keys in random order, s", options.slow_pairs, *samples)
 
 
 if __name__ == "__main__":

@@ -1,6 +1,6 @@
 """What the costliest requests cost a node: the longest stall of its event loop, and its peak memory.
 
-The loads are those of `tests/costs`, at the full size that the limits allow. A stall is the CPU time of one turn of the event loop, so
+The loads are those of `tests/framework/costs`, at the full size that the limits allow. A stall is the CPU time of one event-loop iteration, so
 other programs on the machine add little to it. `python -m benchmarks.cpu.request_costs WORD ...` runs the RPCs, paths and Redis commands
 whose names contain one of the words. The names of the latter are like `redis mget:`, and `redis combined:`.
 """
@@ -26,7 +26,7 @@ class RequestCost:
     """The worst stall and the peak memory of a node under one load."""
 
     stall_seconds: float
-    """The CPU time of the longest turn of the event loop."""
+    """The CPU time of the longest event-loop iteration."""
     memory_bytes: int
     """The peak of the node's anonymous memory."""
 
@@ -43,9 +43,9 @@ def measure(
     def is_wanted(name: str) -> bool:
         return any(word in name for word in only)
 
-    def note(name: str, cost: Cost, answers: str) -> None:
+    def note(name: str, cost: Cost, responses: str) -> None:
         costs[name] = RequestCost(cost.cpu_ns / NS_PER_SECOND, cost.memory_bytes)
-        say(f"  {name:72} {cost.cpu_ns / 1e6:5.0f} ms {cost.memory_bytes >> 20:4} MiB  {answers}")
+        say(f"  {name:72} {cost.cpu_ns / 1e6:5.0f} ms {cost.memory_bytes >> 20:4} MiB  {responses}")
 
     with metered_cluster(root, counts_calls=False, settings={"grpc.server": grpc_server}) as cluster:
         caller = Caller(cluster.nodes[0], sizes)
@@ -56,7 +56,7 @@ def measure(
                 cost = cost_of(cluster, lambda: statuses.update(load.send()))  # noqa: B023 - called at once
                 note(load.name, cost, ", ".join(f"{count} {status}" for status, count in statuses.most_common()))
                 if load.expected and load.expected not in statuses:
-                    raise RuntimeError(f"no answer to the load {load.name!r} had the status {load.expected}")
+                    raise RuntimeError(f"no response to the load {load.name!r} had the status {load.expected}")
         if bugs := bugs_of(cluster.nodes[0]):
             raise RuntimeError(f"the node has logged bugs: {bugs}")
     for name, cost, ending in redis_costs.measure(root / "redis", is_wanted, quick=sizes == QUICK):

@@ -55,8 +55,10 @@ def measure(hosts: Hosts, pids: list[int], seconds: float) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--processes", type=int, nargs="+", default=[1, 2, 8], help="of each host (default 1 2 8)")
-    parser.add_argument("--seconds", type=float, default=4.0, help="of each load (default 4)")
+    parser.add_argument(
+        "--processes", type=int, nargs="+", default=[1, 2, 8], help="node processes on each host (default 1 2 8)"
+    )
+    parser.add_argument("--seconds", type=float, default=4.0, help="duration of each load (default 4)")
     options = parser.parse_args()
     with scratch_directory(TOP / "build") as scratch:
         for count in options.processes:

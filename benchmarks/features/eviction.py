@@ -6,8 +6,8 @@ the throughput.
 """
 
 import argparse
-import random
 from functools import partial
+from random import Random
 
 from benchmarks.cpu.pairs import BATCH_PUTS, BATCHES_OUTSTANDING, compare
 from benchmarks.load.messages import framed
@@ -18,7 +18,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2
 
 OUTSTANDING = 64
-TURNS_PER_FILL = 10
+SAMPLES_PER_FILL = 10
 """How many samples it takes to write as many keys as the cache holds."""
 
 
@@ -29,15 +29,15 @@ class Side:
         self._system = system
         self._admin = system.cluster.admin(system.leader_node())
         self._admin.ChangeNamespace(admin_pb2.ChangeNamespaceRequest(name="default", settings=settings), CALL_SECONDS)
-        self._dice = random.Random(SEED)
-        self._count = keys // TURNS_PER_FILL
+        self._random = Random(SEED)
+        self._count = keys // SAMPLES_PER_FILL
         self.written: list[bytes] = []
-        for _ in range(TURNS_PER_FILL):
+        for _ in range(SAMPLES_PER_FILL):
             self.batches()
 
     def gets(self) -> float:
         """Reads random written keys, and returns the microseconds per get. All are hits until something is evicted."""
-        keys = self._dice.choices(self.written, k=self._count)
+        keys = self._random.choices(self.written, k=self._count)
         return self._time(GET, [self._system.get_message(key) for key in keys], OUTSTANDING)
 
     def puts(self) -> float:
@@ -52,7 +52,7 @@ class Side:
         return self._admin.ListNamespaces(admin_pb2.ListNamespacesRequest(name="default"), CALL_SECONDS).namespaces[0]
 
     def _new(self) -> bytes:
-        self.written.append(b"benchmark/%016x" % self._dice.getrandbits(64))
+        self.written.append(b"benchmark/%016x" % self._random.getrandbits(64))
         return self.written[-1]
 
     def _time(self, path: str, messages: list[bytes], outstanding: int) -> float:
@@ -65,8 +65,10 @@ class Side:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--keys", type=int, default=100_000, help="that the cache holds (default 100,000)")
-    parser.add_argument("--pairs", type=int, default=12, help="of each measurement (default 12)")
+    parser.add_argument(
+        "--keys", type=int, default=100_000, help="number of keys that the cache holds (default 100,000)"
+    )
+    parser.add_argument("--pairs", type=int, default=12, help="pairs of samples for each measurement (default 12)")
     parser.add_argument("--policy", choices=["lru", "lfu"], default="lfu")
     options = parser.parse_args()
     limit = admin_pb2.NamespaceSettings(keys_max=options.keys, eviction=f"EVICTION_{options.policy.upper()}")

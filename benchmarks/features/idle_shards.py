@@ -4,9 +4,9 @@ Three nodes on this machine, each with a replica of every shard. Figures of node
 
     init        one call of `raftcache init`, which must succeed, until every shard has a leader
     idle        CPU time, resident memory and file descriptors, after a rest
-    status      time of one answer, and CPU time of the node that is asked
+    status      time of one call, and CPU time of the node that serves it
     start       of one node, until it listens and until /readyz; after SIGTERM, and after SIGKILL
-    directory   bytes and CPU time of one change among 100 nodes, whole and as a patch; in this process
+    metadata    bytes and CPU time of one change among 100 nodes, whole and as a patch; in this process
 """
 
 import argparse
@@ -69,14 +69,14 @@ def measure_start(node: Node, after: str) -> None:
     )
 
 
-def measure_directory(shards: int) -> None:
+def measure_metadata(shards: int) -> None:
     nodes = [NodeMetadata(NodeId((1 << 61) + n), f"n{n}", f"n{n}:7401", f"n{n}:7400", f"n{n}:7402") for n in range(100)]
     old = initial_metadata(ClusterId(1 << 61), nodes, shards)
     new = with_replica_change(old, ShardId(1), action="add", node=nodes[-1].node)
     whole = min(timeit.repeat(lambda: ClusterMetadata.decode(new.encode(), 2), number=1))
     patch = min(timeit.repeat(lambda: apply_patch(old, patch_between(old, new), 2), number=1))
-    say(f"directory, whole: {len(new.encode()):,} bytes, {whole * 1e3:.1f} ms to encode and decode")
-    say(f"directory, patch: {len(patch_between(old, new)):,} bytes, {patch * 1e3:.1f} ms to make and apply")
+    say(f"metadata, whole: {len(new.encode()):,} bytes, {whole * 1e3:.1f} ms to encode and decode")
+    say(f"metadata, patch: {len(patch_between(old, new)):,} bytes, {patch * 1e3:.1f} ms to make and apply")
 
 
 def _pid(node: Node) -> int:
@@ -86,9 +86,9 @@ def _pid(node: Node) -> int:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--shards", type=int, default=1000, help="(default 1,000)")
+    parser.add_argument("--shards", type=int, default=1000, help="number of shards (default 1,000)")
     parser.add_argument("--rest", type=float, default=25, help="seconds between init and measuring (default 25)")
-    parser.add_argument("--seconds", type=float, default=10, help="of measuring (default 10)")
+    parser.add_argument("--seconds", type=float, default=10, help="duration of the idle measurement (default 10)")
     parser.add_argument("--release", type=Path, help="the wheel or directory of the build that the nodes run")
     options = parser.parse_args()
     with scratch_directory(TOP / "build") as scratch, closing(Cluster(scratch, shards=options.shards)) as cluster:
@@ -104,7 +104,7 @@ def main() -> None:
         measure_start(last, "SIGTERM")
         last.kill()
         measure_start(last, "SIGKILL")
-    measure_directory(options.shards)
+    measure_metadata(options.shards)
 
 
 if __name__ == "__main__":

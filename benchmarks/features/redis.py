@@ -35,7 +35,7 @@ from raftcache.version import BUILD
 from tests.framework.processes.cluster import Cluster, wait_until
 from tests.framework.processes.ports import free_port
 
-CLIENTS, DEPTH, TURNS = 50, 16, 3
+CLIENTS, DEPTH, SAMPLES = 50, 16, 3
 THROUGHPUT_MIN = {"set": 0.67, "get": 0.5}
 """The target throughput as a share of Redis', without pipelining."""
 CPU_MAX = {"set": 4.0, "get": 2.5}
@@ -77,10 +77,10 @@ def by_grpc(system: Raftcache, path: str, requests: Requests, seconds: float) ->
     return Figures(measured.operations_per_second, cpu_seconds * 1e6 / measured.operations)
 
 
-def in_turns(what: str, loads: dict[str, Callable[[], Figures]]) -> list[Figures]:
+def sample_all(what: str, loads: dict[str, Callable[[], Figures]]) -> list[Figures]:
     """Samples the loads in alternation after one warm-up round, and prints and returns the median of each."""
-    turns = [[load() for load in loads.values()] for _ in range(1 + TURNS)][1:]
-    medians = [Figures(*map(statistics.median, zip(*side, strict=True))) for side in zip(*turns, strict=True)]
+    samples = [[load() for load in loads.values()] for _ in range(1 + SAMPLES)][1:]
+    medians = [Figures(*map(statistics.median, zip(*side, strict=True))) for side in zip(*samples, strict=True)]
     for name, figures in zip(loads, medians, strict=True):
         say(f"{what:22} {name:10} {figures.per_second:9,.0f} /s {figures.cpu_us:7.1f} us of CPU time")
     return medians
@@ -131,10 +131,10 @@ def side_by_side(scratch: Path, keys: list[bytes], seconds: float) -> None:
 
         for command, operation, path in (("get", "get", GET), ("set", "put", PUT)):
             native = partial(by_grpc, system, path, random_requests(system, operation, keys)[1], seconds)
-            theirs, ours, grpc = in_turns(command.upper(), loads(f"-t {command}") | {"gRPC port": native})
+            theirs, ours, grpc = sample_all(command.upper(), loads(f"-t {command}") | {"gRPC port": native})
             judge("throughput, of Redis'", ours.per_second / theirs.per_second, least=THROUGHPUT_MIN[command])
             judge("CPU time, of the gRPC port's", ours.cpu_us / grpc.cpu_us, most=CPU_OF_GRPC_MAX)
-            theirs, ours = in_turns(f"{command.upper()}, pipelines of {DEPTH}", loads(f"-t {command} -P {DEPTH}"))
+            theirs, ours = sample_all(f"{command.upper()}, pipelines of {DEPTH}", loads(f"-t {command} -P {DEPTH}"))
             judge("CPU time, of Redis'", ours.cpu_us / theirs.cpu_us, most=CPU_MAX[command])
         assert terms == cluster.terms(), "a leader changed: the figures are void"
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import grpc
 
-from benchmarks.cpu.pairs import SLOW_PAIRS, compare
+from benchmarks.cpu.pairs import compare
 from benchmarks.load.loader import run_unary
 from benchmarks.load.messages import field, framed
 from benchmarks.measure import usage
@@ -28,6 +28,7 @@ from raftcache.v1.watch_pb2 import WatchCreate, WatchRequest
 HOT = b"watched"
 OUTSTANDING = 64
 CONNECTIONS = 100
+PAIRS = 6
 DEADLINE_SECONDS = 120
 
 
@@ -63,12 +64,12 @@ def lags_ms(system: Raftcache | Etcd, streams: list[Iterator[bytes]], seconds: f
         put, ends = channel.unary_unary(system.put_path), time.monotonic() + seconds
         while (sent := time.monotonic()) < ends:
             value = b"%0100d" % len(lags)
-            answer = put.future(system.put_message(HOT, value), timeout=DEADLINE_SECONDS)
+            pending = put.future(system.put_message(HOT, value), timeout=DEADLINE_SECONDS)
             for stream in streams:
                 response = next(stream)
                 assert value in response, f"not the event that is due: {response!r}"
             lags.append(1000 * (time.monotonic() - sent))
-            answer.result()
+            pending.result()
     return lags
 
 
@@ -120,8 +121,8 @@ def main(seconds: float) -> None:
             say("etcd is not installed: no comparison")
             return
         with etcd_cluster(scratch / "etcd") as etcd:
-            turns = [partial(lag_p99_ms, system, seconds) for system in (etcd, ours)]
-            compare("lag p99 of etcd; ours, ms", SLOW_PAIRS, *turns)
+            samples = [partial(lag_p99_ms, system, seconds) for system in (etcd, ours)]
+            compare("lag p99 of etcd; ours, ms", PAIRS, *samples)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ It exists because grpcio's own client costs more than the servers it would measu
 measured: the generator shares no code with it, and is the same for etcd. It does what a load generator needs: many requests of one method, each a message that is framed already, unary or as a stream; the statuses of all of them; flow control.
 
 Rules of this file:
-- every answer's gRPC status is read and reported: a load that fails fast must not look fast;
+- every response's gRPC status is read and reported: a load that fails fast must not look fast;
 - the peer is trusted to speak HTTP/2 correctly; what it does that is not understood raises `ProtocolError`;
 - frames are written into one list, which leaves in one write.
 
@@ -73,7 +73,6 @@ class Connection:
         self._frame_bytes_max = 16_384
         self._received = 0
         """Bytes of DATA since the connection's window was last enlarged."""
-        """Streams that the server takes at a time; 0 = it did not say."""
         settings = _SETTING.pack(HEADER_TABLE_SIZE, 0) + _SETTING.pack(ENABLE_PUSH, 0)
         self._outgoing = [
             PREFACE,
@@ -276,7 +275,7 @@ def _status_of(block: bytes) -> int | None:
         raise ProtocolError(f"header block {block.hex()}: {error}") from error
     for name, value in fields:
         if name == ":status" and value != "200":
-            raise ProtocolError(f"the server answers with HTTP status {value}")
+            raise ProtocolError(f"the server responds with HTTP status {value}")
         if name == "grpc-status":
             return int(value)
     return None

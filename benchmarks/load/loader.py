@@ -26,7 +26,7 @@ Requests = Iterator[tuple[int, bytes]]
 run out.
 """
 
-ANSWER_SECONDS_MAX = 30.0
+RESPONSE_SECONDS_MAX = 30.0
 """The timeout for the last responses. It exceeds every server's deadline, so reaching it means that the benchmark is
 broken.
 """
@@ -41,7 +41,7 @@ class LoadResult:
     """The latency of each request that succeeded."""
     statuses: "Counter[int]" = field(default_factory=Counter)
     """The number of requests by gRPC status. 0 is OK."""
-    answers: list[bytes] = field(default_factory=list)
+    responses: list[bytes] = field(default_factory=list)
     """The first response messages, which the caller can check."""
     loader_cpu_seconds: float = 0.0
 
@@ -111,12 +111,12 @@ class Target(asyncio.Protocol):
 class UnaryLoad:
     """A closed loop that keeps a fixed number of unary requests outstanding."""
 
-    def __init__(self, requests: Requests, outstanding: int, *, keep_answers: int = 0) -> None:
+    def __init__(self, requests: Requests, outstanding: int, *, keep_responses: int = 0) -> None:
         self.targets: list[Target] = []
         self.result = LoadResult()
         self._requests = requests
         self._outstanding = outstanding
-        self._keep_answers = keep_answers
+        self._keep_responses = keep_responses
         self._in_flight = 0
         self._stop_ns = 0
         self._done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -134,7 +134,7 @@ class UnaryLoad:
         assert self._in_flight, "there is nothing to send"
         for target in self.targets:
             target.flush()
-        async with asyncio.timeout(seconds + ANSWER_SECONDS_MAX):
+        async with asyncio.timeout(seconds + RESPONSE_SECONDS_MAX):
             await self._done
         self.result.seconds = (time.perf_counter_ns() - now_ns) / 1e9
         self.result.loader_cpu_seconds = time.process_time() - cpu
@@ -150,8 +150,8 @@ class UnaryLoad:
         ended = 0
         for stream, message, status in events:
             if message is not None:
-                if len(result.answers) < self._keep_answers:
-                    result.answers.append(message)
+                if len(result.responses) < self._keep_responses:
+                    result.responses.append(message)
                 continue
             began_ns = started.pop(stream, None)
             if began_ns is None:
@@ -162,11 +162,11 @@ class UnaryLoad:
             ended += 1
         self._in_flight -= ended
         if target.lost is None:
-            self._go_on(target, ended, now_ns)
+            self._send_more(target, ended, now_ns)
         if self._in_flight == 0 and self._sent_all() and not self._done.done():
             self._done.set_result(None)
 
-    def _go_on(self, target: Target, ended: int, now_ns: int) -> None:
+    def _send_more(self, target: Target, ended: int, now_ns: int) -> None:
         """Sends as many new requests, to any target, as have just ended at `target`."""
         if now_ns < self._stop_ns:
             for other in {self._send(now_ns) for _ in range(ended)}:
@@ -194,12 +194,12 @@ class StreamLoad:
     response.
     """
 
-    def __init__(self, requests: Requests, outstanding: int, *, keep_answers: int = 0) -> None:
+    def __init__(self, requests: Requests, outstanding: int, *, keep_responses: int = 0) -> None:
         self.targets: list[Target] = []
         self.result = LoadResult()
         self._requests = requests
         self._outstanding = outstanding
-        self._keep_answers = keep_answers
+        self._keep_responses = keep_responses
         self._stream = 0
         self._sent_ns: list[int] = []
         """When each unanswered message was sent, oldest first: answers may overtake, so latencies are those of the window."""
@@ -218,7 +218,7 @@ class StreamLoad:
         for _ in range(self._outstanding):
             self._send(target, now_ns)
         target.flush()
-        async with asyncio.timeout(seconds + ANSWER_SECONDS_MAX):
+        async with asyncio.timeout(seconds + RESPONSE_SECONDS_MAX):
             await self._done
         self.result.seconds = (time.perf_counter_ns() - now_ns) / 1e9
         self.result.loader_cpu_seconds = time.process_time() - cpu
@@ -236,8 +236,8 @@ class StreamLoad:
                 return
             result.latencies_ns.append(now_ns - self._sent_ns.pop(0))
             result.statuses[0] += 1
-            if len(result.answers) < self._keep_answers:
-                result.answers.append(message)
+            if len(result.responses) < self._keep_responses:
+                result.responses.append(message)
             if now_ns < self._stop_ns:
                 self._send(target, now_ns)
         if now_ns >= self._stop_ns and not self._closing:
@@ -294,31 +294,37 @@ def measured(
 
 
 def run_unary(
-    addresses: Sequence[str], path: str, requests: Requests, *, outstanding: int, seconds: float, keep_answers: int = 0
+    addresses: Sequence[str],
+    path: str,
+    requests: Requests,
+    *,
+    outstanding: int,
+    seconds: float,
+    keep_responses: int = 0,
 ) -> LoadResult:
     """A closed loop of unary requests for `seconds`, and then until the last of them is answered."""
 
     async def run() -> LoadResult:
-        load = UnaryLoad(requests, outstanding, keep_answers=keep_answers)
+        load = UnaryLoad(requests, outstanding, keep_responses=keep_responses)
         return await connected(load, addresses, path, seconds)
 
     return measured(run())
 
 
 def run_stream(
-    address: str, path: str, requests: Requests, *, outstanding: int, seconds: float, keep_answers: int = 0
+    address: str, path: str, requests: Requests, *, outstanding: int, seconds: float, keep_responses: int = 0
 ) -> LoadResult:
     """A closed loop of messages on one stream for `seconds`, and then until the last of them is answered."""
 
     async def run() -> LoadResult:
-        load = StreamLoad(requests, outstanding, keep_answers=keep_answers)
+        load = StreamLoad(requests, outstanding, keep_responses=keep_responses)
         return await connected(load, [address], path, seconds)
 
     return measured(run())
 
 
 @dataclass(frozen=True)
-class Share:
+class ConcurrentLoad:
     """One of several closed-loop loads that run at the same time."""
 
     address: str
@@ -327,13 +333,13 @@ class Share:
     outstanding: int
 
 
-def run_beside(shares: Sequence[Share], *, seconds: float, keep_answers: int = 0) -> list[LoadResult]:
+def run_concurrently(shares: Sequence[ConcurrentLoad], *, seconds: float, keep_responses: int = 0) -> list[LoadResult]:
     """Runs several closed-loop loads at the same time in one thread. The CPU time in each result is that of all of
     them.
     """
 
-    async def one(share: Share) -> LoadResult:
-        load = UnaryLoad(share.requests, share.outstanding, keep_answers=keep_answers)
+    async def one(share: ConcurrentLoad) -> LoadResult:
+        load = UnaryLoad(share.requests, share.outstanding, keep_responses=keep_responses)
         return await connected(load, [share.address], share.path, seconds)
 
     async def run() -> list[LoadResult]:

@@ -1,6 +1,6 @@
 """Measures the lag of an idle event loop, which is what a shared machine adds to the lag of every node.
 
-    python -m benchmarks.measure.idle_loop SECONDS     prints {"probes": ..., "p99_9_seconds": ..., "max_seconds": ...}
+python -m benchmarks.measure.idle_loop SECONDS     prints {"probes": ..., "p99_9_seconds": ..., "max_seconds": ...}
 """
 
 import asyncio

@@ -85,7 +85,7 @@ class Measurement:
         return {**asdict(self), "operations_per_second": round(self.operations_per_second, 1)}
 
 
-class Watch:
+class CpuMeter:
     """Measures the CPU time of the nodes and of the whole machine between `begin` and `end`."""
 
     def __init__(self, processes: dict[str, int], leader: str) -> None:

@@ -18,8 +18,8 @@ def parse(text: str) -> dict[str, float]:
 
 def fetch(admin_address: str) -> dict[str, float]:
     """Scrapes a node's `/metrics`, and returns the value of each series. Raises: `OSError`."""
-    with urllib.request.urlopen(f"http://{admin_address}/metrics", timeout=FETCH_SECONDS_MAX) as answer:
-        return parse(answer.read().decode())
+    with urllib.request.urlopen(f"http://{admin_address}/metrics", timeout=FETCH_SECONDS_MAX) as response:
+        return parse(response.read().decode())
 
 
 def mean_between(before: Mapping[str, float], after: Mapping[str, float], histogram: str) -> float:

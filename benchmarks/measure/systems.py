@@ -96,9 +96,9 @@ class Raftcache:
 
     def read(self, key: bytes) -> tuple[bytes | None, int, int]:
         stub = self.cluster.kv(self.leader_node())
-        answer = stub.Get(kv_pb2.GetRequest(key=key), timeout=CALL_SECONDS)
-        value = answer.entry.value if answer.HasField("entry") else None
-        return value, answer.header.revision, answer.ByteSize()
+        response = stub.Get(kv_pb2.GetRequest(key=key), timeout=CALL_SECONDS)
+        value = response.entry.value if response.HasField("entry") else None
+        return value, response.header.revision, response.ByteSize()
 
     def leaders(self) -> dict[int, str]:
         """Client addresses of the leaders, by shard."""
@@ -128,7 +128,7 @@ class Raftcache:
         """Transfers each shard's leadership to its preferred replica, so that the cluster does not move it during a
         measurement.
         """
-        self._lead_from({shard.shard: shard.replicas[0].node for shard in self.cluster.info().shards})
+        self._transfer_leaderships({shard.shard: shard.replicas[0].node for shard in self.cluster.info().shards})
 
     def gather(self) -> None:
         """Transfers all leaderships to the node that leads shard 1. The cluster starts to spread them again after 15
@@ -136,20 +136,20 @@ class Raftcache:
         """
         shards = self.cluster.info().shards
         node = next(shard.leader_node for shard in shards if shard.shard == SHARD)
-        self._lead_from({shard.shard: node for shard in shards})
+        self._transfer_leaderships({shard.shard: node for shard in shards})
 
-    def _lead_from(self, places: dict[int, int]) -> None:
+    def _transfer_leaderships(self, leaders: dict[int, int]) -> None:
         stub = self.cluster.admin(self.cluster.nodes[0])
 
         def there() -> bool:
             # Repeat the requests: the cluster may move a leadership back to its preferred replica while others are
             # still moving.
-            astray = [each for each in self.cluster.info().shards if each.leader_node != places[each.shard]]
-            for shard in astray:
-                request = admin_pb2.TransferLeaderRequest(shard=shard.shard, target_node=places[shard.shard])
+            misplaced = [each for each in self.cluster.info().shards if each.leader_node != leaders[each.shard]]
+            for shard in misplaced:
+                request = admin_pb2.TransferLeaderRequest(shard=shard.shard, target_node=leaders[shard.shard])
                 with contextlib.suppress(grpc.RpcError):
                     stub.TransferLeader(request, timeout=CALL_SECONDS)
-            return not astray
+            return not misplaced
 
         wait_until(there, "the leaders to be where they were sent", SETTLE_SECONDS)
 
@@ -195,7 +195,7 @@ class Etcd:
         for number in range(3):
             client, peer = ports[2 * number], ports[2 * number + 1]
             self._members.append((f"etcd{number + 1}", f"127.0.0.1:{client}", f"127.0.0.1:{peer}"))
-        everybody = ",".join(f"{name}=http://{peer}" for name, _, peer in self._members)
+        initial_cluster = ",".join(f"{name}=http://{peer}" for name, _, peer in self._members)
         for name, client_address, peer_address in self._members:
             home = self._directory / name
             home.mkdir(parents=True)
@@ -208,7 +208,7 @@ class Etcd:
             ]
             command += ["--listen-peer-urls", f"http://{peer_address}"]
             command += ["--initial-advertise-peer-urls", f"http://{peer_address}"]
-            command += ["--initial-cluster", everybody, "--initial-cluster-state", "new"]
+            command += ["--initial-cluster", initial_cluster, "--initial-cluster-state", "new"]
             with (home / "log").open("ab") as log:
                 self._processes[name] = subprocess.Popen(
                     command, stdout=log, stderr=subprocess.STDOUT, start_new_session=True
@@ -251,15 +251,15 @@ class Etcd:
         return messages.etcd_range(key)
 
     def read(self, key: bytes) -> tuple[bytes | None, int, int]:
-        answer = self._call(self.leader(), ETCD_RANGE, messages.etcd_range(key))
+        response = self._call(self.leader(), ETCD_RANGE, messages.etcd_range(key))
         value: bytes | None = None
-        found = dict(messages.fields(answer)).get(2)
+        found = dict(messages.fields(response)).get(2)
         if isinstance(found, bytes):
             # KeyValue: value = 5.
             entry = dict(messages.fields(found)).get(5, b"")
             assert isinstance(entry, bytes), "a value of bytes"
             value = entry
-        return value, messages.etcd_revision(answer), len(answer)
+        return value, messages.etcd_revision(response), len(response)
 
     def _call(self, address: str, path: str, message: bytes) -> bytes:
         if address not in self._channels:
@@ -274,10 +274,10 @@ class Etcd:
         for process in self._processes.values():
             if process.poll() is None:
                 process.terminate()
-        give_up = time.monotonic() + ETCD_STOP_SECONDS
+        deadline = time.monotonic() + ETCD_STOP_SECONDS
         for process in self._processes.values():
             try:
-                process.wait(max(0.0, give_up - time.monotonic()))
+                process.wait(max(0.0, deadline - time.monotonic()))
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()

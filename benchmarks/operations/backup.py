@@ -1,12 +1,11 @@
 """How fast is a backup, and what does it do to clients? `python -m benchmarks.operations.backup --help`, some two minutes.
 
-Clients offer puts at a fixed rate to one node, in alternating turns without and with `raftcache backup save`. The speed counts
-keys and values, over the whole life of the command. Values are random hex digits, which compress to half.
+Clients offer puts at a fixed rate to one node, in alternating samples without and with `raftcache backup save`. The speed counts
+keys and values, over the whole run of the command. Values are random hex digits, which compress to half.
 """
 
 import argparse
 import os
-import random
 import statistics
 import subprocess
 import sys
@@ -15,6 +14,7 @@ from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
+from random import Random
 
 from benchmarks.cpu.pairs import compare
 from benchmarks.load.loader import run_unary
@@ -32,12 +32,12 @@ WINDOW_SECONDS, QUIET_WINDOWS, SETTLING_WINDOWS = 0.5, 8, 30
 
 def fill(system: Raftcache, keys: list[bytes], value_bytes: int) -> None:
     """Writes each key with a value of its own."""
-    dice = random.Random(SEED)
+    random = Random(SEED)
 
     def batch(at: int) -> tuple[int, bytes]:
         request = kv_pb2.BatchRequest()
         for key in keys[at : at + PUTS_PER_BATCH]:
-            request.operations.add(put={"key": key, "value": dice.randbytes(value_bytes // 2).hex().encode()})
+            request.operations.add(put={"key": key, "value": random.randbytes(value_bytes // 2).hex().encode()})
         return 0, framed(request.SerializeToString())
 
     run_unary([system.leader()], BATCH, map(batch, range(0, len(keys), PUTS_PER_BATCH)), outstanding=4, seconds=600.0)
@@ -89,10 +89,10 @@ def beside_clients(system: Raftcache, location: Path, *, pairs: int, rate: int) 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--megabytes", type=int, default=400, help="of keys and values (default 400)")
-    parser.add_argument("--value-bytes", type=int, default=1000, help="(default 1000)")
-    parser.add_argument("--puts", type=int, default=2000, help="a second (default 2000)")
-    parser.add_argument("--pairs", type=int, default=4, help="at least 3 (default 4)")
+    parser.add_argument("--megabytes", type=int, default=400, help="total size of keys and values (default 400)")
+    parser.add_argument("--value-bytes", type=int, default=1000, help="size of a value (default 1000)")
+    parser.add_argument("--puts", type=int, default=2000, help="puts per second (default 2000)")
+    parser.add_argument("--pairs", type=int, default=4, help="pairs of samples, at least 3 (default 4)")
     parser.add_argument("--to", type=Path, default=TOP / "build", help="where to save (default: on the nodes' disk)")
     options = parser.parse_args()
     keys = keys_of(options.megabytes * 10**6 // (options.value_bytes + len(keys_of(1)[0])))

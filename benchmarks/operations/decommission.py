@@ -33,9 +33,9 @@ def job_seconds(cluster: Cluster, action: "admin_pb2.NodeAction.ValueType", node
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--megabytes", type=int, default=200, help="of values (default 200)")
-    parser.add_argument("--shards", type=int, default=16, help="(default 16)")
-    parser.add_argument("--limit", type=int, default=40, help="MB/s (default 40)")
+    parser.add_argument("--megabytes", type=int, default=200, help="total size of the values (default 200)")
+    parser.add_argument("--shards", type=int, default=16, help="number of shards (default 16)")
+    parser.add_argument("--limit", type=int, default=40, help="rate limit in MB/s (default 40)")
     options = parser.parse_args()
     with (
         scratch_directory(TOP / "build") as scratch,

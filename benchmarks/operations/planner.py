@@ -1,4 +1,4 @@
-"""What the planner costs the catalog's leader, with 100 nodes and 1,000 shards: `python -m benchmarks.operations.planner`.
+"""What the balancer costs the catalog's leader, with 100 nodes and 1,000 shards: `python -m benchmarks.operations.planner`.
 
 One process and no Raft. Times are CPU time, the median of some rounds.
 """
@@ -23,25 +23,25 @@ ROUNDS = 9
 
 def cluster(nodes: int, shards: int, zone: Callable[[int], int], *, empty: int = 0) -> ClusterMetadata:
     entries = [NodeMetadata(NodeId(n), f"n{n}", "", "", "", zone=f"z{zone(n)}") for n in range(1, nodes + 1)]
-    directory = initial_metadata(ClusterId(1), entries[: nodes - empty], shards)
-    return replace(directory, nodes={entry.node: entry for entry in entries})
+    metadata = initial_metadata(ClusterId(1), entries[: nodes - empty], shards)
+    return replace(metadata, nodes={entry.node: entry for entry in entries})
 
 
-def measure(name: str, directory: ClusterMetadata, *, dead: int = 0) -> None:
+def measure(name: str, metadata: ClusterMetadata, *, dead: int = 0) -> None:
     """Prints the CPU time of one round of the balancer, and of its longest slice on the event loop."""
     reports = {
-        node: LoadReport(0, 0, 1 << 40, accepts_work=True, slow_disk=False, led_shards=[]) for node in directory.nodes
+        node: LoadReport(0, 0, 1 << 40, accepts_work=True, slow_disk=False, led_shards=[]) for node in metadata.nodes
     }
-    for shard in directory.shards.values():
+    for shard in metadata.shards.values():
         heard = [placed.node for placed in shard.replicas if placed.node != dead]
         reports[heard[0]].led_shards.append(ShardLoad(shard.shard, 1, 1 << 30, 0, heard))
-    answers = {node: None if node == dead else report for node, report in reports.items()}
-    survey, rounds, steps = ClusterStats(), [], 0
+    responses = {node: None if node == dead else report for node, report in reports.items()}
+    stats, rounds, steps = ClusterStats(), [], 0
     for _ in range(ROUNDS_TO_FAIL + ROUNDS):
         marks, steps = [time.process_time()], 0
-        survey.record_round(answers, directory.settings.heal_after_ms, directory.settings)
+        stats.record_round(responses, metadata.settings.heal_after_ms, metadata.settings)
         marks.append(time.process_time())
-        planned = plan(build_cluster_view(directory, survey, now_ms=0, operator_active=False))
+        planned = plan(build_cluster_view(metadata, stats, now_ms=0, operator_active=False))
         marks.append(time.process_time())
         while decisions := list(islice(planned, PAUSES_PER_SLICE)):
             marks.append(time.process_time())

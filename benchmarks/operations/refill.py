@@ -1,4 +1,4 @@
-"""How long a node that lost its disk takes to be level again, beside copying the bytes: `python -m benchmarks.operations.refill`.
+"""How long a node that lost its disk takes to catch up, compared with copying the bytes: `python -m benchmarks.operations.refill`.
 
     refill   from `node replace` by an empty, running node until it votes in every shard and has applied all that is committed
     copy     a survivor's live states through one TCP connection into a file, and one fsync; nothing is checked
@@ -27,7 +27,7 @@ from tests.framework.processes.cluster import Cluster, running, wait_until
 MB = 1_000_000
 BLOCK_BYTES = 1 << 20
 QUIET_SECONDS = 2.0
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 """The polling interval. A shorter one would take CPU time from the nodes."""
 
 
@@ -69,29 +69,29 @@ def refill_seconds(cluster: Cluster) -> float:
     shutil.rmtree(cluster.nodes[-1].data)
     new = cluster.add_node()
     cluster.restart(new)
-    _cool(cluster)
+    _drop_page_cache(cluster)
     began = time.monotonic()
     admin.ReplaceNode(admin_pb2.ReplaceNodeRequest(nodes=[lost], peer_address=new.peer_address), CALL_SECONDS)
     joined = cluster.node_id(new)
 
-    def level() -> bool:
-        time.sleep(LOOK_SECONDS)
+    def caught_up() -> bool:
+        time.sleep(POLL_SECONDS)
         shards = cluster.info().shards
         votes = [each.membership for shard in shards for each in shard.replicas if each.node == joined].count("voter")
         committed = sum(shard.commit_index for shard in shards)
         return votes == len(shards) and new.metric("raftcache_raft_applied_index") >= committed
 
-    wait_until(level, "the new node to be level")
+    wait_until(caught_up, "the new node to catch up")
     seconds = time.monotonic() - began
     wait_until(lambda: all(each.node != lost for each in cluster.info().nodes), "the lost node to be removed")
     return seconds
 
 
-def _cool(cluster: Cluster) -> None:
+def _drop_page_cache(cluster: Cluster) -> None:
     """Waits until no checkpoint is being written, and drops the nodes' files from the page cache."""
     quiet_since = time.monotonic()
     while time.monotonic() - quiet_since < QUIET_SECONDS:
-        time.sleep(LOOK_SECONDS)
+        time.sleep(POLL_SECONDS)
         if any(cluster.root.glob("*/data/replicas/*/checkpoints/draft-*")):
             quiet_since = time.monotonic()
     for name in ("live/data.mdb", "checkpoints/*/state"):
@@ -101,7 +101,7 @@ def _cool(cluster: Cluster) -> None:
                 os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def _pace(cluster: Cluster, bytes_per_second: int) -> None:
+def _limit_snapshots(cluster: Cluster, bytes_per_second: int) -> None:
     """Restarts the nodes with this limit on all that a node receives: two snapshots at once, if there are several shards."""
     nodes = [node for node in cluster.nodes if node.running]
     for node in nodes:
@@ -112,9 +112,9 @@ def _pace(cluster: Cluster, bytes_per_second: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--megabytes", type=int, default=1000, help="of values (default 1,000)")
-    parser.add_argument("--value-bytes", type=int, default=4000, help="(default 4,000)")
-    parser.add_argument("--shards", type=int, default=1, help="(default 1)")
+    parser.add_argument("--megabytes", type=int, default=1000, help="total size of the values (default 1,000)")
+    parser.add_argument("--value-bytes", type=int, default=4000, help="size of a value (default 4,000)")
+    parser.add_argument("--shards", type=int, default=1, help="number of shards (default 1)")
     parser.add_argument("--link", type=int, default=125, help="MB/s of the network (default 125: 1 Gbit/s)")
     options = parser.parse_args()
     with scratch_directory(TOP / "build") as scratch, running(scratch, shards=options.shards) as cluster:
@@ -123,8 +123,8 @@ def main() -> None:
         keys = keys_of(options.megabytes * MB // options.value_bytes)
         fill(system, keys, value=random.Random(SEED).randbytes(options.value_bytes))
         for pace, bytes_per_second in ((f"{options.link} MB/s", options.link * MB), ("no limit", 0)):
-            _pace(cluster, bytes_per_second)
-            _cool(cluster)
+            _limit_snapshots(cluster, bytes_per_second)
+            _drop_page_cache(cluster)
             files = list(cluster.nodes[0].data.glob("replicas/*/live/data.mdb"))
             copy, refill = copy_seconds(files, scratch / "copy", bytes_per_second), refill_seconds(cluster)
             size = sum(path.stat().st_size for path in files)

@@ -28,7 +28,7 @@ from tests.framework.statemachine.shard import Shard
 
 SETTINGS = {"log.level": "debug", "storage.log_bytes_per_checkpoint": "1MiB"}
 """Frequent checkpoints, so that this small state has one, as a large state does."""
-SESSIONS, ANSWERS = 1000, 100
+SESSIONS, CHECKS = 1000, 100
 
 
 def cores(system: Raftcache, during: Callable[[], object]) -> float:
@@ -45,16 +45,16 @@ def cores(system: Raftcache, during: Callable[[], object]) -> float:
     return (used_ns() - before) / (time.monotonic_ns() - began)
 
 
-def comparison_cores(keys: list[bytes]) -> float:
+def consistency_check_cores(keys: list[bytes]) -> float:
     """Returns the share of a core that the consistency check of one shard with these keys uses."""
     shard = Shard()
     for first in range(SESSIONS):
         shard.run(*[Put(key, VALUE) for key in keys[first::SESSIONS]])
         shard.one(Put(b"k", VALUE), SessionStamp(shard.open(), 1, 1))
     machine, began = shard.machine, time.process_time()
-    for _ in range(ANSWERS):
-        _answer = machine.record_count, machine.state_hash, machine.table_hashes(), machine.table.hashes.short_hashes()
-    return (time.process_time() - began) / ANSWERS / (COMPARE_EVERY_TICKS * Config().raft.tick_ms / 1000)
+    for _ in range(CHECKS):
+        _hashes = machine.record_count, machine.state_hash, machine.table_hashes(), machine.table.hashes.short_hashes()
+    return (time.process_time() - began) / CHECKS / (COMPARE_EVERY_TICKS * Config().raft.tick_ms / 1000)
 
 
 def main(count: int) -> None:
@@ -82,11 +82,11 @@ def main(count: int) -> None:
         state_bytes = node.metric("raftcache_state_bytes", shard="1")
         puts = random_requests(system, "put", keys)[1]
         loaded = cores(system, lambda: cpu_us(system, PUT, puts, 64, 3.0))
-    comparison = comparison_cores(keys)
+    check = consistency_check_cores(keys)
     say(f"a pass over {count:,} keys ({state_bytes / 1e6:.1f} MB of state), checkpoint and log: {seconds} s")
     say(f"extrapolated to a gigabyte of such state: {seconds * 1e9 / state_bytes / 60:.0f} minutes")
-    say(f"of a core: scrub {scrub - idle:.2%}, comparison {comparison:.3%}, a node under puts at 64 {loaded:.0%}")
-    say(f"scrub and comparison, of the loaded node's CPU time: {(scrub - idle + comparison) / loaded:.2%}")
+    say(f"of a core: scrub {scrub - idle:.2%}, consistency check {check:.3%}, a node under puts at 64 {loaded:.0%}")
+    say(f"scrub and consistency check, of the loaded node's CPU time: {(scrub - idle + check) / loaded:.2%}")
 
 
 if __name__ == "__main__":

@@ -12,7 +12,7 @@ import os
 import statistics
 import time
 
-from benchmarks.cpu.pairs import Spoiled, compare
+from benchmarks.cpu.pairs import InvalidSample, compare
 from benchmarks.measure.statistics import percentile
 from benchmarks.measure.systems import PUT, Raftcache
 from benchmarks.operations.slowed_node import DELAY_VARIABLE, SLOW, SOUND
@@ -22,16 +22,16 @@ from benchmarks.suite.throughput import keys_of, random_requests
 from tests.framework.processes.cluster import Cluster, Node
 
 KEYS = 10_000
-LOOK_SECONDS = 0.1
-HAND_OVER_SECONDS_MAX = 4.0
+POLL_SECONDS = 0.1
+TRANSFER_SECONDS_MAX = 4.0
 """How long to wait for the leader transfer. After that, it counts as `inf`, and the slow leader is measured."""
 
 
-class Turns:
+class DiskSampler:
     """Takes the samples with a healthy and with a slow disk. Each returns the p99 latency of puts in milliseconds."""
 
     def __init__(self, system: Raftcache, *, rate: int, seconds: float) -> None:
-        self.hand_overs: list[float] = []
+        self.transfer_seconds: list[float] = []
         self.slow_syncs_ms: list[float] = []
         """The mean sync time that the slowed node reported in each sample, which proves that the fault worked."""
         self._system, self._rate, self._seconds = system, rate, seconds
@@ -40,7 +40,7 @@ class Turns:
     def sound(self) -> float:
         result, _ = run_open(self._system.leader(), PUT, self._puts, rate=self._rate, seconds=self._seconds)
         if result.failed:
-            raise Spoiled(f"{result.failed} puts failed")
+            raise InvalidSample(f"{result.failed} puts failed")
         return percentile(sorted(result.latencies_ns), 0.99) / 1e6
 
     def slow(self) -> float:
@@ -48,11 +48,11 @@ class Turns:
         victim.send(SLOW)
         try:
             leader = victim
-            while leader is victim and time.monotonic() - began < HAND_OVER_SECONDS_MAX:
-                run_open(victim.address, PUT, self._puts, rate=self._rate, seconds=LOOK_SECONDS)
+            while leader is victim and time.monotonic() - began < TRANSFER_SECONDS_MAX:
+                run_open(victim.address, PUT, self._puts, rate=self._rate, seconds=POLL_SECONDS)
                 with contextlib.suppress(LookupError):
                     leader = self._system.leader_node()
-            self.hand_overs.append(float("inf") if leader is victim else time.monotonic() - began)
+            self.transfer_seconds.append(float("inf") if leader is victim else time.monotonic() - began)
             before = _syncs(victim)
             p99_ms = self.sound()
             seconds, count = (now - then for now, then in zip(_syncs(victim), before, strict=True))
@@ -68,21 +68,25 @@ def _syncs(node: Node) -> list[float]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--pairs", type=int, default=10, help="at least 3 (default 10)")
+    parser.add_argument("--pairs", type=int, default=10, help="pairs of samples, at least 3 (default 10)")
     parser.add_argument("--rate", type=int, default=2000, help="puts a second (default 2,000)")
-    parser.add_argument("--seconds", type=float, default=3.0, help="of a turn (default 3)")
-    parser.add_argument("--delay-ms", type=float, default=0, help="of each slow sync (default: 99 times its median)")
+    parser.add_argument("--seconds", type=float, default=3.0, help="duration of a sample (default 3)")
+    parser.add_argument(
+        "--delay-ms", type=float, default=0, help="delay of each slow sync (default: 99 times its median)"
+    )
     options = parser.parse_args()
     os.environ[DELAY_VARIABLE] = str(options.delay_ms)
     with scratch_directory(TOP / "build") as scratch, contextlib.closing(Cluster(scratch, shards=1)) as cluster:
         for node in cluster.nodes:
             node.module = "benchmarks.operations.slowed_node"
         cluster.start()
-        turns = Turns(Raftcache(cluster), rate=options.rate, seconds=options.seconds)
-        turns.sound()
-        compare("p99 of puts; with one slow disk, ms", options.pairs, turns.sound, turns.slow)
-        say(f"a sync of the slow disk: {statistics.median(turns.slow_syncs_ms):.1f} ms")
-        say(f"hand-over: median {statistics.median(turns.hand_overs):.2f} s, longest {max(turns.hand_overs):.2f} s")
+        samples = DiskSampler(Raftcache(cluster), rate=options.rate, seconds=options.seconds)
+        samples.sound()
+        compare("p99 of puts; with one slow disk, ms", options.pairs, samples.sound, samples.slow)
+        say(f"a sync of the slow disk: {statistics.median(samples.slow_syncs_ms):.1f} ms")
+        say(
+            f"leader transfer: median {statistics.median(samples.transfer_seconds):.2f} s, longest {max(samples.transfer_seconds):.2f} s"
+        )
 
 
 if __name__ == "__main__":

@@ -64,15 +64,15 @@ class RatioWanted:
         )
 
 
-Level = tuple[int, float, float | None]
+Threshold = tuple[int, float, float | None]
 """Outstanding requests, floor, and aim where there is one."""
 
 
-def _unary(operation: str, *levels: Level, figure: str = "ops") -> tuple[RatioWanted, ...]:
+def _unary(operation: str, *thresholds: Threshold, figure: str = "ops") -> tuple[RatioWanted, ...]:
     return tuple(
         RatioWanted(f"{operation}, {keys}", outstanding, floor, aim, figure)
         for keys in ("one key", "100,000 keys")
-        for outstanding, floor, aim in levels
+        for outstanding, floor, aim in thresholds
     )
 
 
@@ -137,10 +137,10 @@ class Absolute:
     """The results that are not compared with etcd. An empty field was not measured."""
 
     new_leader_seconds: list[float] = field(default_factory=list)
-    handover_requests: int = 0
-    handover_failures: dict[str, int] = field(default_factory=dict)
-    handover_longest_gap_seconds: float = 0.0
-    handover_stop_seconds: float = 0.0
+    transfer_requests: int = 0
+    transfer_failures: dict[str, int] = field(default_factory=dict)
+    transfer_longest_gap_seconds: float = 0.0
+    transfer_stop_seconds: float = 0.0
     footprint: dict[str, float] = field(default_factory=dict)
     """Of 1,000,000 keys: `keys`, `anonymous_bytes`, `file_bytes`, `restart_one_seconds`, `restart_all_seconds`."""
     idle_cores: list[float] = field(default_factory=list)
@@ -248,12 +248,12 @@ def _absolute(absolute: Absolute) -> list[Verdict]:
             _below(f"kill -9 of the leader to the next write, median of {times}", middle, NEW_LEADER_MEDIAN_SECONDS_MAX)
         )
         found.append(_below(f"... and the worst of {times}", worst, NEW_LEADER_WORST_SECONDS_MAX))
-    if absolute.handover_requests:
-        failed = sum(absolute.handover_failures.values())
+    if absolute.transfer_requests:
+        failed = sum(absolute.transfer_failures.values())
         what = (
-            f"failed requests of {absolute.handover_requests:,} of the Python client across clean stops of the leader"
+            f"failed requests of {absolute.transfer_requests:,} of the Python client across clean stops of the leader"
         )
-        found.append(Verdict(what, "0", f"{failed} {absolute.handover_failures or ''}".strip(), failed == 0))
+        found.append(Verdict(what, "0", f"{failed} {absolute.transfer_failures or ''}".strip(), failed == 0))
     if absolute.footprint:
         size, keys = absolute.footprint["anonymous_bytes"], absolute.footprint["keys"]
         what = f"anonymous memory of a node with {keys:,.0f} keys, MiB"
@@ -267,7 +267,7 @@ def _absolute(absolute: Absolute) -> list[Verdict]:
         found += _request_costs(absolute.request_costs)
     if absolute.idle_cores:
         busiest = max(absolute.idle_cores)
-        what = f"processor of the busiest node with {absolute.idle_shards} idle shards, share of a core"
+        what = f"CPU time of the busiest node with {absolute.idle_shards} idle shards, share of a core"
         found.append(Verdict(what, f"< {IDLE_CORES_MAX:.0%}", f"{busiest:.1%}", busiest < IDLE_CORES_MAX))
     return [*found, *_lag(absolute.loop_lag, absolute.idle_loop), *_soak(absolute.soak)]
 

@@ -20,7 +20,7 @@ import grpc.aio
 
 from benchmarks.measure.measurement import OURS, STUBS, Measurement
 from benchmarks.measure.systems import Raftcache
-from benchmarks.suite.throughput import ONE_KEY, VALUE, Checked, Plan
+from benchmarks.suite.throughput import ONE_KEY, VALUE, CheckedLoad, Plan
 from raftcache import AsyncClient, Client
 from raftcache.client.model.options import Transport
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
@@ -147,7 +147,7 @@ def _measured(
 ) -> Iterator[Callable[[Timed], None]]:
     """Yields a function that takes a load's timings, and afterwards checks and records the measurement."""
     measurement = Measurement(load, name, system.name, outstanding, plan.run)
-    with Checked(system, measurement) as surroundings:
+    with CheckedLoad(system, measurement) as checked:
         spent = time.process_time()
 
         def take(timed: Timed) -> None:
@@ -155,7 +155,7 @@ def _measured(
             measurement.seconds, taken_us = timed
             measurement.operations = len(taken_us)
             measurement.take_latencies(array("q", sorted(taken_us)))
-            surroundings.writes = measurement.operations if load.startswith("put") else 0
+            checked.writes = measurement.operations if load.startswith("put") else 0
             if measurement.operations:
                 us = measurement.generator_cpu_seconds * 1e6 / measurement.operations
                 measurement.details["client_cpu_us"] = round(us, 1)

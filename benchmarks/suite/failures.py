@@ -130,7 +130,7 @@ def _stop(leader: Node, stops: Stops) -> None:
     status = leader.stop()
     stops.stop_seconds.append(time.monotonic() - began)
     if status:
-        stops.problems.append(f"{leader.name}, stopped in order, ended with {status}:\n{leader.tail(3)}")
+        stops.problems.append(f"{leader.name} ended with {status} after SIGTERM:\n{leader.tail(3)}")
 
 
 def _write_on(number: int, client: Client, stops: Stops, stopping: threading.Event) -> None:

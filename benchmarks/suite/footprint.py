@@ -97,7 +97,7 @@ def restart_all(system: Raftcache, key: bytes) -> float:
 
 def _until_serving(nodes: list[Node], key: bytes, consistency: types_pb2.Consistency.ValueType) -> None:
     """Waits until each node returns a value for `key`, read with the given consistency."""
-    give_up = time.monotonic() + RESTART_SECONDS_GIVE_UP
+    deadline = time.monotonic() + RESTART_SECONDS_GIVE_UP
     request = kv_pb2.GetRequest(key=key, consistency=consistency)
     for node in nodes:
         node.wait_ready()
@@ -113,7 +113,7 @@ def _until_serving(nodes: list[Node], key: bytes, consistency: types_pb2.Consist
                         break
                 except grpc.RpcError:
                     pass
-                if time.monotonic() > give_up:
+                if time.monotonic() > deadline:
                     raise TimeoutError(f"{node.name} does not serve:\n{node.tail()}")
                 time.sleep(POLL_SECONDS)
 

@@ -61,7 +61,7 @@ KEY_STEPS = tuple(Step(keys, KEY_VALUE_BYTES) for keys in KEY_COUNTS)
 VALUE_STEPS = tuple(Step(VALUE_KEYS, value_bytes) for value_bytes in VALUE_SIZES)
 
 
-class TooMuch(Exception):
+class StepSkipped(Exception):
     """A step exceeds its limit of memory or time, or could not be written. The message says which."""
 
 
@@ -91,7 +91,7 @@ def measure(
                 _fill(system, step, first, min(deadline, time.monotonic() + FILL_SECONDS_MAX))
                 filled = step
                 _measure(system, plan, step)
-            except TooMuch as error:
+            except StepSkipped as error:
                 why, over = str(error), "the step before it was too much"
         if why:
             skipped.append(f"{system.name}: {step}: {why}")
@@ -108,12 +108,12 @@ def _fill(system: System, step: Step, first: int, deadline: float) -> None:
         try:
             fill(system, keys_of(count, start), operations=operations, value=value)
         except NotFilled as error:
-            raise TooMuch(f"after {start:,} keys, {error}") from error
+            raise StepSkipped(f"after {start:,} keys, {error}") from error
         taken = max(sum((memory.anonymous, memory.file)) for memory in map(usage.memory, system.processes().values()))
         if taken > NODE_BYTES_MAX:
-            raise TooMuch(f"a node took {taken / 1e9:.1f} GB after {start + count:,} keys")
+            raise StepSkipped(f"a node took {taken / 1e9:.1f} GB after {start + count:,} keys")
         if time.monotonic() > deadline:
-            raise TooMuch(f"the time was over after {start + count:,} keys")
+            raise StepSkipped(f"the time was over after {start + count:,} keys")
     os.sync()
 
 

@@ -11,17 +11,17 @@ The loop is not uvloop's, whose timers know whole milliseconds only, but one on 
 """
 
 import asyncio
-import random
 import selectors
 import time
 from array import array
 from collections.abc import Sequence
+from random import Random
 
-from benchmarks.load.loader import ANSWER_SECONDS_MAX, LoadResult, Requests, Target, UnaryLoad, connected, measured
+from benchmarks.load.loader import RESPONSE_SECONDS_MAX, LoadResult, Requests, Target, UnaryLoad, connected, measured
 from benchmarks.measure.measurement import Measurement
 from benchmarks.measure.statistics import percentile
 from benchmarks.measure.systems import System
-from benchmarks.suite.throughput import KEYS, SEED, Checked, Plan, fill, keys_of, random_requests, take, unary
+from benchmarks.suite.throughput import KEYS, SEED, CheckedLoad, Plan, fill, keys_of, random_requests, take, unary
 
 OUTSTANDING_MAX = 256
 TICK_SECONDS = 0.0001
@@ -40,7 +40,7 @@ class OpenLoad(UnaryLoad):
         self.late_us = array("q")
         """How late each request was sent, because this process was slow or too many were outstanding."""
         self._rate = rate
-        self._dice = random.Random(SEED)
+        self._random = Random(SEED)
         self._due_ns = 0
         self._end_ns = 0
 
@@ -52,7 +52,7 @@ class OpenLoad(UnaryLoad):
         began_ns = time.perf_counter_ns()
         cpu = time.process_time()
         self.offer(began_ns, seconds)
-        async with asyncio.timeout(seconds + ANSWER_SECONDS_MAX):
+        async with asyncio.timeout(seconds + RESPONSE_SECONDS_MAX):
             while not self._sent_all():
                 now_ns = time.perf_counter_ns()
                 self.send_due(now_ns)
@@ -67,7 +67,7 @@ class OpenLoad(UnaryLoad):
                 raise target.lost
         return self.result
 
-    def _go_on(self, target: Target, ended: int, now_ns: int) -> None:
+    def _send_more(self, target: Target, ended: int, now_ns: int) -> None:
         self.send_due(now_ns)
 
     def _sent_all(self) -> bool:
@@ -83,7 +83,7 @@ class OpenLoad(UnaryLoad):
             # What is noted as the time of sending is the time at which it was due.
             self._send(self._due_ns)
             self.late_us.append((now_ns - self._due_ns) // 1000)
-            self._due_ns += int(self._dice.expovariate(self._rate) * 1e9)
+            self._due_ns += int(self._random.expovariate(self._rate) * 1e9)
 
 
 def run_open(
@@ -120,7 +120,7 @@ def curve(system: System, plan: Plan, rates: Sequence[int] = RATES) -> None:
 def _at(system: System, plan: Plan, operation: str, requests: Requests, rate: int) -> Measurement:
     load = f"{operation}, {rate:,} a second offered"
     measurement = Measurement(load, "open", system.name, 0, plan.run)
-    with Checked(system, measurement) as checked:
+    with CheckedLoad(system, measurement) as checked:
         path = system.put_path if operation == "put" else system.get_path
         result, late_us = run_open(checked.leader, path, requests, rate=rate, seconds=plan.seconds)
         take(measurement, result)

@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 
-from benchmarks.load.loader import Share, run_beside
+from benchmarks.load.loader import ConcurrentLoad, run_concurrently
 from benchmarks.measure.measurement import Measurement
 from benchmarks.measure.statistics import median_of, ratio
 from benchmarks.measure.systems import Raftcache
-from benchmarks.suite.throughput import ANSWERS_KEPT, KEYS, Checked, Plan, fill, keys_of, random_requests, take
+from benchmarks.suite.throughput import KEYS, RESPONSES_KEPT, CheckedLoad, Plan, fill, keys_of, random_requests, take
 
 OUTSTANDING = 32
 """The number of outstanding puts, and also that of outstanding gets."""
@@ -25,13 +25,13 @@ def minutes(system: Raftcache, plan: Plan, count: int) -> None:
     (leader,), puts = random_requests(system, "put", keys)
     _, gets = random_requests(system, "get", keys)
     shares = [
-        Share(leader, system.put_path, puts, OUTSTANDING),
-        Share(leader, system.get_path, gets, OUTSTANDING),
+        ConcurrentLoad(leader, system.put_path, puts, OUTSTANDING),
+        ConcurrentLoad(leader, system.get_path, gets, OUTSTANDING),
     ]
     for window in range(1, count + 1):
         pair = [Measurement(load, "loader", system.name, OUTSTANDING, window) for load in LOADS]
-        with Checked(system, pair[0]) as writing, Checked(system, pair[1]):
-            results = run_beside(shares, seconds=plan.seconds, keep_answers=ANSWERS_KEPT)
+        with CheckedLoad(system, pair[0]) as writing, CheckedLoad(system, pair[1]):
+            results = run_concurrently(shares, seconds=plan.seconds, keep_responses=RESPONSES_KEPT)
             for measurement, result in zip(pair, results, strict=True):
                 take(measurement, result)
             writing.writes = results[0].succeeded

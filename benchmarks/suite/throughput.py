@@ -1,29 +1,29 @@
 """Loads that measure throughput and latency, each run against one cluster at a time.
 
-    one key      h2load, and our loader on the same request, which shows what our loader is worth
+    one key      h2load, and our loader on the same request, to validate our loader
     many keys    100,000 random keys, our loader
     by lease     gets again, with read leases on at ours; etcd has none
     batches      10 and 100 puts in one request: our Batch, etcd's Txn; and our stream of batches
     transactions two comparisons and two puts
 
-Every load ends with a check that it was what it claims: the revision went up by as many writes as were counted, the answers
-have the size of a real answer, and a real client reads what was written.
+Every load ends with a check that it was what it claims: the revision went up by as many writes as were counted, the responses
+have the size of a real one, and a real client reads what was written.
 """
 
 import itertools
 import os
-import random
 import resource
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 
 from benchmarks.load import h2load
 from benchmarks.load.loader import LoadResult, Requests, run_stream, run_unary
 from benchmarks.load.messages import ETCD_TXN, etcd_txn_if_unlocked, etcd_txn_of_puts, framed
 from benchmarks.measure import prometheus
-from benchmarks.measure.measurement import Measurement, Watch
+from benchmarks.measure.measurement import CpuMeter, Measurement
 from benchmarks.measure.systems import BATCH, PIPELINE, SHARD, TRANSACTION, Raftcache, System
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.v1 import kv_pb2, types_pb2
@@ -40,10 +40,10 @@ BATCH_DRAWS = 40_000
 """The total number of keys in the prepared batches, which are sent in a cycle. They take about 4 MiB."""
 FILL_OPERATIONS = 100
 FILL_OUTSTANDING = 8
-ANSWER_BYTES_SLACK = 8
+RESPONSE_BYTES_SLACK = 8
 """The tolerance for the size of a response. Its log index and revision are varints, which grow during a load."""
 H2LOAD_REQUESTS_MIN = 200
-ANSWERS_KEPT = 50
+RESPONSES_KEPT = 50
 SEED = 20_261
 
 Record = Callable[[Measurement], None]
@@ -96,7 +96,7 @@ def _h2load(
     system: System, plan: Plan, load: str, path: str, body: bytes, outstanding: int, requests: int, *, writes: bool
 ) -> None:
     measurement = Measurement(load, "h2load", system.name, outstanding, plan.run)
-    with Checked(system, measurement, one_key_answer=not writes) as checked:
+    with CheckedLoad(system, measurement, checks_value=not writes) as checked:
         before = resource.getrusage(resource.RUSAGE_CHILDREN)
         report, taken_us = h2load.run(
             checked.leader, path, body, outstanding=outstanding, requests=requests, directory=plan.directory
@@ -112,10 +112,10 @@ def _h2load(
         checked.writes = report.succeeded if writes else 0
     if not writes:
         # h2load calls a refused call a success: only the data says that there was a value.
-        expected = checked.answer_bytes
+        expected = checked.response_bytes
         got = report.data_bytes / max(1, report.succeeded)
-        if abs(got - expected) > ANSWER_BYTES_SLACK:
-            measurement.problems.append(f"answers had {got:.1f} bytes of data, a real client's {expected}")
+        if abs(got - expected) > RESPONSE_BYTES_SLACK:
+            measurement.problems.append(f"responses had {got:.1f} bytes of data, a real client's {expected}")
     plan.record(measurement)
 
 
@@ -153,7 +153,7 @@ def random_requests(system: System, operation: str, keys: Sequence[bytes]) -> tu
         bodies = [(numbers[leaders[shard(key)]], framed(system.put_message(key, VALUE))) for key in keys]
     else:
         bodies = [(numbers[leaders[shard(key)]], framed(system.get_message(key))) for key in keys]
-    random.Random(SEED).shuffle(bodies)
+    Random(SEED).shuffle(bodies)
     return addresses, itertools.cycle(bodies)
 
 
@@ -200,7 +200,7 @@ class NotFilled(RuntimeError):
 def fill(
     system: System, keys: Sequence[bytes], *, operations: int = FILL_OPERATIONS, value: bytes = VALUE
 ) -> LoadResult:
-    """Writes every key once, in batches. Raises: `NotFilled` where some failed, `RuntimeError` where an answer is wrong."""
+    """Writes every key once, in batches. Raises: `NotFilled` where some failed, `RuntimeError` where a response is wrong."""
     batches = (keys[start : start + operations] for start in range(0, len(keys), operations))
     bodies = ((0, framed(batch_message(system, batch, value))) for batch in batches)
     result = run_unary(
@@ -209,9 +209,9 @@ def fill(
         bodies,
         outstanding=FILL_OUTSTANDING,
         seconds=600.0,
-        keep_answers=ANSWERS_KEPT,
+        keep_responses=RESPONSES_KEPT,
     )
-    problems = _batch_problems(system, result.answers)
+    problems = _batch_problems(system, result.responses)
     if problems:
         raise RuntimeError(f"of the batches that fill the cluster: {problems}")
     if result.failed:
@@ -254,9 +254,9 @@ def batch_message(system: System, keys: Sequence[bytes], value: bytes = VALUE) -
 
 
 def _batches_of_keys(operations: int) -> Iterator[list[bytes]]:
-    dice = random.Random(SEED)
+    random = Random(SEED)
     keys = keys_of(KEYS)
-    return (dice.sample(keys, operations) for _ in range(BATCH_DRAWS // operations))
+    return (random.sample(keys, operations) for _ in range(BATCH_DRAWS // operations))
 
 
 def _stream(system: Raftcache, plan: Plan) -> None:
@@ -272,31 +272,31 @@ def _stream(system: Raftcache, plan: Plan) -> None:
     measurement = Measurement(
         f"stream of batches of {BATCH_OPERATIONS} puts", "loader", system.name, BATCH_OUTSTANDING, plan.run
     )
-    with Checked(system, measurement) as checked:
+    with CheckedLoad(system, measurement) as checked:
         result = run_stream(
             checked.leader,
             PIPELINE,
             itertools.cycle(bodies),
             outstanding=BATCH_OUTSTANDING,
             seconds=plan.seconds,
-            keep_answers=ANSWERS_KEPT,
+            keep_responses=RESPONSES_KEPT,
         )
         take(measurement, result, BATCH_OPERATIONS)
         checked.writes = measurement.operations
-    for answer in result.answers:
-        response = kv_pb2.PipelineResponse.FromString(answer)
+    for message in result.responses:
+        response = kv_pb2.PipelineResponse.FromString(message)
         if response.HasField("error") or any(not each.put.succeeded for each in response.results):
-            measurement.problems.append(f"an answer of the stream is no success: {str(response)[:200]}")
+            measurement.problems.append(f"a response of the stream is no success: {str(response)[:200]}")
             break
     plan.record(measurement)
 
 
-def _batch_problems(system: System, answers: Sequence[bytes]) -> list[str]:
+def _batch_problems(system: System, responses: Sequence[bytes]) -> list[str]:
     """Returns a problem if a put in one of the responses failed. The gRPC status of a batch does not show that."""
     if not isinstance(system, Raftcache):
         return []
-    for answer in answers:
-        for result in kv_pb2.BatchResponse.FromString(answer).results:
+    for response in responses:
+        for result in kv_pb2.BatchResponse.FromString(response).results:
             if not result.put.succeeded:
                 return [f"a put of a batch failed: {str(result)[:200]}"]
     return []
@@ -311,7 +311,7 @@ def transactions(system: System, plan: Plan) -> None:
     """
     pairs = [(b"{%s}a" % key, b"{%s}b" % key) for key in keys_of(KEYS // 10)]
     fill(system, [key for pair in pairs for key in pair])
-    random.Random(SEED).shuffle(pairs)
+    Random(SEED).shuffle(pairs)
     if isinstance(system, Raftcache):
         path, messages = TRANSACTION, [_transaction(pair) for pair in pairs]
     else:
@@ -352,21 +352,21 @@ def unary(
     measurement = Measurement(load, "loader", system.name, outstanding, plan.run)
     if count:
         requests = itertools.islice(requests, count)
-    with Checked(system, measurement) as checked:
+    with CheckedLoad(system, measurement) as checked:
         result = run_unary(
             addresses or [checked.leader],
             path,
             requests,
             outstanding=outstanding,
             seconds=seconds or plan.seconds,
-            keep_answers=ANSWERS_KEPT,
+            keep_responses=RESPONSES_KEPT,
         )
         take(measurement, result, operations)
         checked.writes = result.succeeded * checked.revisions_per(operations) if writes else 0
     if path == BATCH:
-        measurement.problems += _batch_problems(system, result.answers)
-    if path == system.get_path and any(len(answer) <= len(VALUE) for answer in result.answers):
-        measurement.problems.append("an answer to a get has no value")
+        measurement.problems += _batch_problems(system, result.responses)
+    if path == system.get_path and any(len(response) <= len(VALUE) for response in result.responses):
+        measurement.problems.append("a response to a get has no value")
     if load:
         plan.record(measurement)
     return measurement
@@ -383,52 +383,52 @@ def take(measurement: Measurement, result: LoadResult, operations: int = 1) -> N
         measurement.problems.append(f"failed requests by gRPC status: {dict(result.statuses)}")
 
 
-class Checked:
+class CheckedLoad:
     """A context manager around a load. It measures CPU time and memory, and checks that the leader stayed and the
     writes happened.
     """
 
-    def __init__(self, system: System, measurement: Measurement, *, one_key_answer: bool = False) -> None:
+    def __init__(self, system: System, measurement: Measurement, *, checks_value: bool = False) -> None:
         self.leader = ""
         self.writes = 0
         """The number of revisions that the load claims to have made. 0 skips the check."""
-        self.answer_bytes = 0
+        self.response_bytes = 0
         """The size on the wire of a real response to a get of `ONE_KEY`."""
         self._system = system
         self._measurement = measurement
-        self._one_key_answer = one_key_answer
+        self._checks_value = checks_value
         self._revision = 0
         self._metrics: dict[str, float] = {}
-        self._watch = Watch({}, "")
+        self._meter = CpuMeter({}, "")
 
     def revisions_per(self, operations: int) -> int:
         """Returns the revisions that a batch makes: one for each put in raftcache, and one in all in etcd."""
         return operations if isinstance(self._system, Raftcache) else 1
 
-    def __enter__(self) -> "Checked":
+    def __enter__(self) -> "CheckedLoad":
         system = self._system
         self.leader = system.leader()
         _, self._revision, size = system.read(ONE_KEY)
-        self.answer_bytes = 5 + size
+        self.response_bytes = 5 + size
         if isinstance(system, Raftcache):
             self._metrics = system.metrics()
-        self._watch = Watch(system.processes(), system.leader_name())
-        self._watch.begin()
+        self._meter = CpuMeter(system.processes(), system.leader_name())
+        self._meter.begin()
         return self
 
     def __exit__(self, kind: object, error: object, trace: object) -> None:
         if error is not None:
             return
         system, measurement = self._system, self._measurement
-        self._watch.end(measurement, processors=os.cpu_count() or 1)
+        self._meter.end(measurement, processors=os.cpu_count() or 1)
         if isinstance(system, Raftcache):
             self._read_metrics(system)
         if system.leader() != self.leader:
             measurement.problems.append("the leader changed meanwhile")
         value, revision, _ = system.read(ONE_KEY)
-        if self._one_key_answer and value != VALUE:
+        if self._checks_value and value != VALUE:
             measurement.problems.append(f"a real client reads {value!r}")
-        # With several shards there are several revisions; then each answer's gRPC status has to do.
+        # With several shards there are several revisions; then each response's gRPC status has to do.
         if self.writes and (not isinstance(system, Raftcache) or system.shards == 1):
             made = revision - self._revision
             if not self.writes <= made <= self.writes + measurement.errors:

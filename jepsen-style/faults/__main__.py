@@ -12,9 +12,9 @@ from pathlib import Path
 import uvloop
 
 from faults import doctor, matrix
-from faults.campaigns.conduct import conduct
 from faults.campaigns.results import PUBLISHED
 from faults.campaigns.rounds import CAMPAIGNS
+from faults.campaigns.runner import run_campaign
 from faults.nemeses import NEMESES
 from faults.runner import CHAOS, GRPC_SERVERS, NONE
 from faults.system import namespace
@@ -55,7 +55,7 @@ def _campaign(arguments: argparse.Namespace, folder: Path) -> int:
     if campaign.volume and (why := doctor.CAPABILITIES["power-cut"]()):
         print(f"nothing was run, so nothing has passed: {why}")
         return matrix.UNKNOWN
-    results = uvloop.run(conduct(campaign, arguments.count, seed=arguments.seed, folder=folder, bug=arguments.bug))
+    results = uvloop.run(run_campaign(campaign, arguments.count, seed=arguments.seed, folder=folder, bug=arguments.bug))
     print(f"\n{results.table()}\neverything is in {folder}")
     if arguments.publish:
         results.save(PUBLISHED / f"{campaign.name}.jsonl")
@@ -65,11 +65,11 @@ def _campaign(arguments: argparse.Namespace, folder: Path) -> int:
 def _arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m faults", description=__doc__)
     commands = parser.add_subparsers(dest="command", required=True)
-    run = commands.add_parser("run", help="faults on real nodes, and what the clients may conclude")
-    run.add_argument("--minutes", type=float, default=10.0, help="for everything together")
-    run.add_argument("--workload", help=f"one or several, by commas: {', '.join(WORKLOADS)}")
-    run.add_argument("--nemesis", help="one or several, by commas; `doctor` lists them; also chaos and none")
-    run.add_argument("--seed", type=int, help="of the first run; the others count on from it")
+    run = commands.add_parser("run", help="inject faults into real nodes, and check what the clients saw")
+    run.add_argument("--minutes", type=float, default=10.0, help="time budget for all runs together")
+    run.add_argument("--workload", help=f"comma-separated names: {', '.join(WORKLOADS)}")
+    run.add_argument("--nemesis", help="comma-separated names; `doctor` lists them; also chaos and none")
+    run.add_argument("--seed", type=int, help="seed of the first run; each further run adds 1")
     run.add_argument("--nodes", type=int, default=3)
     run.add_argument("--folder", default=str(PACKAGE_ROOT / "runs"), help="where the runs' folders go")
     run.add_argument("--bug", default="", help="a deliberate bug of tests/simulation/zoo.py")
@@ -79,7 +79,7 @@ def _arguments() -> argparse.Namespace:
         choices=["", *GRPC_SERVERS],
         help="the gRPC server of all nodes; by default each seed draws one",
     )
-    look = commands.add_parser("doctor", help="which faults this machine can do")
+    look = commands.add_parser("doctor", help="list the faults that this machine can inject")
     look.add_argument("--nodes", type=int, default=3)
     for campaign in CAMPAIGNS.values():
         each = commands.add_parser(campaign.name, help=campaign.schedule.__doc__)

@@ -12,11 +12,11 @@ import asyncio
 import contextlib
 import itertools
 import json
-import random
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
+from random import Random
 from typing import Any
 
 import grpc
@@ -97,7 +97,7 @@ class Gateway:
 
 
 @dataclass(slots=True)
-class Wanted:
+class Invocation:
     """The request of an operation, as the history records it."""
 
     op: str
@@ -123,20 +123,20 @@ class Outcome:
 class Client:
     """A client that runs one operation at a time, without retries, and records each in the history."""
 
-    def __init__(self, recorder: Recorder, dice: random.Random, gateways: Callable[[], list[Gateway]]) -> None:
+    def __init__(self, recorder: Recorder, random: Random, gateways: Callable[[], list[Gateway]]) -> None:
         self.recorder = recorder
-        self.dice = dice
+        self.random = random
         self.number = recorder.new_client()
         self.memory: dict[str, Any] = {}
         """For the workload: what this client knows from earlier answers."""
         self._gateways = gateways
-        self._home = dice.randrange(1_000)
+        self._home = random.randrange(1_000)
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._redis: dict[str, Redis] = {}
 
     async def attempt(
         self,
-        wanted: Wanted,
+        invocation: Invocation,
         method: str,
         request: Any,
         result_of: Callable[[Any], Json],
@@ -153,30 +153,30 @@ class Client:
         gateway, stub = reached
         start_ns = time.monotonic_ns()
         try:
-            response = await getattr(stub, method)(request, timeout=self.dice.choice(CALL_SECONDS))
+            response = await getattr(stub, method)(request, timeout=self.random.choice(CALL_SECONDS))
         except grpc.aio.AioRpcError as error:
             failure = failure_from_call(gateway.name, error)
             status: Status = "fail" if failure.definite else "info"
-            self._record(wanted, gateway, start_ns, status, reason=failure.reason)
+            self._record(invocation, gateway, start_ns, status, reason=failure.reason)
             return Outcome(status, failure.reason)
         except asyncio.CancelledError:
-            self._record(wanted, gateway, start_ns, "info", reason="CANCELLED")
+            self._record(invocation, gateway, start_ns, "info", reason="CANCELLED")
             raise
         status, result = status_of(response), result_of(response)
         if isinstance(response, kv_pb2.DeleteResponse) and not response.deleted:
             # It changed nothing, has no revision of its own, and says what a read says: there was nothing.
-            wanted = replace(wanted, op="read", extra=wanted.extra | {"asked": "delete"})
-        self._record(wanted, gateway, start_ns, status, result=result, header=header_of(response))
+            invocation = replace(invocation, op="read", extra=invocation.extra | {"asked": "delete"})
+        self._record(invocation, gateway, start_ns, status, result=result, header=header_of(response))
         return Outcome(status, "", response, result)
 
-    async def attempt_redis(self, wanted: Wanted, commands: Callable[[Redis], Awaitable[Json]]) -> Outcome:
+    async def attempt_redis(self, invocation: Invocation, commands: Callable[[Redis], Awaitable[Json]]) -> Outcome:
         """Runs `commands` once through redis-py, and records them as one operation."""
         reached = await self._reach()
         if reached is None:
             return Outcome(None, "nobody was reached")
         gateway = reached[0]
         if gateway.name not in self._redis:
-            url, protocol = f"redis://{gateway.redis_address}", self.dice.choice((2, 3))
+            url, protocol = f"redis://{gateway.redis_address}", self.random.choice((2, 3))
             self._redis[gateway.name] = Redis.from_url(
                 url, protocol=protocol, retry=Retry(NoBackoff(), 0), socket_timeout=REDIS_SECONDS
             )
@@ -188,12 +188,14 @@ class Client:
             aborted = isinstance(error, WatchError) and "changed" in str(error)
             status: Status = "fail" if aborted or isinstance(error, (TryAgainError, OutOfMemoryError)) else "info"
             reason = "UNCERTAIN" if "UNCERTAIN" in str(error) else type(error).__name__
-            self._record(wanted, gateway, start_ns, status, reason=reason)
+            self._record(invocation, gateway, start_ns, status, reason=reason)
             return Outcome(status, reason)
-        self._record(wanted, gateway, start_ns, "ok", result=result)
+        self._record(invocation, gateway, start_ns, "ok", result=result)
         return Outcome("ok", "", result, result)
 
-    async def listen(self, wanted: Wanted, method: str, request: Any, result_of: Callable[[Any], Json]) -> Outcome:
+    async def listen(
+        self, invocation: Invocation, method: str, request: Any, result_of: Callable[[Any], Json]
+    ) -> Outcome:
         """Reads a read-only stream until it ends or times out, and records it as one operation whose result lists the
         responses.
         """
@@ -203,16 +205,16 @@ class Client:
         gateway, stub = reached
         start_ns, results = time.monotonic_ns(), []
         with contextlib.suppress(grpc.aio.AioRpcError):
-            async for response in getattr(stub, method)([request], timeout=self.dice.choice(CALL_SECONDS)):
+            async for response in getattr(stub, method)([request], timeout=self.random.choice(CALL_SECONDS)):
                 if (result := result_of(response)) is not None:
                     results.append(result)  # noqa: PERF401 - what came before the error counts
         status: Status = "ok" if results else "fail"
-        self._record(wanted, gateway, start_ns, status, result=results)
+        self._record(invocation, gateway, start_ns, status, result=results)
         return Outcome(status, "", results or None, results)
 
     def _record(
         self,
-        wanted: Wanted,
+        invocation: Invocation,
         gateway: Gateway,
         start_ns: int,
         status: Status,
@@ -222,12 +224,12 @@ class Client:
         header: types_pb2.ResponseHeader | None = None,
     ) -> None:
         end_ns = time.monotonic_ns()
-        extra = dict(wanted.extra)
+        extra = dict(invocation.extra)
         if reason:
             extra["reason"] = reason
         if header is not None:
             extra["shard"] = header.shard
-        if wanted.op == "stale_read" and gateway.incarnation is not None:
+        if invocation.op == "stale_read" and gateway.incarnation is not None:
             # If the node restarted meanwhile, it is unknown which process responded. A node that has heard no leader
             # since its start forwards the read, and the response then has no age.
             passed_on = header is not None and bool(header.leader_address) and not header.age_ms
@@ -235,9 +237,9 @@ class Client:
                 extra["incarnation"] = gateway.incarnation
         op = Op(
             client=self.number,
-            key=wanted.key,
-            op=wanted.op,
-            argument=wanted.argument,
+            key=invocation.key,
+            op=invocation.op,
+            argument=invocation.argument,
             result=result,
             start_ns=start_ns,
             end_ns=end_ns,
@@ -257,7 +259,7 @@ class Client:
         if reached is None:
             return None
         try:
-            return await getattr(reached[1], method)(request, timeout=self.dice.choice(CALL_SECONDS))
+            return await getattr(reached[1], method)(request, timeout=self.random.choice(CALL_SECONDS))
         except grpc.aio.AioRpcError:
             return None
 
@@ -283,7 +285,7 @@ class Client:
             await asyncio.sleep(CONNECT_SECONDS)
             return None
         home = gateways[self._home % len(gateways)]
-        gateway = home if self.dice.random() < HOME_SHARE else self.dice.choice(gateways)
+        gateway = home if self.random.random() < HOME_SHARE else self.random.choice(gateways)
         channel = self._channels.get(gateway.address)
         if channel is None:
             channel = self._channels[gateway.address] = grpc.aio.insecure_channel(gateway.address, OPTIONS)
@@ -307,32 +309,32 @@ class Client:
     # --- The operations that several workloads share ------------------------------------------------------------------
 
     async def read(self, key: str) -> Outcome:
-        return await self.attempt(Wanted("read", key), "Get", kv_pb2.GetRequest(key=key.encode()), value_of_get)
+        return await self.attempt(Invocation("read", key), "Get", kv_pb2.GetRequest(key=key.encode()), value_of_get)
 
     async def stale_read(self, key: str) -> Outcome:
         request = kv_pb2.GetRequest(key=key.encode(), consistency=STALE)
-        return await self.attempt(Wanted("stale_read", key), "Get", request, value_of_get)
+        return await self.attempt(Invocation("stale_read", key), "Get", request, value_of_get)
 
     async def write(self, key: str, value: Json, stamp: "Stamp | None" = None) -> Outcome:
         """Puts a value, or deletes the key if the value is None."""
-        wanted = Wanted("write", key, value, dict(facts_of(stamp)))
+        invocation = Invocation("write", key, value, dict(facts_of(stamp)))
         if value is None:
             delete = kv_pb2.DeleteRequest(key=key.encode(), stamp=message_of(stamp))
-            return await self.attempt(wanted, "Delete", delete, lambda response: None)
+            return await self.attempt(invocation, "Delete", delete, lambda response: None)
         put = kv_pb2.PutRequest(key=key.encode(), value=encode(value), stamp=message_of(stamp))
-        return await self.attempt(wanted, "Put", put, lambda response: None)
+        return await self.attempt(invocation, "Put", put, lambda response: None)
 
     async def cas(self, key: str, expected: Json, new: Json, stamp: "Stamp | None" = None) -> Outcome:
         request = kv_pb2.CompareAndSwapRequest(key=key.encode(), value=encode(new), stamp=message_of(stamp))
         if expected is not None:
             request.expected = encode(expected)
-        wanted = Wanted("cas", key, [expected, new], dict(facts_of(stamp)))
-        return await self.attempt(wanted, "CompareAndSwap", request, result_of_cas)
+        invocation = Invocation("cas", key, [expected, new], dict(facts_of(stamp)))
+        return await self.attempt(invocation, "CompareAndSwap", request, result_of_cas)
 
     async def increment(self, key: str, delta: int, stamp: "Stamp | None" = None) -> Outcome:
         request = kv_pb2.IncrementRequest(key=key.encode(), delta=delta, stamp=message_of(stamp))
-        wanted = Wanted("increment", key, delta, dict(facts_of(stamp)))
-        return await self.attempt(wanted, "Increment", request, lambda response: int(response.value))
+        invocation = Invocation("increment", key, delta, dict(facts_of(stamp)))
+        return await self.attempt(invocation, "Increment", request, lambda response: int(response.value))
 
 
 # --- Values and stamps ------------------------------------------------------------------------------------------------

@@ -14,8 +14,8 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from faults.scene import NemesisContext
-from faults.system.damage import CHECKPOINT, CUT, FLIP, HARD_STATE, LIVE, PARTS, SMALL, Place, contents, damage
+from faults.context import NemesisContext
+from faults.system.damage import CHECKPOINT, CUT, FLIP, HARD_STATE, LIVE, PARTS, SMALL, DamageSite, contents, damage
 from faults.system.processes import Node
 
 SCRUBBING = {"storage.scrub_bytes_per_second": "64MiB", "log.level": "debug"}
@@ -23,7 +23,7 @@ SCRUBBING = {"storage.scrub_bytes_per_second": "64MiB", "log.level": "debug"}
 passes.
 """
 REPAIR_SECONDS = 60.0
-LOOK_SECONDS = 0.2
+POLL_SECONDS = 0.2
 AGING_SECONDS = 0.6
 """How long clients write, so that a copy of the files or an isolated node falls behind."""
 ELECTION_SECONDS = 2.0
@@ -42,65 +42,67 @@ class Incident:
     The methods that cause damage may leave nodes down. `repaired` restarts them.
     """
 
-    def __init__(self, scene: NemesisContext, victim: Node) -> None:
+    def __init__(self, context: NemesisContext, victim: Node) -> None:
         self.victim = victim
-        self.places: list[Place] = []
+        self.places: list[DamageSite] = []
         self.deaths: list[int] = []
         """The exit statuses of the victim's processes that ended by themselves."""
-        self._scene = scene
+        self._context = context
         self._since = victim.log.stat().st_size
         self._began = time.monotonic()
-        self._struck_life = 0
+        self._damaged_incarnation = 0
         """The victim's start count when it was damaged, or 0 if it was not running."""
-        scene.damaged.add(victim.name)
+        context.damaged.add(victim.name)
 
     # --- Striking -----------------------------------------------------------------------------------------------------
 
     async def end_process(self) -> None:
         """Ends the victim's process by SIGTERM or SIGKILL, chosen at random."""
-        if self._scene.dice.random() < 0.5:
+        if self._context.random.random() < 0.5:
             await self.victim.stop()
-        self._scene.counts["kills"] += self.victim.kill()
+        self._context.counts["kills"] += self.victim.kill()
 
     async def old_files(self) -> dict[Path, bytes]:
         """Copies the victim's files, waits until clients have written more, and returns the copies by path."""
-        with self._standing_still():
+        with self._victim_paused():
             old = contents(self.victim.data)
         await asyncio.sleep(AGING_SECONDS)
         return old
 
-    def strike(self, ways: Sequence[str], parts: Sequence[str] = PARTS, old: dict[Path, bytes] | None = None) -> None:
+    def inject(self, ways: Sequence[str], parts: Sequence[str] = PARTS, old: dict[Path, bytes] | None = None) -> None:
         """Damages one place in the victim's files for each of `ways`, whether the node runs or not."""
-        if self._scene.dice.random() < 0.5:
+        if self._context.random.random() < 0.5:
             # A replica without a checkpoint gets a snapshot, which would stand in for every other repair.
             parts = [part for part in parts if part != CHECKPOINT]
         if old and self.victim.running:
             # Not survived: valid old pages under a running LMDB (docs/operating/faults.md).
             old = {file: content for file, content in old.items() if file.suffix != ".mdb"}
-        with self._standing_still():
+        with self._victim_paused():
             spared = [place.file for place in self.places]
-            places = damage(self.victim.data, self._scene.dice, ways, parts=parts, old=old, spared=spared)
+            places = damage(self.victim.data, self._context.random, ways, parts=parts, old=old, spared=spared)
         self.places += places
-        self._struck_life = self.victim.starts if self.victim.running else 0
-        self._scene.counts["damaged places"] += len(places)
+        self._damaged_incarnation = self.victim.starts if self.victim.running else 0
+        self._context.counts["damaged places"] += len(places)
 
-    async def strike_last_witness(self, ways: Sequence[str]) -> None:
+    async def damage_last_witness(self, ways: Sequence[str]) -> None:
         """Kills the leader, and damages the victim while it is the only other node with the newest writes.
 
         If the victim hides its damage, the others elect a leader without these writes. NATS lost acknowledged writes to
         one flipped bit in this way.
         """
-        scene, victim = self._scene, self.victim
-        leader, *others = scene.dice.sample([node for node in scene.nodes if node is not victim], len(scene.nodes) - 1)
-        await scene.cluster.lead_from(leader)
-        scene.network.separate([node.name for node in others], [leader.name, victim.name])
+        context, victim = self._context, self.victim
+        leader, *others = context.random.sample(
+            [node for node in context.nodes if node is not victim], len(context.nodes) - 1
+        )
+        await context.cluster.transfer_leaderships(leader)
+        context.network.separate([node.name for node in others], [leader.name, victim.name])
         await asyncio.sleep(AGING_SECONDS)
-        scene.counts["kills"] += leader.kill()
+        context.counts["kills"] += leader.kill()
         await victim.stop()
-        self.strike(ways)
-        for link in scene.network.between():
+        self.inject(ways)
+        for link in context.network.between():
             link.reset()  # Or the proxies would deliver what they have held back.
-        await scene.network.heal()
+        await context.network.heal()
         await victim.start(wait=False)
         await victim.wait_ready(may_die=True)
         await asyncio.sleep(ELECTION_SECONDS)
@@ -108,13 +110,13 @@ class Incident:
     async def lose_votes(self) -> None:
         """Flips a bit in each copy of the hard state."""
         await self.end_process()
-        self.strike([FLIP], [HARD_STATE])
-        self.strike([FLIP], [HARD_STATE])
+        self.inject([FLIP], [HARD_STATE])
+        self.inject([FLIP], [HARD_STATE])
 
     async def restore_directory(self) -> None:
         """Replaces the whole data directory by an old copy."""
         copy = self.victim.directory / "copy"
-        with self._standing_still():
+        with self._victim_paused():
             shutil.copytree(self.victim.data, copy)
         await asyncio.sleep(AGING_SECONDS)
         await self.lose_directory()
@@ -124,11 +126,11 @@ class Incident:
         """Deletes the whole data directory."""
         await self.end_process()
         self.victim.wipe()
-        self._scene.counts["lost disks"] += 1
+        self._context.counts["lost disks"] += 1
         self._began = time.monotonic()
 
     @contextlib.contextmanager
-    def _standing_still(self) -> Iterator[None]:
+    def _victim_paused(self) -> Iterator[None]:
         self.victim.pause()
         try:
             yield
@@ -150,11 +152,11 @@ class Incident:
                 missing = "the scrub does not finish"
             elif left := [str(each) for each in self.places if each.part not in (LIVE, SMALL) and each.remains()]:
                 missing = f"not repaired: {', '.join(left)}"
-            elif not (missing := await self._scene.cluster.ailment()):
+            elif not (missing := await self._context.cluster.health_problem()):
                 return time.monotonic() - self._began
             if time.monotonic() - self._began > REPAIR_SECONDS:
                 raise TimeoutError(f"{REPAIR_SECONDS:.0f} s after the damage to {self.victim.name}: {missing}")
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def _unread(self) -> bool:
         """Returns whether the victim may not have read the damaged places yet.
@@ -162,12 +164,12 @@ class Incident:
         A start verifies all that it uses. A process that keeps running needs a whole pass of the scrub, after the one
         in progress.
         """
-        if self._struck_life != self.victim.starts or all(map(self.reported, self.places)):
+        if self._damaged_incarnation != self.victim.starts or all(map(self.reported, self.places)):
             return False
         return len(self.victim.events("scrub_finished", since=self._since)) < 2
 
     async def _supervise(self) -> None:
-        for node in self._scene.nodes:
+        for node in self._context.nodes:
             status = node.exit_status
             if status is not None and status not in (0, -signal.SIGKILL):
                 self.deaths.append(status)
@@ -176,7 +178,7 @@ class Incident:
             if status is not None:
                 await node.start(wait=False)
 
-    def reported(self, place: Place) -> bool:
+    def reported(self, place: DamageSite) -> bool:
         """Whether the victim has named the file as damaged, or has died or started over because of it."""
         events = self.victim.events(*REPORTS, since=self._since)
         if place.file.suffix == ".wal" and any(event["event"] == "data_quarantined" for event in events):

@@ -4,7 +4,6 @@ With one workload and one nemesis this is that run, again and again, with a new 
 """
 
 import json
-import random
 import shutil
 import sys
 import time
@@ -12,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 
 from faults import doctor
 from faults.nemeses import NEMESES
@@ -49,7 +49,7 @@ class Request:
 
 def run_matrix(request: Request) -> int:
     """Runs until the minutes are over, one run at least. Returns the exit status."""
-    started, give_up = time.monotonic(), time.monotonic() + request.minutes * 60
+    started, deadline = time.monotonic(), time.monotonic() + request.minutes * 60
     lacking = doctor.missing()
     skipped = doctor.skipped(request.nodes, lacking)
     nemeses = [name for name in request.nemeses or [NONE, *NEMESES, CHAOS] if name not in skipped]
@@ -60,18 +60,18 @@ def run_matrix(request: Request) -> int:
         print("nothing was run, so nothing has passed")
         return UNKNOWN
     seconds = min(max(request.minutes * 60 / len(nemeses) - OVERHEAD_SECONDS, FAULT_SECONDS[0]), FAULT_SECONDS[1])
-    dice = random.Random(f"{request.seed}/matrix")
+    random = Random(f"{request.seed}/matrix")
     workloads = request.workloads or [*WORKLOADS]
     queue: list[str] = []
     request.folder.mkdir(parents=True, exist_ok=True)
     show = _display()
     tally = Tally()
     number = 0
-    while not number or time.monotonic() + seconds / 2 < give_up:
+    while not number or time.monotonic() + seconds / 2 < deadline:
         if not queue:
-            queue = dice.sample(nemeses, len(nemeses))
+            queue = random.sample(nemeses, len(nemeses))
         if number % len(workloads) == 0:
-            dice.shuffle(workloads)
+            random.shuffle(workloads)
         workload, nemesis = workloads[number % len(workloads)], queue.pop()
         folder = request.folder / f"{number + 1:03}-{workload}-{nemesis}"
         plan = Plan(

@@ -10,29 +10,29 @@ Rules of this file:
 """
 
 import asyncio
-import random
 import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import uvloop
 
 from faults.checkers import Verdict, combine
 from faults.clients import Client, Gateway, Recorder
+from faults.context import NemesisContext
 from faults.history import Json, Op, write_history
 from faults.incident import MAPPED_FILE_DEATHS
 from faults.nemeses import NEMESES, Nemesis
 from faults.report import write_report
 from faults.report.facts import NemesisEvent, RunFacts, write_facts
-from faults.scene import NemesisContext
 from faults.system.cluster import REPLICAS, Cluster, ClusterUnavailable
 from faults.system.disks import DiskFailed
 from faults.system.network import REDIS_CLIENTS
-from faults.system.processes import OrderFailed
+from faults.system.processes import CommandFailed
 from faults.workloads import WORKLOADS
 from faults.workloads.workload import Workload
 from raftcache.v1 import kv_pb2
@@ -53,13 +53,13 @@ run.
 """
 REST_SECONDS = (0.3, 2.0)
 """The range of the pause between healing one fault and injecting the next."""
-LEVEL_SECONDS = 30.0
+CATCH_UP_SECONDS = 30.0
 HISTORY, FACTS = "history.jsonl", "run.json"
 KILLED = -9
 FATAL = 70
 
 Progress = Callable[[str], None]
-HARNESS_ERRORS = (TimeoutError, RuntimeError, OrderFailed, DiskFailed, ClusterUnavailable)
+HARNESS_ERRORS = (TimeoutError, RuntimeError, CommandFailed, DiskFailed, ClusterUnavailable)
 """The exceptions of a nemesis that are reported as a problem of the run, and do not end the program."""
 
 
@@ -92,20 +92,20 @@ class Plan:
 
 def settings_of(seed: int) -> dict[str, object]:
     """Returns node settings drawn from the seed, so that runs cover small logs, sync threads, fast ticks and so on."""
-    dice = random.Random(f"{seed}/settings")
+    random = Random(f"{seed}/settings")
     return {
-        "raft.tick_ms": dice.choice(["50ms", "100ms"]),
+        "raft.tick_ms": random.choice(["50ms", "100ms"]),
         "storage.segment_bytes": "8MiB",
-        "storage.log_bytes_per_checkpoint": dice.choice(["64KiB", "64KiB", "256KiB", "64MiB"]),
-        "storage.trailing_log_bytes": dice.choice(["0", "64KiB", "16MiB"]),
-        "storage.sync_inline_below_us": dice.choice(["0us", "1000us"]),
-        "storage.memtable_bytes": dice.choice(["64KiB", "32MiB"]),
+        "storage.log_bytes_per_checkpoint": random.choice(["64KiB", "64KiB", "256KiB", "64MiB"]),
+        "storage.trailing_log_bytes": random.choice(["0", "64KiB", "16MiB"]),
+        "storage.sync_inline_below_us": random.choice(["0us", "1000us"]),
+        "storage.memtable_bytes": random.choice(["64KiB", "32MiB"]),
         "storage.disk_free_bytes_min": "16MiB",
-        "raft.entry_commands_max": dice.choice([1, 64, 4096]),
-        "raft.batches_in_flight_max": dice.choice([1, 2, 8]),
-        "raft.append_bytes_max": dice.choice(["4KiB", "1MiB"]),
-        "grpc.server": dice.choice(GRPC_SERVERS),
-        "redis.deadline_ms": dice.choice(["1500ms", "4s"]),
+        "raft.entry_commands_max": random.choice([1, 64, 4096]),
+        "raft.batches_in_flight_max": random.choice([1, 2, 8]),
+        "raft.append_bytes_max": random.choice(["4KiB", "1MiB"]),
+        "grpc.server": random.choice(GRPC_SERVERS),
+        "redis.deadline_ms": random.choice(["1500ms", "4s"]),
     }
 
 
@@ -118,9 +118,9 @@ class Run:
         self.events: list[NemesisEvent] = []
         self.now: dict[str, str] = {}
         """The faults in force, by group: what the progress display shows."""
-        self.workload: Workload = WORKLOADS[plan.workload](random.Random(f"{plan.seed}/workload"))
-        self.shards = random.Random(f"{plan.seed}/shards").choice([1, 2, 3])
-        self.read_leases = random.Random(f"{plan.seed}/leases").choice(["on", "off"])
+        self.workload: Workload = WORKLOADS[plan.workload](Random(f"{plan.seed}/workload"))
+        self.shards = Random(f"{plan.seed}/shards").choice([1, 2, 3])
+        self.read_leases = Random(f"{plan.seed}/leases").choice(["on", "off"])
         self.settings = settings_of(plan.seed)
         if plan.nemesis in NEMESES:
             self.settings |= NEMESES[plan.nemesis].settings
@@ -129,7 +129,7 @@ class Run:
         self._progress = progress
         self._clients: list[Client] = []
         self._running = True
-        self._scene: NemesisContext
+        self._context: NemesisContext
         self._started_at = time.strftime("%Y-%m-%d %H:%M:%S")
         self._verdicts: list[Verdict] = []
 
@@ -140,7 +140,7 @@ class Run:
         async with asyncio.TaskGroup() as tasks:
             cluster = Cluster(
                 plan.folder,
-                random.Random(f"{plan.seed}/network"),
+                Random(f"{plan.seed}/network"),
                 tasks,
                 nodes=plan.nodes,
                 shards=self.shards,
@@ -148,10 +148,10 @@ class Run:
                 volume=self._volume(),
                 bug=plan.bug,
             )
-            self._scene = NemesisContext(cluster, random.Random(f"{plan.seed}/nemesis"))
+            self._context = NemesisContext(cluster, Random(f"{plan.seed}/nemesis"))
             try:
                 if await self._started(cluster):
-                    await self._disturb()
+                    await self._run_load_and_faults()
                     await self._settle()
             finally:
                 for client in self._clients:
@@ -168,7 +168,7 @@ class Run:
             await cluster.set("read-leases", self.read_leases)
             # Nemeses that must run alone place replicas and leaders themselves.
             if nemesis is None or nemesis.chaos:
-                await cluster.hurry_planner()
+                await cluster.speed_up_balancer()
         except HARNESS_ERRORS as error:
             self._verdicts.append(Verdict("unknown", "cluster", f"it could not be started: {error}"))
             return False
@@ -182,13 +182,13 @@ class Run:
     # --- While it lasts -----------------------------------------------------------------------------------------------
 
     def _client(self, name: str) -> Client:
-        client = Client(self.recorder, random.Random(f"{self.plan.seed}/client/{name}"), self._gateways)
+        client = Client(self.recorder, Random(f"{self.plan.seed}/client/{name}"), self._gateways)
         self._clients.append(client)
         return client
 
     def _gateways(self) -> list[Gateway]:
         """The nodes that clients may ask: those that listen, whatever else is wrong with them."""
-        network, own = self._scene.network, self._scene.cluster.everything_everywhere
+        network, own = self._context.network, self._context.cluster.fully_replicated
         return [
             Gateway(
                 node.name,
@@ -196,11 +196,11 @@ class Run:
                 node.starts if own else None,
                 network.client_address(node.name, REDIS_CLIENTS),
             )
-            for node in self._scene.nodes
+            for node in self._context.nodes
             if node.listening or node.paused
         ]
 
-    async def _disturb(self) -> None:
+    async def _run_load_and_faults(self) -> None:
         """Runs the clients and the nemeses for the plan's duration."""
         plan, loop = self.plan, asyncio.get_running_loop()
         await self.workload.prepare(self._client("prepare"))
@@ -209,10 +209,10 @@ class Run:
             display = tasks.create_task(self._display(until), name="display")
             for number in range(CLIENTS):
                 tasks.create_task(self._work(self._client(str(number))), name=f"client {number}")
-            tasks.create_task(self._weigh_down(self._client("ballast")), name="ballast")
+            tasks.create_task(self._write_ballast(self._client("ballast")), name="ballast")
             async with asyncio.TaskGroup() as nemeses:
                 for choices in self._choices():
-                    nemeses.create_task(self._torment(choices, until), name="nemesis")
+                    nemeses.create_task(self._inject_faults(choices, until), name="nemesis")
                 await asyncio.sleep(plan.seconds)
             self._running = False
             display.cancel()
@@ -230,37 +230,37 @@ class Run:
                 groups.setdefault(each.group, []).append(each)
         return [*groups.values()]
 
-    async def _torment(self, choices: list[Nemesis], until: float) -> None:
-        scene, loop = self._scene, asyncio.get_running_loop()
+    async def _inject_faults(self, choices: list[Nemesis], until: float) -> None:
+        context, loop = self._context, asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(scene.between(*REST_SECONDS))
+            await asyncio.sleep(context.between(*REST_SECONDS))
             if loop.time() >= until:
                 return
-            nemesis = scene.dice.choice(choices)
-            hold = scene.between(*nemesis.hold)
+            nemesis = context.random.choice(choices)
+            hold = context.between(*nemesis.hold)
             self.now[nemesis.group] = f"{nemesis.name} ..."
             start_ns, detail = time.monotonic_ns(), ""
             try:
-                async with nemesis.strike(scene) as detail:
+                async with nemesis.inject(context) as detail:
                     self.now[nemesis.group] = f"{nemesis.name}: {detail}"
                     await asyncio.sleep(hold)
             except HARNESS_ERRORS as error:
-                scene.problems.append(f"{nemesis.name} ({detail}): {error}")
+                context.problems.append(f"{nemesis.name} ({detail}): {error}")
                 return
             finally:
                 self.now.pop(nemesis.group, None)
                 self.events.append(NemesisEvent(start_ns, time.monotonic_ns(), nemesis.name, detail))
-            scene.counts["faults"] += 1
+            context.counts["faults"] += 1
 
     async def _work(self, client: Client) -> None:
         while self._running:
             await self.workload.step(client)
-            await asyncio.sleep(client.dice.random() * THINK_SECONDS_MAX)
+            await asyncio.sleep(client.random.random() * THINK_SECONDS_MAX)
 
-    async def _weigh_down(self, client: Client) -> None:
+    async def _write_ballast(self, client: Client) -> None:
         while self._running:
-            key = b"ballast%d" % client.dice.randrange(64)
-            await client.call("Put", kv_pb2.PutRequest(key=key, value=client.dice.randbytes(BALLAST_BYTES)))
+            key = b"ballast%d" % client.random.randrange(64)
+            await client.call("Put", kv_pb2.PutRequest(key=key, value=client.random.randbytes(BALLAST_BYTES)))
             await asyncio.sleep(BALLAST_SECONDS)
 
     async def _display(self, until: float) -> None:
@@ -278,37 +278,37 @@ class Run:
 
     async def _settle(self) -> None:
         """Heals, waits, reads everything, and compares the replicas."""
-        scene = self._scene
+        context = self._context
         self._progress(f"{self.plan.workload} x {self.plan.nemesis}  healing, and reading everything")
-        await scene.network.heal()
-        for node in scene.nodes:
+        await context.network.heal()
+        for node in context.nodes:
             if not node.running and node.exit_status not in (KILLED, FATAL):
-                scene.problems.append(f"{node.name} ended by itself with {node.exit_status}: {node.tail(5)}")
+                context.problems.append(f"{node.name} ended by itself with {node.exit_status}: {node.tail(5)}")
         try:
-            await scene.cluster.start_all()
-            await scene.cluster.wait_serving()
+            await context.cluster.start_all()
+            await context.cluster.wait_serving()
             await self.workload.finish(self._client("final"))
         except HARNESS_ERRORS as error:
-            scene.problems.append(f"the cluster did not come back: {error}")
+            context.problems.append(f"the cluster did not come back: {error}")
             return
-        self._verdicts.append(await compare_replicas(scene.cluster))
+        self._verdicts.append(await compare_replicas(context.cluster))
 
     def _judge(self) -> RunFacts:
-        plan, scene = self.plan, self._scene
-        everybody = (*scene.nodes, *scene.cluster.left)
-        lost = scene.damaged | {node.name for node in everybody if node.events("state_lost")}
-        history = sorted(without_lives(self.recorder.ops, lost), key=lambda op: op.start_ns)
+        plan, context = self.plan, self._context
+        everybody = (*context.nodes, *context.cluster.left)
+        lost = context.damaged | {node.name for node in everybody if node.events("state_lost")}
+        history = sorted(without_incarnations(self.recorder.ops, lost), key=lambda op: op.start_ns)
         write_history(plan.folder / HISTORY, history)
         self._progress(f"{plan.workload} x {plan.nemesis}  judging {len(history):,} operations")
-        self._look_at_logs()
+        self._check_logs()
         verdicts = self._verdicts
-        for problem in scene.problems:
+        for problem in context.problems:
             verdicts.append(Verdict("violation", "cluster", problem))
         verdicts.extend(self.workload.check(history))
         counts = {
             "operations": len(history),
             **{status: self.recorder.statuses[status] for status in ("ok", "fail", "info")},
-            **dict(sorted(scene.counts.items())),
+            **dict(sorted(context.counts.items())),
         }
         logs = [node.log for node in everybody]
         facts = RunFacts(
@@ -344,13 +344,13 @@ class Run:
             "errors": dict(self.recorder.reasons.most_common()),
         }
 
-    def _look_at_logs(self) -> None:
+    def _check_logs(self) -> None:
         """Records a problem for each log event or exit status that the injected faults do not explain."""
-        scene = self._scene
+        context = self._context
         disk_faults = bool(self._volume())
-        for node in (*scene.nodes, *scene.cluster.left):
+        for node in (*context.nodes, *context.cluster.left):
             # What is damaged stops a replica, or ends the process.
-            damaged = node.name in scene.damaged
+            damaged = node.name in context.damaged
             said: Counter[str] = Counter()
             for event in node.events("replica_stopped", "replies_lost", "unknown_event", "node_fatal"):
                 if damaged and event["event"] in ("replica_stopped", "node_fatal"):
@@ -360,11 +360,11 @@ class Run:
                     details = {name: event[name] for name in event if name not in ("ts", "level", "node_id", "node")}
                     said[", ".join(f"{name} {value}" for name, value in details.items())] += 1
             for words, times in said.items():
-                scene.problems.append(f"{node.name} says: {words}" + (f" ({times} times)" if times > 1 else ""))
+                context.problems.append(f"{node.name} logged: {words}" + (f" ({times} times)" if times > 1 else ""))
             for status in node.exits:
                 of_damage = damaged and (status > 0 or status in MAPPED_FILE_DEATHS)
                 if status not in (KILLED, 0) and not (disk_faults and status == FATAL) and not of_damage:
-                    scene.problems.append(f"a process of {node.name} ended with {status}")
+                    context.problems.append(f"a process of {node.name} ended with {status}")
 
 
 async def compare_replicas(cluster: Cluster) -> Verdict:
@@ -373,12 +373,12 @@ async def compare_replicas(cluster: Cluster) -> Verdict:
     The verdict is unknown if they do not respond or catch up in time.
     """
     loop = asyncio.get_running_loop()
-    give_up = loop.time() + LEVEL_SECONDS
+    deadline = loop.time() + CATCH_UP_SECONDS
     said = "nobody was asked"
-    while loop.time() < give_up:
+    while loop.time() < deadline:
         try:
             states = await cluster.states()
-        except OrderFailed as error:
+        except CommandFailed as error:
             said = str(error)
         else:
             at: dict[tuple[int, int], dict[str, Any]] = {}
@@ -394,14 +394,14 @@ async def compare_replicas(cluster: Cluster) -> Verdict:
                     "ok", "replicas", f"all {len(states)} replicas are equal", facts={"replicas": len(states)}
                 )
         await asyncio.sleep(0.2)
-    return Verdict("unknown", "replicas", f"they were not level in {LEVEL_SECONDS:.0f} s: {said}")
+    return Verdict("unknown", "replicas", f"they did not catch up in {CATCH_UP_SECONDS:.0f} s: {said}")
 
 
 def _state(replica: dict[str, Any]) -> str:
     return f"{replica['records']} records, hash {replica['hash']}"
 
 
-def without_lives(history: Iterable[Op], nodes: Collection[str]) -> list[Op]:
+def without_incarnations(history: Iterable[Op], nodes: Collection[str]) -> list[Op]:
     """Returns the history without `extra.incarnation` on the operations of these nodes, so that their stale reads may
     go back.
 

@@ -1,20 +1,20 @@
 """Whether campaigns hit what they say, count what they see, and fail when they should."""
 
 import asyncio
-import random
 import subprocess
 from collections import Counter
 from functools import partial
 from pathlib import Path
+from random import Random
 
 import lmdb
 import pytest
 
 from faults import doctor
 from faults.campaigns import rounds
-from faults.campaigns.conduct import Campaign, Play, Stage, conduct
 from faults.campaigns.ledger import Ledger
 from faults.campaigns.results import LOST, WRONG_ABSENCE, WRONG_VALUE, Results, Round, Trial
+from faults.campaigns.runner import Campaign, LoadedCluster, RoundScript, run_campaign
 from faults.system.damage import FLIP, HARD_STATE, LIVE, PARTS, WAYS, contents, damage, lmdb_spans
 
 SPARE = "log/03.wal"
@@ -22,11 +22,11 @@ SPARE = "log/03.wal"
 
 def directory(data: Path, seed: int) -> dict[Path, bytes]:
     """Files with the names and the shapes of a node's."""
-    dice = random.Random(seed)
+    random = Random(seed)
     sizes = {"log/01.wal": 9000, "log/02.wal": 20000, SPARE: 64, "log/hard_state.a": 99, "log/hard_state.b": 99}
     for name, size in (sizes | {"identity.json": 99, "replicas/1/checkpoints/7-1/header.json": 99}).items():
         (data / name).parent.mkdir(parents=True, exist_ok=True)
-        (data / name).write_bytes(dice.randbytes(size) + bytes(9000))
+        (data / name).write_bytes(random.randbytes(size) + bytes(9000))
     with lmdb.open(str(data / "replicas/1/live"), sync=False, lib_version=0) as live, live.begin(write=True) as txn:
         for key in range(40):
             txn.put(b"%d" % key, bytes([seed]) * (300 if key else 9000))
@@ -38,8 +38,8 @@ def test_damage_is_where_it_is_said_to_be(tmp_path: Path) -> None:
     old, sound = directory(tmp_path, 1), directory(tmp_path, 2)
     done = set()
     for seed in range(60):
-        dice = random.Random(seed)
-        places = damage(tmp_path, dice, dice.sample(WAYS, len(WAYS)), old=old)
+        random = Random(seed)
+        places = damage(tmp_path, random, random.sample(WAYS, len(WAYS)), old=old)
         changed = {file for file, content in contents(tmp_path).items() if content != sound[file]}
         assert {place.file for place in places} - {tmp_path / SPARE} == changed
         assert all(place.remains() for place in places if place.part != LIVE)
@@ -85,7 +85,7 @@ def test_ledger_tells_the_wrong_answers_apart(reads: list[bytes | None], expecte
 
 
 def test_table_shows_what_went_wrong(tmp_path: Path) -> None:
-    """Also after the way through a file."""
+    """The table of results shows each failure, also after saving and loading."""
     trial = partial(Trial, FLIP, LIVE, "file")
     good = Round("running", [trial(detected=True, gone=True), trial(detected=False, gone=True)], 2.0)
     bad = Round("running", [trial(detected=True, gone=False)], None, {LOST: 7, WRONG_ABSENCE: 4}, ["lost"])
@@ -95,10 +95,10 @@ def test_table_shows_what_went_wrong(tmp_path: Path) -> None:
     assert "| flipped bit | 5 | 3 | 2 | 2 | 1 | 4 | 7 | 2.0 / inf |" in table
 
 
-async def played(folder: Path, *plays: Play, bug: str = "", volume: str = "") -> Results:
-    """With a client whose patience outlasts a busy machine."""
-    campaign = Campaign("flips", lambda *_: iter(plays), volume, request_seconds=30)
-    return await conduct(campaign, len(plays), seed=1, folder=folder, bug=bug)
+async def played(folder: Path, *scripts: RoundScript, bug: str = "", volume: str = "") -> Results:
+    """Runs the rounds as a campaign, with a request timeout that outlasts a busy machine."""
+    campaign = Campaign("flips", lambda *_: iter(scripts), volume, request_seconds=30)
+    return await run_campaign(campaign, len(scripts), seed=1, folder=folder, bug=bug)
 
 
 @pytest.mark.long
@@ -111,7 +111,7 @@ async def test_no_request_fails_while_a_segment_is_repaired(tmp_path: Path) -> N
 
 @pytest.mark.long
 async def test_flips_find_a_node_that_serves_damaged_records(tmp_path: Path) -> None:
-    """The canary: a flipped bit reaches a client, and is counted."""
+    """With checksums disabled, a flipped bit reaches a client and the campaign counts it."""
     results = await played(tmp_path, *[partial(rounds.running, [FLIP] * 10)] * 20, bug="records_without_checksums")
     assert WRONG_VALUE in results.rounds[-1].counts, results.problems
 
@@ -119,15 +119,15 @@ async def test_flips_find_a_node_that_serves_damaged_records(tmp_path: Path) -> 
 @pytest.mark.long
 @pytest.mark.parametrize("bug", ["", "no_fsync"])
 async def test_power_cuts_find_a_missing_sync(tmp_path: Path, bug: str) -> None:
-    """The canary, and the same cut without the bug."""
+    """A power cut loses writes if the nodes skip fsync, and none if they do not."""
     if why := doctor.CAPABILITIES["power-cut"]():
         pytest.skip(why)
 
-    async def cut(stage: Stage, round_: Round) -> None:
-        for node in stage.scene.nodes:
+    async def cut(loaded: LoadedCluster, round_: Round) -> None:
+        for node in loaded.context.nodes:
             # As the kernel does by and by. Without that the bug leaves no cluster that could be asked.
             await asyncio.to_thread(subprocess.run, ["sync", "--file-system", node.data], check=True)
-        await rounds.power_cut("all nodes", "power-cut-all", stage, round_)
+        await rounds.power_cut("all nodes", "power-cut-all", loaded, round_)
 
     for attempt in range(3):
         results = await played(tmp_path / str(attempt), cut, bug=bug, volume="loop")

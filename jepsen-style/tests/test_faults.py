@@ -10,7 +10,7 @@ from faults.checkers import check_stale_reads
 from faults.history import Op
 from faults.matrix import Tally
 from faults.nemeses import NEMESES
-from faults.runner import GRPC_SERVERS, Plan, Run, settings_of, without_lives
+from faults.runner import GRPC_SERVERS, Plan, Run, settings_of, without_incarnations
 from faults.system import failpoints
 from faults.system.cluster import Cluster
 from faults.workloads import WORKLOADS
@@ -24,13 +24,13 @@ def test_every_failpoint_is_a_method_of_the_node() -> None:
 
 
 def test_every_failpoint_belongs_to_a_nemesis() -> None:
-    """None is in the table for show."""
+    """Every failpoint is armed by some nemesis."""
     used = {*failpoints.ORDINARY_POINTS, *failpoints.SNAPSHOT_POINTS, *failpoints.MEMBERSHIP_POINTS}
     assert {*failpoints.POINTS} == used | {*failpoints.START_POINTS}
 
 
 def test_every_nemesis_says_what_it_is_and_what_it_needs() -> None:
-    """`make jepsen-doctor` shows both."""
+    """Every nemesis has the description and the requirements that `make jepsen-doctor` shows."""
     for nemesis in NEMESES.values():
         assert nemesis.about, nemesis.name
         assert {*nemesis.needs} <= {*doctor.CAPABILITIES}, nemesis.name
@@ -103,15 +103,15 @@ async def test_nobody_claims_to_know_which_replica_answered_once_a_node_was_adde
             known = []
             for _ in range(4):
                 await cluster.add_node()
-                known.append(cluster.everything_everywhere)
+                known.append(cluster.fully_replicated)
             assert [False, False, True, False] == known
             await cluster.forget(cluster.nodes[0])
-            assert not cluster.everything_everywhere
+            assert not cluster.fully_replicated
         finally:
             await cluster.close()
 
 
-def test_a_node_that_lost_a_state_is_not_held_to_one_life() -> None:
+def test_a_node_that_lost_a_state_is_not_held_to_one_incarnation() -> None:
     """It begins anew, or asks another node meanwhile: its stale reads may go back. Those of others may not."""
     history = [
         Op(
@@ -130,5 +130,5 @@ def test_a_node_that_lost_a_state_is_not_held_to_one_life() -> None:
         for node in ("n1", "n2")
         for start, revision in ((10, 7), (20, 6))
     ]
-    assert "violation" == check_stale_reads(without_lives(history, {"n1"})).kind
-    assert "ok" == check_stale_reads(without_lives(history, {"n1", "n2"})).kind
+    assert "violation" == check_stale_reads(without_incarnations(history, {"n1"})).kind
+    assert "ok" == check_stale_reads(without_incarnations(history, {"n1", "n2"})).kind

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from faults.context import NemesisContext
 from faults.nemeses import NEMESES, partitions
-from faults.scene import NemesisContext
 from faults.system.cluster import Cluster
 from faults.system.network import CLIENTS
 from faults.system.proxy import Conditions
@@ -20,7 +20,7 @@ OF_LINKS = [name for name, each in NEMESES.items() if each.group == "network" an
 
 
 @asynccontextmanager
-async def scene_of(root: Path, seed: int) -> AsyncIterator[NemesisContext]:
+async def context_of(root: Path, seed: int) -> AsyncIterator[NemesisContext]:
     """Links between nodes that are not started."""
     async with asyncio.TaskGroup() as tasks:
         cluster = Cluster(root, random.Random(seed), tasks, nodes=NODES, shards=1, settings={})
@@ -32,16 +32,18 @@ async def scene_of(root: Path, seed: int) -> AsyncIterator[NemesisContext]:
             await cluster.close()
 
 
-def hears(scene: NemesisContext, one: str, other: str) -> bool:
+def hears(context: NemesisContext, one: str, other: str) -> bool:
     """Whether what the other says reaches the one, on both links between them."""
-    links = scene.network.links
+    links = context.network.links
     return not (links[other, one].forward.blocked or links[one, other].backward.blocked)
 
 
-def neighbours(scene: NemesisContext, name: str) -> set[str]:
+def neighbours(context: NemesisContext, name: str) -> set[str]:
     """Itself, and those with whom it can talk."""
     return {
-        other for other in scene.names if other == name or (hears(scene, name, other) and hears(scene, other, name))
+        other
+        for other in context.names
+        if other == name or (hears(context, name, other) and hears(context, other, name))
     }
 
 
@@ -52,19 +54,19 @@ def _no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize("name", OF_LINKS)
 async def test_a_bad_network_is_bad_until_it_is_healed_and_good_afterwards(tmp_path: Path, name: str) -> None:
-    """Of every fault of links: something is wrong while it is in force, nothing once it is not."""
+    """Every link fault changes some link while it is active, and none afterwards."""
 
     def wrong() -> list[str]:
         good = Conditions()
         return [
             link.name
-            for link in scene.network.links.values()
+            for link in context.network.links.values()
             if (link.forward, link.backward) != (good, good) or link.half_open or link.refusing
         ]
 
     for seed in range(3):
-        async with scene_of(tmp_path / str(seed), seed) as scene:
-            async with NEMESES[name].strike(scene) as said:
+        async with context_of(tmp_path / str(seed), seed) as context:
+            async with NEMESES[name].inject(context) as said:
                 assert said
                 assert bool(wrong()) == (name != "reset")  # a reset is over at once
             assert [] == wrong()
@@ -72,37 +74,37 @@ async def test_a_bad_network_is_bad_until_it_is_healed_and_good_afterwards(tmp_p
 
 @pytest.mark.parametrize("name", ["partition-leader", "partition-one"])
 async def test_one_node_is_alone_and_all_others_are_together(tmp_path: Path, name: str) -> None:
-    """Clients reach it all the same."""
-    async with scene_of(tmp_path, 1) as scene, NEMESES[name].strike(scene):
-        assert [1, 4, 4, 4, 4] == sorted(len(neighbours(scene, each)) for each in scene.names)
-        assert all(not scene.network.links[CLIENTS, each].forward.blocked for each in scene.names)
+    """An isolated node reaches no other node, but clients still reach it."""
+    async with context_of(tmp_path, 1) as context, NEMESES[name].inject(context):
+        assert [1, 4, 4, 4, 4] == sorted(len(neighbours(context, each)) for each in context.names)
+        assert all(not context.network.links[CLIENTS, each].forward.blocked for each in context.names)
 
 
 async def test_halves_do_not_see_each_other(tmp_path: Path) -> None:
-    """Two of five, and three of five."""
-    async with scene_of(tmp_path, 1) as scene, NEMESES["partition-halves"].strike(scene):
-        parts = {frozenset(neighbours(scene, each)) for each in scene.names}
+    """Five nodes are split into groups of two and three."""
+    async with context_of(tmp_path, 1) as context, NEMESES["partition-halves"].inject(context):
+        parts = {frozenset(neighbours(context, each)) for each in context.names}
         assert [2, 3] == sorted(map(len, parts))
 
 
 @pytest.mark.parametrize(("name", "is_heard"), [("partition-in", True), ("partition-out", False)])
 async def test_one_way_is_one_way(tmp_path: Path, name: str, is_heard: bool) -> None:
     """A deaf node is heard by all, a mute one hears all."""
-    async with scene_of(tmp_path, 1) as scene, NEMESES[name].strike(scene) as said:
+    async with context_of(tmp_path, 1) as context, NEMESES[name].inject(context) as said:
         victim = said.split()[0]
-        others = [each for each in scene.names if each != victim]
-        assert [is_heard] * 4 == [hears(scene, other, victim) for other in others]
-        assert [not is_heard] * 4 == [hears(scene, victim, other) for other in others]
+        others = [each for each in context.names if each != victim]
+        assert [is_heard] * 4 == [hears(context, other, victim) for other in others]
+        assert [not is_heard] * 4 == [hears(context, victim, other) for other in others]
 
 
 async def test_in_a_ring_of_majorities_each_node_sees_another_one(tmp_path: Path) -> None:
     """Every node sees a majority, and no two see the same."""
-    async with scene_of(tmp_path, 1) as scene, NEMESES["partition-ring"].strike(scene):
-        seen = {frozenset(neighbours(scene, each)) for each in scene.names}
+    async with context_of(tmp_path, 1) as context, NEMESES["partition-ring"].inject(context):
+        seen = {frozenset(neighbours(context, each)) for each in context.names}
         assert [3] * 5 == sorted(map(len, seen))
 
 
 async def test_a_bridge_is_the_only_node_that_sees_both_halves(tmp_path: Path) -> None:
-    """The halves see it, and not each other."""
-    async with scene_of(tmp_path, 1) as scene, NEMESES["partition-bridge"].strike(scene):
-        assert [3, 3, 3, 3, 5] == sorted(len(neighbours(scene, each)) for each in scene.names)
+    """Both halves reach the bridge node, but not each other."""
+    async with context_of(tmp_path, 1) as context, NEMESES["partition-bridge"].inject(context):
+        assert [3, 3, 3, 3, 5] == sorted(len(neighbours(context, each)) for each in context.names)

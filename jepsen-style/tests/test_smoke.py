@@ -41,7 +41,7 @@ def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nem
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_clients_see_it_when_retries_are_applied_twice(tmp_path: Path) -> None:
-    """The suite is no suite if it passes nodes with a bug."""
+    """The suite reports a violation if the nodes do not deduplicate retries."""
     plan = Plan("counter", "lost-replies", SEED, SECONDS, tmp_path / "run", bug="no_dedup")
     facts = run(plan, lambda text: None)
     assert "violation" == outcome(facts).kind
@@ -68,8 +68,8 @@ def test_redis_clients_see_each_write_once(tmp_path: Path, nemesis: str, bug: st
 
 @pytest.mark.long
 @pytest.mark.parametrize(("nemesis", "done"), [("heal", "decommissions"), ("upgrade", "rolls")])
-def test_operations_come_to_their_end_amid_mishaps(tmp_path: Path, nemesis: str, done: str) -> None:
-    """And clients see nothing that must not be."""
+def test_jobs_finish_amid_faults(tmp_path: Path, nemesis: str, done: str) -> None:
+    """Healing and upgrades finish despite crashes and partitions, and the history is correct."""
     facts = run(Plan("sessions", nemesis, SEED, SECONDS, tmp_path / "run"), lambda text: None)
     assert "ok" == outcome(facts).kind, outcome(facts).reason
     assert facts.counts[done] > 0

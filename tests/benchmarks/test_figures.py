@@ -368,6 +368,6 @@ def test_the_python_client_is_compared_with_the_ordinary_one() -> None:
 
 def test_absolute_figures_are_judged_where_they_were_measured() -> None:
     """An absolute target is judged by the worst measurement, and not at all without one."""
-    absolute = Absolute(new_leader_seconds=[1.0, 1.0, 5.0], handover_requests=10, handover_failures={"x": 1})
+    absolute = Absolute(new_leader_seconds=[1.0, 1.0, 5.0], transfer_requests=10, transfer_failures={"x": 1})
     assert [True, False, False] == [each.met for each in verdicts([], absolute, grpc_server="http2")]
     assert [] == verdicts([], Absolute(), grpc_server="http2")

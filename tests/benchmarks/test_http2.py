@@ -182,9 +182,9 @@ def address() -> Iterator[str]:
 def test_every_call_to_a_grpcio_server_gets_a_response(address: str) -> None:
     """Each call gets its status, although the calls carry more data than any window holds."""
     bodies = itertools.islice(itertools.cycle((0, framed(b"x" * size)) for size in (1, 100, 20_000, 70_000)), 200)
-    result = run_unary([address, address], "/test/Unary", bodies, outstanding=20, seconds=60.0, keep_answers=500)
+    result = run_unary([address, address], "/test/Unary", bodies, outstanding=20, seconds=60.0, keep_responses=500)
     assert {0: 200} == dict(result.statuses)
-    assert 50 * (1 + 100 + 20_000 + 70_000) == sum(len(each) for each in result.answers)
+    assert 50 * (1 + 100 + 20_000 + 70_000) == sum(len(each) for each in result.responses)
     assert 200 == len(result.latencies_ns)
 
 
@@ -199,6 +199,6 @@ def test_refusals_of_a_grpcio_server_are_counted_by_status(address: str) -> None
 def test_a_stream_to_a_grpcio_server_gets_all_its_responses(address: str) -> None:
     """Each message gets a response, and the stream then ends without an error."""
     bodies = ((0, framed(b"m" * number)) for number in range(1, 101))
-    result = run_stream(address, "/test/Stream", bodies, outstanding=16, seconds=60.0, keep_answers=100)
+    result = run_stream(address, "/test/Stream", bodies, outstanding=16, seconds=60.0, keep_responses=100)
     assert {0: 100} == dict(result.statuses)
-    assert list(range(1, 101)) == [len(each) for each in result.answers]
+    assert list(range(1, 101)) == [len(each) for each in result.responses]

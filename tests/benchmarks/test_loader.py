@@ -8,7 +8,7 @@ from concurrent import futures
 import grpc
 import pytest
 
-from benchmarks.load.loader import Share, Target, run_beside, run_unary
+from benchmarks.load.loader import ConcurrentLoad, Target, run_concurrently, run_unary
 from benchmarks.load.messages import framed
 from benchmarks.suite.open_loop import OpenLoad, run_open
 
@@ -47,16 +47,16 @@ def requests(count: int) -> Iterator[tuple[int, bytes]]:
 
 def test_a_closed_loop_ends_with_its_requests(address: str) -> None:
     """A closed loop ends when all its requests have a response and a latency."""
-    result = run_unary([address], ECHO, requests(50), outstanding=8, seconds=60.0, keep_answers=3)
+    result = run_unary([address], ECHO, requests(50), outstanding=8, seconds=60.0, keep_responses=3)
     assert (50, 0, 50) == (result.succeeded, result.failed, len(result.latencies_ns))
-    assert 3 == len(result.answers)
-    assert set(result.answers) < {b"%d" % number for number in range(50)}
+    assert 3 == len(result.responses)
+    assert set(result.responses) < {b"%d" % number for number in range(50)}
 
 
 def test_loads_beside_each_other_are_told_apart(address: str) -> None:
     """Concurrent loads each count their own statuses."""
-    shares = [Share(address, ECHO, requests(20), 4), Share(address, REFUSE, requests(10), 4)]
-    good, bad = run_beside(shares, seconds=60.0)
+    shares = [ConcurrentLoad(address, ECHO, requests(20), 4), ConcurrentLoad(address, REFUSE, requests(10), 4)]
+    good, bad = run_concurrently(shares, seconds=60.0)
     assert (20, 0, 0, 10) == (good.succeeded, good.failed, bad.succeeded, bad.failed)
     assert {grpc.StatusCode.RESOURCE_EXHAUSTED.value[0]: 10} == bad.statuses
 

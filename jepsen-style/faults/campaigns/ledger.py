@@ -5,8 +5,8 @@ a lost write is noticed even if the key is written again before anybody reads it
 """
 
 import asyncio
-import random
 from collections import Counter
+from random import Random
 
 from faults.campaigns.results import FAILED, LOST, READS, WRITES, WRONG_ABSENCE, WRONG_VALUE
 from raftcache import AsyncClient, Entry, RaftCacheError, ops
@@ -19,7 +19,7 @@ damage.
 VALUE_BYTES = (*[20] * 8, *[200] * 8, *[900] * 3, 5000)
 """The sizes from which a value's size is drawn. The largest needs overflow pages in LMDB."""
 THINK_SECONDS_MAX = 0.2
-PATIENT_SECONDS = 60.0
+LONG_TIMEOUT_SECONDS = 60.0
 
 
 class Ledger:
@@ -63,13 +63,13 @@ class Ledger:
 class Writer:
     """A client that puts, deletes and gets its own keys, and checks every response against the ledger."""
 
-    def __init__(self, client: AsyncClient, ledger: Ledger, number: int, dice: random.Random) -> None:
-        self.turn = asyncio.Lock()
+    def __init__(self, client: AsyncClient, ledger: Ledger, number: int, random: Random) -> None:
+        self.request_lock = asyncio.Lock()
         """A lock that is held during each request. Taking it pauses the writer."""
-        self.hurried = False
+        self.full_speed = False
         self._client = client
         self._ledger = ledger
-        self._dice = dice
+        self._random = random
         self._prefix = b"%d/" % number
         self._keys = [self._prefix + b"%03d" % each for each in range(KEYS)]
         self._values = 0
@@ -77,7 +77,7 @@ class Writer:
     async def fill(self) -> None:
         """Writes every key. Raises: `RaftCacheError`."""
         values = {key: self._value() for key in self._keys}
-        results = await self._client.batch([ops.put(*each) for each in values.items()], timeout=PATIENT_SECONDS)
+        results = await self._client.batch([ops.put(*each) for each in values.items()], timeout=LONG_TIMEOUT_SECONDS)
         for key, result in zip(values, results, strict=True):
             if isinstance(result, RaftCacheError):
                 raise result
@@ -86,29 +86,30 @@ class Writer:
     async def work(self) -> None:
         """Writes and reads random keys until it is cancelled."""
         while True:
-            async with self.turn:
+            async with self.request_lock:
                 try:
-                    await self._write(self._dice.choice(self._keys[:HOT_KEYS]))
-                    keys = self._dice.sample(self._keys, 3)
+                    await self._write(self._random.choice(self._keys[:HOT_KEYS]))
+                    keys = self._random.sample(self._keys, 3)
                     self._judge(keys, await self._client.get_many(keys))
                 except RaftCacheError:
                     self._ledger.counts[FAILED] += 1
-            await asyncio.sleep(0 if self.hurried else self._dice.random() * THINK_SECONDS_MAX)
+            await asyncio.sleep(0 if self.full_speed else self._random.random() * THINK_SECONDS_MAX)
 
     async def audit(self) -> None:
         """Reads every key, one by one or by a scan. Raises: `RaftCacheError`."""
-        async with self.turn:
-            if self._dice.random() < 0.5:
-                self._judge(self._keys, await self._client.get_many(self._keys, timeout=PATIENT_SECONDS))
+        async with self.request_lock:
+            if self._random.random() < 0.5:
+                self._judge(self._keys, await self._client.get_many(self._keys, timeout=LONG_TIMEOUT_SECONDS))
             else:
                 found = {
-                    each.key: each async for each in self._client.scan(prefix=self._prefix, timeout=PATIENT_SECONDS)
+                    each.key: each
+                    async for each in self._client.scan(prefix=self._prefix, timeout=LONG_TIMEOUT_SECONDS)
                 }
                 keys = sorted({*self._keys, *found})
                 self._judge(keys, [found.get(key) for key in keys])
 
     async def _write(self, key: bytes) -> None:
-        value = None if self._dice.random() < 0.1 else self._value()
+        value = None if self._random.random() < 0.1 else self._value()
         try:
             if value is None:
                 previous = (await self._client.delete(key, return_previous=True)).previous
@@ -123,7 +124,7 @@ class Writer:
 
     def _value(self) -> bytes:
         self._values += 1
-        return b"%d:" % self._values + self._dice.randbytes(self._dice.choice(VALUE_BYTES))
+        return b"%d:" % self._values + self._random.randbytes(self._random.choice(VALUE_BYTES))
 
     def _judge(self, keys: list[bytes], entries: list[Entry | None]) -> None:
         for key, entry in zip(keys, entries, strict=True):

@@ -19,12 +19,12 @@ from faults.checkers.verdict import Budget, Verdict
 from faults.checkers.watch import check_watch
 from faults.history import Op
 
-Thing: TypeAlias = Literal["register", "list", "counter", "set", "bank"]
+ObjectType: TypeAlias = Literal["register", "list", "counter", "set", "bank"]
 
-MARKS: dict[str, Thing] = {"add": "set", "append": "list", "list": "list", "increment": "counter", "txn": "bank"}
+MARKS: dict[str, ObjectType] = {"add": "set", "append": "list", "list": "list", "increment": "counter", "txn": "bank"}
 """The operations that only one type of object has, and that type."""
 
-CHECKS: dict[Thing, Callable[..., Verdict]] = {
+CHECKS: dict[ObjectType, Callable[..., Verdict]] = {
     "register": check_register,
     "list": check_list,
     "counter": check_counter,
@@ -49,11 +49,11 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
     if any(op.op == "lock" for op in history):
         return [*verdicts, check_locks(history)]
     claimed = any(op.ok and (op.index is not None or op.revision is not None) for op in history)
-    things = things_of(history)
-    if claimed and set(things.values()) - {"set"}:
-        verdicts.append(check_witness([op for op in history if things[op.key] != "set"]))
-    for thing, check in CHECKS.items():
-        mine = [op for op in history if things[op.key] == thing]
+    types = object_types(history)
+    if claimed and set(types.values()) - {"set"}:
+        verdicts.append(check_witness([op for op in history if types[op.key] != "set"]))
+    for object_type, check in CHECKS.items():
+        mine = [op for op in history if types[op.key] == object_type]
         if any(op.op != "stale_read" for op in mine):
             verdicts.append(check(mine, budget=budget))
     if any(op.op == "stale_read" for op in history):
@@ -63,17 +63,17 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
     return verdicts
 
 
-def things_of(history: Sequence[Op]) -> dict[str, Thing]:
+def object_types(history: Sequence[Op]) -> dict[str, ObjectType]:
     """Returns the type of object at each key. A key that was only read gets the type of all the others."""
-    marked: dict[str, set[Thing]] = {
+    marked: dict[str, set[ObjectType]] = {
         key: {MARKS[op.op] for op in ops if op.op in MARKS} for key, ops in by_key(history).items()
     }
     everywhere = set().union(*marked.values())
     only = next(iter(everywhere)) if len(everywhere) == 1 else None
-    things: dict[str, Thing] = {}
+    types: dict[str, ObjectType] = {}
     for key, ops in by_key(history).items():
         alone = all(op.op in ("read", "stale_read") for op in ops)
         opened = only == "bank" and any(op.op == "write" and isinstance(op.argument, dict) for op in ops)
         found = marked[key]
-        things[key] = next(iter(found)) if len(found) == 1 else only if only and (alone or opened) else "register"
-    return things
+        types[key] = next(iter(found)) if len(found) == 1 else only if only and (alone or opened) else "register"
+    return types

@@ -76,21 +76,21 @@ def _least(
 def _closed(kept: list[Op], ops: Sequence[Op], make_model: Callable[[], Model]) -> list[Op]:
     """Returns `kept` plus, transitively, the writers of all values that they observe, in the order of `ops`."""
     model = make_model()
-    feet = {id(op): model.footprint(op) for op in ops}
-    if any(feet[id(op)].blurred for op in kept):
+    footprints = {id(op): model.footprint(op) for op in ops}
+    if any(footprints[id(op)].opaque for op in kept):
         # It may depend on any write.
         mine = {id(op) for op in kept}
-        return [op for op in ops if id(op) in mine or feet[id(op)].writes is not None]
+        return [op for op in ops if id(op) in mine or footprints[id(op)].writes is not None]
     writers: dict[object, list[Op]] = {}
     for op in ops:
-        writers.setdefault(feet[id(op)].writes, []).append(op)
+        writers.setdefault(footprints[id(op)].writes, []).append(op)
     closed: set[int] = set()
     todo = list(kept)
     while todo:
         op = todo.pop()
         if id(op) not in closed:
             closed.add(id(op))
-            for name in feet[id(op)].sees:
+            for name in footprints[id(op)].sees:
                 todo += writers.get(name, ())
     return [op for op in ops if id(op) in closed]
 

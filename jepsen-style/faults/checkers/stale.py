@@ -44,24 +44,30 @@ def check_stale_reads(history: Sequence[Op], *, budget: Budget | None = None) ->
     if not checked:
         return unknown("stale reads", "there is no stale read")
     known = sum(op.op == "stale_read" and op.ok and op.extra.get("incarnation") is not None for op in history)
-    order = f", and the {known} of known lives never went back" if known else "; which lives answered is not known"
-    return ok("stale reads", f"{checked} stale reads are past states{order}", stale_reads=checked, of_known_lives=known)
+    order = (
+        f", and the {known} from known node processes never went back"
+        if known
+        else "; which node processes served them is not known"
+    )
+    return ok(
+        "stale reads", f"{checked} stale reads are past states{order}", stale_reads=checked, of_known_incarnations=known
+    )
 
 
-def _lives(stale: Sequence[Op]) -> list[list[Op]]:
+def _by_incarnation(stale: Sequence[Op]) -> list[list[Op]]:
     """Groups stale reads by the node process that served them. Reads whose process is unknown are left out."""
-    lives: dict[Hashable, list[Op]] = {}
+    incarnations: dict[Hashable, list[Op]] = {}
     for op in stale:
         if op.extra.get("incarnation") is not None:
-            life = (str(op.extra.get("served_by", op.node)), str(op.extra["incarnation"]))
-            lives.setdefault(life, []).append(op)
-    return list(lives.values())
+            incarnation = (str(op.extra.get("served_by", op.node)), str(op.extra["incarnation"]))
+            incarnations.setdefault(incarnation, []).append(op)
+    return list(incarnations.values())
 
 
 def _back_by_claim(stale: Sequence[Op]) -> tuple[str, list[Op]] | None:
-    for life in _lives(stale):
+    for incarnation in _by_incarnation(stale):
         for claim in ("revision", "index"):
-            claimed = [op for op in life if getattr(op, claim) is not None]
+            claimed = [op for op in incarnation if getattr(op, claim) is not None]
             for op, before in preceded(claimed, lambda each, claim=claim: getattr(each, claim)):  # type: ignore[misc]
                 if getattr(op, claim) < getattr(before, claim):
                     return f"a node's stale reads went back, by their {claim}", [before, op]
@@ -104,8 +110,8 @@ def _back_by_time(stale: Sequence[Op], calls: Sequence[Call], model: Model) -> t
         return -1.0 if write is None else write.start
 
     rewritten = any(call.footprint.writes == model.initial() for call in calls)
-    for life in _lives(stale):
-        for op, before in preceded(life, began):
+    for incarnation in _by_incarnation(stale):
+        for op, before in preceded(incarnation, began):
             newer, older = write_of(before), write_of(op)
             if newer is None:
                 continue

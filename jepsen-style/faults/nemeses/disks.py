@@ -2,11 +2,11 @@
 
 from collections.abc import AsyncIterator, Sequence
 
+from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
 from faults.nemeses.nodes import start
-from faults.scene import NemesisContext
 from faults.system.disks import Loop, Thin
-from faults.system.processes import Node, came_true
+from faults.system.processes import Node, became_true
 
 FATAL_STATUS = 70
 """The exit status of a node after a failed sync."""
@@ -18,15 +18,15 @@ def _disk(node: Node) -> Loop:
     return node.volume
 
 
-async def _power_cut(scene: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
+async def _power_cut(context: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
     logged = {node: node.log.stat().st_size for node in victims}
     # The disks first: between a kill and a cut the kernel would go on writing back.
     for node in victims:
         _disk(node).shut_down()
     for node in victims:
         node.kill()
-        scene.counts["power cuts"] += 1
-    scene.cut_off += [event for node in victims for event in node.events("log_damaged", since=logged[node])]
+        context.counts["power cuts"] += 1
+    context.cut_off += [event for node in victims for event in node.events("log_damaged", since=logged[node])]
     try:
         yield ", ".join(node.name for node in victims)
     finally:
@@ -36,44 +36,44 @@ async def _power_cut(scene: NemesisContext, victims: Sequence[Node]) -> AsyncIte
 
 
 @nemesis("power-cut-one", needs=("power-cut",), volume="loop", hold=(0.2, 4.0))
-async def power_cut_one(scene: NemesisContext) -> AsyncIterator[str]:
+async def power_cut_one(context: NemesisContext) -> AsyncIterator[str]:
     """A node at random loses power: what its disk had not synced is gone."""
-    async for said in _power_cut(scene, scene.some(1)):
+    async for said in _power_cut(context, context.some(1)):
         yield said
 
 
 @nemesis("power-cut-leader", needs=("power-cut",), volume="loop", hold=(0.2, 4.0))
-async def power_cut_leader(scene: NemesisContext) -> AsyncIterator[str]:
+async def power_cut_leader(context: NemesisContext) -> AsyncIterator[str]:
     """The node that leads a shard loses power."""
-    async for said in _power_cut(scene, [await scene.leader()]):
+    async for said in _power_cut(context, [await context.leader()]):
         yield said
 
 
 @nemesis("power-cut-all", needs=("power-cut",), volume="loop", hold=(0.1, 1.0))
-async def power_cut_all(scene: NemesisContext) -> AsyncIterator[str]:
+async def power_cut_all(context: NemesisContext) -> AsyncIterator[str]:
     """All nodes lose power at once."""
-    async for said in _power_cut(scene, scene.nodes):
+    async for said in _power_cut(context, context.nodes):
         yield said
 
 
-async def _fatal(scene: NemesisContext, node: Node) -> None:
+async def _fatal(context: NemesisContext, node: Node) -> None:
     """Waits for the node to exit after a disk error, and checks its exit status. A node with nothing to write may keep
     running.
     """
-    await came_true(lambda: not node.running, NOTICE_SECONDS)
+    await became_true(lambda: not node.running, NOTICE_SECONDS)
     if node.exit_status == FATAL_STATUS:
-        scene.counts["fatal syncs"] += 1
+        context.counts["fatal syncs"] += 1
     elif node.exit_status is not None:
-        scene.problems.append(f"{node.name} ended with {node.exit_status} after a disk error: {node.tail(3)}")
+        context.problems.append(f"{node.name} ended with {node.exit_status} after a disk error: {node.tail(3)}")
 
 
 @nemesis("sync-fails", needs=("power-cut",), volume="loop", hold=(0.1, 1.0))
-async def sync_fails(scene: NemesisContext) -> AsyncIterator[str]:
+async def sync_fails(context: NemesisContext) -> AsyncIterator[str]:
     """The disk of a running node dies: its next sync fails, and the node must end at once."""
-    victim = scene.dice.choice(scene.nodes)
+    victim = context.random.choice(context.nodes)
     if victim.running:
         _disk(victim).shut_down()
-        await _fatal(scene, victim)
+        await _fatal(context, victim)
     victim.kill()
     try:
         yield victim.name
@@ -83,13 +83,13 @@ async def sync_fails(scene: NemesisContext) -> AsyncIterator[str]:
 
 
 @nemesis("disk-eio", needs=("thin-disk",), volume="thin", hold=(0.1, 1.0))
-async def disk_eio(scene: NemesisContext) -> AsyncIterator[str]:
+async def disk_eio(context: NemesisContext) -> AsyncIterator[str]:
     """The device under a file system fails for new blocks: EIO once, after which the kernel forgets the data."""
-    victim = scene.dice.choice(scene.nodes)
+    victim = context.random.choice(context.nodes)
     disk = _disk(victim)
     assert isinstance(disk, Thin)
     disk.starve()
-    await _fatal(scene, victim)
+    await _fatal(context, victim)
     victim.kill()
     try:
         yield victim.name
@@ -100,19 +100,19 @@ async def disk_eio(scene: NemesisContext) -> AsyncIterator[str]:
 
 
 @nemesis("disk-full", needs=("power-cut",), volume="loop", hold=(2.0, 6.0))
-async def disk_full(scene: NemesisContext) -> AsyncIterator[str]:
+async def disk_full(context: NemesisContext) -> AsyncIterator[str]:
     """Fills the disks of some nodes. They must refuse writes, transfer their leaderships, and recover when there is
     free space.
     """
-    victims = scene.some(scene.dice.randint(1, len(scene.nodes)))
+    victims = context.some(context.random.randint(1, len(context.nodes)))
     for node in victims:
         _disk(node).fill()
-        scene.counts["full disks"] += 1
+        context.counts["full disks"] += 1
     try:
         yield ", ".join(node.name for node in victims)
     finally:
         for node in victims:
             _disk(node).free()
             if not node.running:
-                scene.problems.append(f"{node.name} ended with {node.exit_status} on a full disk: {node.tail(3)}")
+                context.problems.append(f"{node.name} ended with {node.exit_status} on a full disk: {node.tail(3)}")
         await start(victims)

@@ -1,8 +1,8 @@
 """What a nemesis is: a fault with its healing, written as one function that yields in between.
 
-    @nemesis("pause one", hold=(1, 5))
-    async def pause_one(scene):
-        victim = scene.dice.choice(scene.nodes)
+    @nemesis("pause-one", hold=(1, 5))
+    async def pause_one(context):
+        victim = context.random.choice(context.nodes)
         victim.pause()
         try:
             yield victim.name        # the fault is on; what is yielded is shown to people
@@ -17,7 +17,7 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 
-from faults.scene import NemesisContext
+from faults.context import NemesisContext
 
 Fault = Callable[[NemesisContext], AsyncIterator[str]]
 
@@ -30,7 +30,7 @@ class Nemesis:
     """The name on the command line, such as `kill-leader`."""
     about: str
     """A one-line description: the first line of the fault function's docstring."""
-    strike: Callable[[NemesisContext], contextlib.AbstractAsyncContextManager[str]]
+    inject: Callable[[NemesisContext], contextlib.AbstractAsyncContextManager[str]]
     hold: tuple[float, float]
     """The minimum and maximum number of seconds that the fault lasts."""
     needs: tuple[str, ...]
@@ -78,10 +78,10 @@ def nemesis(
 
     def register(fault: Fault) -> Fault:
         about = (fault.__doc__ or "").strip().partition("\n")[0]
-        strike = contextlib.asynccontextmanager(fault)
+        inject = contextlib.asynccontextmanager(fault)
         assert name not in NEMESES, name
         group = _GROUPS.get(fault.__module__.rpartition(".")[2], "network")
-        NEMESES[name] = Nemesis(name, about, strike, hold, needs, volume, nodes_min, chaos, settings or {}, group)
+        NEMESES[name] = Nemesis(name, about, inject, hold, needs, volume, nodes_min, chaos, settings or {}, group)
         return fault
 
     return register

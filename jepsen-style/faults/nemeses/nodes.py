@@ -3,15 +3,15 @@
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 
+from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
-from faults.scene import NemesisContext
 from faults.system.cluster import LAG_UNDER_LOAD
 from faults.system.processes import Node
 
 
-async def _dead(scene: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
+async def _dead(context: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
     killed = [node.name for node in victims if node.kill()]
-    scene.counts["kills"] += len(killed)
+    context.counts["kills"] += len(killed)
     try:
         yield ", ".join(killed)
     finally:
@@ -27,57 +27,57 @@ async def start(nodes: Sequence[Node]) -> None:
 
 
 @nemesis("kill-one")
-async def kill_one(scene: NemesisContext) -> AsyncIterator[str]:
+async def kill_one(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of a node at random."""
-    async for said in _dead(scene, scene.some(1)):
+    async for said in _dead(context, context.some(1)):
         yield said
 
 
 @nemesis("kill-leader")
-async def kill_leader(scene: NemesisContext) -> AsyncIterator[str]:
+async def kill_leader(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of the node that leads a shard."""
-    async for said in _dead(scene, [await scene.leader()]):
+    async for said in _dead(context, [await context.leader()]):
         yield said
 
 
 @nemesis("kill-minority")
-async def kill_minority(scene: NemesisContext) -> AsyncIterator[str]:
+async def kill_minority(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of the largest minority of the nodes."""
-    async for said in _dead(scene, scene.some(max(1, scene.minority))):
+    async for said in _dead(context, context.some(max(1, context.minority))):
         yield said
 
 
 @nemesis("kill-majority", hold=(0.5, 3.0))
-async def kill_majority(scene: NemesisContext) -> AsyncIterator[str]:
+async def kill_majority(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of a majority of the nodes."""
-    async for said in _dead(scene, scene.some(scene.minority + 1)):
+    async for said in _dead(context, context.some(context.minority + 1)):
         yield said
 
 
 @nemesis("kill-all", hold=(0.1, 1.0))
-async def kill_all(scene: NemesisContext) -> AsyncIterator[str]:
+async def kill_all(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of every node at once."""
-    async for said in _dead(scene, scene.nodes):
+    async for said in _dead(context, context.nodes):
         yield said
 
 
 @nemesis("restart-all", hold=(0.1, 0.5))
-async def restart_all(scene: NemesisContext) -> AsyncIterator[str]:
+async def restart_all(context: NemesisContext) -> AsyncIterator[str]:
     """kill -9 of every node, several times, each time before they have recovered."""
-    rounds = scene.dice.randint(2, 4)
+    rounds = context.random.randint(2, 4)
     for _ in range(rounds - 1):
-        for node in scene.nodes:
-            scene.counts["kills"] += node.kill()
-        for node in scene.nodes:
+        for node in context.nodes:
+            context.counts["kills"] += node.kill()
+        for node in context.nodes:
             await node.start(wait=False)
-        await asyncio.sleep(scene.between(0.3, 3.0))
-    async for said in _dead(scene, scene.nodes):
+        await asyncio.sleep(context.between(0.3, 3.0))
+    async for said in _dead(context, context.nodes):
         yield f"{rounds} times {said}"
 
 
-async def _paused(scene: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
+async def _paused(context: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
     paused = [node.name for node in victims if node.pause()]
-    scene.counts["pauses"] += len(paused)
+    context.counts["pauses"] += len(paused)
     try:
         yield ", ".join(paused)
     finally:
@@ -86,34 +86,34 @@ async def _paused(scene: NemesisContext, victims: Sequence[Node]) -> AsyncIterat
 
 
 @nemesis("pause-one", hold=(0.5, 6.0))
-async def pause_one(scene: NemesisContext) -> AsyncIterator[str]:
+async def pause_one(context: NemesisContext) -> AsyncIterator[str]:
     """SIGSTOP of a node at random."""
-    async for said in _paused(scene, scene.some(1)):
+    async for said in _paused(context, context.some(1)):
         yield said
 
 
 @nemesis("pause-leader", hold=(0.5, 6.0))
-async def pause_leader(scene: NemesisContext) -> AsyncIterator[str]:
+async def pause_leader(context: NemesisContext) -> AsyncIterator[str]:
     """SIGSTOP of the node that leads a shard: afterwards it believes that it still does."""
-    async for said in _paused(scene, [await scene.leader()]):
+    async for said in _paused(context, [await context.leader()]):
         yield said
 
 
 @nemesis("pause-majority", hold=(0.5, 4.0))
-async def pause_majority(scene: NemesisContext) -> AsyncIterator[str]:
+async def pause_majority(context: NemesisContext) -> AsyncIterator[str]:
     """SIGSTOP of a majority of the nodes."""
-    async for said in _paused(scene, scene.some(scene.minority + 1)):
+    async for said in _paused(context, context.some(context.minority + 1)):
         yield said
 
 
 @nemesis("rolling-restart", hold=(0.1, 1.0), chaos=False)
-async def rolling_restart(scene: NemesisContext) -> AsyncIterator[str]:
+async def rolling_restart(context: NemesisContext) -> AsyncIterator[str]:
     """SIGTERM and start, one node after the other, as an upgrade does it."""
-    for node in [*scene.nodes]:
+    for node in [*context.nodes]:
         status = await node.stop()
-        scene.counts["clean restarts"] += 1
+        context.counts["clean restarts"] += 1
         if status != 0:
-            scene.problems.append(f"{node.name} ended with {status} after SIGTERM: {node.tail(3)}")
+            context.problems.append(f"{node.name} ended with {status} after SIGTERM: {node.tail(3)}")
         await node.start()
-        await scene.cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
-    yield ", ".join(scene.names)
+        await context.cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
+    yield ", ".join(context.names)

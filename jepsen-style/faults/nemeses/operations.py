@@ -9,12 +9,12 @@ import contextlib
 from collections.abc import AsyncIterator, Coroutine
 from functools import partial
 
+from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
-from faults.scene import NemesisContext
 from faults.system.cluster import LAG_UNDER_LOAD
 from faults.system.disks import Loop
 from faults.system.failpoints import MEMBERSHIP_POINTS, ORDINARY_POINTS, SNAPSHOT_POINTS
-from faults.system.processes import Node, came_true
+from faults.system.processes import Node, became_true
 from raftcache.admin.v1 import admin_pb2
 from raftcache.version import VERSION
 from tests.framework.processes.releases import NEXT, NEXT_LEVEL, ORDER
@@ -29,36 +29,36 @@ with_power_cuts = partial(operating, needs=("power-cut",), volume="loop")
 
 @with_power_cuts("heal-power-cut")
 @operating("heal")
-async def heal(scene: NemesisContext) -> AsyncIterator[str]:
+async def heal(context: NemesisContext) -> AsyncIterator[str]:
     """A node joins, one dies, the balancer rebuilds its replicas, one is decommissioned; amid crashes and
     partitions.
     """
-    cluster = scene.cluster
-    await cluster.hurry_planner()
+    cluster = context.cluster
+    await cluster.speed_up_balancer()
     ids = await cluster.ids()
     holders = {each.name for each in (await cluster.info()).nodes if each.replicas}
-    victim = scene.dice.choice([node for node in scene.nodes if node.name in holders])
-    others = [node for node in scene.nodes if node is not victim]
+    victim = context.random.choice([node for node in context.nodes if node.name in holders])
+    others = [node for node in context.nodes if node is not victim]
     added = await cluster.add_node()
     await added.start()
     ids[added.name] = await cluster.join(added)
-    await _mishap(scene, scene.nodes)
+    await _random_fault(context, context.nodes)
 
-    _crash(scene, victim)
+    _crash(context, victim)
     emptied = cluster.until(partial(_holds_nothing, ids[victim.name]), f"the replicas of {victim.name} to be rebuilt")
-    await _amid_mishaps(scene, emptied, [*others, added])
-    scene.counts["healed nodes"] += 1
+    await _amid_faults(context, emptied, [*others, added])
+    context.counts["healed nodes"] += 1
     yield f"{added.name} joined, {victim.name} died"
 
     leaving = victim
-    if scene.dice.random() < 0.6:
+    if context.random.random() < 0.6:
         # On its old directory, with replicas that their groups have long done without.
         await victim.start()
-        leaving = scene.dice.choice(scene.nodes)
-    running = [node for node in scene.nodes if node.running]
-    await _amid_mishaps(scene, cluster.decommission(ids[leaving.name]), running)
+        leaving = context.random.choice(context.nodes)
+    running = [node for node in context.nodes if node.running]
+    await _amid_faults(context, cluster.decommission(ids[leaving.name]), running)
     await cluster.forget(leaving)
-    scene.counts["decommissions"] += 1
+    context.counts["decommissions"] += 1
     await cluster.until(_is_whole, "every shard to have three voters")
 
 
@@ -72,87 +72,87 @@ def _is_whole(info: admin_pb2.GetClusterResponse) -> bool:
 
 @with_power_cuts("upgrade-power-cut")
 @operating("upgrade")
-async def upgrade(scene: NemesisContext) -> AsyncIterator[str]:
+async def upgrade(context: NemesisContext) -> AsyncIterator[str]:
     """A rolling upgrade to a made-up next release, at times with a rollback, then a restart; amid crashes and
     partitions.
     """
-    cluster = scene.cluster
-    if not any(node.upgraded for node in scene.nodes):
-        if scene.dice.random() < 0.5:
-            await _roll(scene, "upgrade", "--to", NEXT, "--keep-level")
-            await _roll(scene, "upgrade", "--to", VERSION, upgraded=False)
-        await _roll(scene, "upgrade", "--to", NEXT)
+    cluster = context.cluster
+    if not any(node.upgraded for node in context.nodes):
+        if context.random.random() < 0.5:
+            await _rolling_restart(context, "upgrade", "--to", NEXT, "--keep-level")
+            await _rolling_restart(context, "upgrade", "--to", VERSION, upgraded=False)
+        await _rolling_restart(context, "upgrade", "--to", NEXT)
         await cluster.until(lambda info: info.feature_level == NEXT_LEVEL, "the new feature level")
-        await cluster.hurry_planner()
-    await _roll(scene, "restart")
+        await cluster.speed_up_balancer()
+    await _rolling_restart(context, "restart")
     yield f"all nodes run {NEXT}"
 
 
-async def _roll(scene: NemesisContext, *words: str, upgraded: bool = True) -> None:
+async def _rolling_restart(context: NemesisContext, *words: str, upgraded: bool = True) -> None:
     """Runs `raftcache upgrade` or `raftcache restart`, and restarts each node when the command asks for it, with random
     faults.
     """
-    await scene.cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
+    await context.cluster.wait_serving(lag_max=LAG_UNDER_LOAD)
     restarted = set()
-    async with contextlib.aclosing(scene.cluster.command(*words)) as lines:
+    async with contextlib.aclosing(context.cluster.command(*words)) as lines:
         async for line in lines:
-            if not (order := ORDER.search(line)) or order[1] in restarted:
+            if not (instruction := ORDER.search(line)) or instruction[1] in restarted:
                 continue
-            node = scene.cluster.node(order[1])
+            node = context.cluster.node(instruction[1])
             restarted.add(node.name)
-            if scene.dice.random() < 0.6:
+            if context.random.random() < 0.6:
                 await node.stop()
-            _crash(scene, node)
+            _crash(context, node)
             node.upgraded = upgraded
             await node.start()
-            if scene.dice.random() < 0.4:
-                await _mishap(scene, scene.nodes, ORDINARY_POINTS)
-    scene.counts["rolls"] += 1
+            if context.random.random() < 0.4:
+                await _random_fault(context, context.nodes, ORDINARY_POINTS)
+    context.counts["rolling restarts"] += 1
 
 
-async def _amid_mishaps(scene: NemesisContext, work: Coroutine[None, None, None], nodes: list[Node]) -> None:
+async def _amid_faults(context: NemesisContext, work: Coroutine[None, None, None], nodes: list[Node]) -> None:
     """Runs `work` while random faults hit `nodes`. There are at most three, so that the work can finish."""
     try:
         async with asyncio.TaskGroup() as tasks:
             working = tasks.create_task(work, name="operation")
             for _ in range(3):
                 if not working.done():
-                    await _mishap(scene, nodes)
+                    await _random_fault(context, nodes)
     except ExceptionGroup as group:
         raise group.exceptions[0] from None
 
 
-async def _mishap(scene: NemesisContext, nodes: list[Node], points: tuple[str, ...] = MOVE_POINTS) -> None:
+async def _random_fault(context: NemesisContext, nodes: list[Node], points: tuple[str, ...] = MOVE_POINTS) -> None:
     """Isolates or crashes one of the nodes, perhaps at one of the failpoints, and heals it. Half of the time it is the
     catalog's leader.
     """
-    leader = await scene.cluster.leader(0)
-    victim = leader if leader in nodes and scene.dice.random() < 0.5 else scene.dice.choice(nodes)
+    leader = await context.cluster.leader(0)
+    victim = leader if leader in nodes and context.random.random() < 0.5 else context.random.choice(nodes)
     assert victim is not None
-    how = scene.dice.choice(("partition", "crash", "failpoint"))
-    seconds = scene.between(0.0, 5.0)
+    how = context.random.choice(("partition", "crash", "failpoint"))
+    seconds = context.between(0.0, 5.0)
     if how == "failpoint":
         seconds = FAILPOINT_SECONDS
         # Several, because sender, receiver and other members pass different ones.
-        for point in scene.dice.sample(points, 4):
-            await victim.try_order("arm", point=point, passes=0)
-    scene.counts["failpoints"] += await came_true(lambda: not victim.running, seconds)
+        for point in context.random.sample(points, 4):
+            await victim.try_command("arm", point=point, passes=0)
+    context.counts["failpoints"] += await became_true(lambda: not victim.running, seconds)
     if how == "partition":
-        scene.network.separate([victim.name], [name for name in scene.names if name != victim.name])
-        scene.counts["partitions"] += 1
+        context.network.separate([victim.name], [name for name in context.names if name != victim.name])
+        context.counts["partitions"] += 1
     else:
-        _crash(scene, victim)
-    await asyncio.sleep(scene.between(0.2, 3.0))
-    await scene.network.heal()
+        _crash(context, victim)
+    await asyncio.sleep(context.between(0.2, 3.0))
+    await context.network.heal()
     await victim.start()
 
 
-def _crash(scene: NemesisContext, node: Node) -> None:
+def _crash(context: NemesisContext, node: Node) -> None:
     """Kills a node with SIGKILL, and also cuts the power if it has a disk of its own."""
     if isinstance(node.volume, Loop):
         node.volume.shut_down()
         node.kill()
         node.volume.remount()
-        scene.counts["power cuts"] += 1
+        context.counts["power cuts"] += 1
     else:
-        scene.counts["kills"] += node.kill()
+        context.counts["kills"] += node.kill()

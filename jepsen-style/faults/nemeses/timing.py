@@ -5,62 +5,62 @@ fault.
 import asyncio
 from collections.abc import AsyncIterator
 
+from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
-from faults.scene import NemesisContext
 
 MINUTE_MS = 60_000
 
 
 @nemesis("slow-disk")
-async def slow_disk(scene: NemesisContext) -> AsyncIterator[str]:
+async def slow_disk(context: NemesisContext) -> AsyncIterator[str]:
     """Every fdatasync takes long, on some nodes."""
-    victims, delay_ms = scene.some(scene.dice.randint(1, len(scene.nodes))), scene.between(5, 400)
-    scene.counts["slow disks"] += len(victims)
+    victims, delay_ms = context.some(context.random.randint(1, len(context.nodes))), context.between(5, 400)
+    context.counts["slow disks"] += len(victims)
     for node in victims:
-        await node.try_order("disk", delay_ms=delay_ms)
+        await node.try_command("disk", delay_ms=delay_ms)
     try:
         yield f"{', '.join(node.name for node in victims)}: {delay_ms:.0f} ms"
     finally:
         for node in victims:
-            await node.try_order("disk", delay_ms=0)
+            await node.try_command("disk", delay_ms=0)
 
 
 @nemesis("loop-stall", hold=(0.5, 4.0))
-async def loop_stall(scene: NemesisContext) -> AsyncIterator[str]:
+async def loop_stall(context: NemesisContext) -> AsyncIterator[str]:
     """The event loop of some nodes stalls for up to four seconds, while their kernel still acknowledges packets."""
-    victims, stall_ms = scene.some(scene.dice.randint(1, len(scene.nodes))), scene.between(300, 4000)
-    scene.counts["stalls"] += len(victims)
+    victims, stall_ms = context.some(context.random.randint(1, len(context.nodes))), context.between(300, 4000)
+    context.counts["stalls"] += len(victims)
     for node in victims:
-        await node.try_order("stall", ms=stall_ms)
+        await node.try_command("stall", ms=stall_ms)
     yield f"{', '.join(node.name for node in victims)}: {stall_ms:.0f} ms"
 
 
 @nemesis("clock-jump")
-async def clock_jump(scene: NemesisContext) -> AsyncIterator[str]:
+async def clock_jump(context: NemesisContext) -> AsyncIterator[str]:
     """Wall clocks are set, by minutes, either way, each node's differently."""
-    offsets = {node: round(scene.between(-10, 10) * MINUTE_MS) for node in scene.some(len(scene.nodes))}
-    scene.counts["clock jumps"] += len(offsets)
+    offsets = {node: round(context.between(-10, 10) * MINUTE_MS) for node in context.some(len(context.nodes))}
+    context.counts["clock jumps"] += len(offsets)
     for node, offset_ms in offsets.items():
-        await node.try_order("clock", offset_ms=offset_ms)
+        await node.try_command("clock", offset_ms=offset_ms)
     try:
         yield ", ".join(f"{node.name} {offset_ms / MINUTE_MS:+.1f} min" for node, offset_ms in offsets.items())
     finally:
         for node in offsets:
-            await node.try_order("clock", offset_ms=0)
+            await node.try_command("clock", offset_ms=0)
 
 
 @nemesis("clock-strobe", hold=(2.0, 5.0))
-async def clock_strobe(scene: NemesisContext) -> AsyncIterator[str]:
+async def clock_strobe(context: NemesisContext) -> AsyncIterator[str]:
     """A wall clock is set forth and back, many times a second."""
-    victim = scene.dice.choice(scene.nodes)
-    swing_ms = round(scene.between(1, 5) * MINUTE_MS)
+    victim = context.random.choice(context.nodes)
+    swing_ms = round(context.between(1, 5) * MINUTE_MS)
 
     async def strobe() -> None:
         while True:
             for offset_ms in (swing_ms, -swing_ms):
-                await victim.try_order("clock", offset_ms=offset_ms)
-                scene.counts["clock jumps"] += 1
-                await asyncio.sleep(scene.between(0.01, 0.2))
+                await victim.try_command("clock", offset_ms=offset_ms)
+                context.counts["clock jumps"] += 1
+                await asyncio.sleep(context.between(0.01, 0.2))
 
     try:
         async with asyncio.TaskGroup() as tasks:
@@ -70,4 +70,4 @@ async def clock_strobe(scene: NemesisContext) -> AsyncIterator[str]:
             finally:
                 running.cancel()
     finally:
-        await victim.try_order("clock", offset_ms=0)
+        await victim.try_command("clock", offset_ms=0)

@@ -95,9 +95,9 @@ def _faults(canvas: _Canvas, hues: dict[str, str]) -> None:
         canvas.shapes.append(
             svg.rect(start_x, y, max(end_x - start_x, 3), 15, "fault", title=title, radius=3, fill=hue)
         )
-        if room := int((end_x - start_x - 8) / DETAIL_CHARACTER):
-            words = event.detail if len(event.detail) <= room else f"{event.detail[: room - 1]}…"
-            canvas.shapes.append(svg.text(start_x + 5, y + 11, words if room > 3 else "", "detail"))
+        if characters := int((end_x - start_x - 8) / DETAIL_CHARACTER):
+            words = event.detail if len(event.detail) <= characters else f"{event.detail[: characters - 1]}…"
+            canvas.shapes.append(svg.text(start_x + 5, y + 11, words if characters > 3 else "", "detail"))
     canvas.y = top + 20 * (max(lane.values()) + 1) + 12
 
 

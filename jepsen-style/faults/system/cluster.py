@@ -5,10 +5,10 @@ The harness bypasses the proxies and dials the client ports directly, so partiti
 
 import asyncio
 import contextlib
-import random
 import sys
 from collections.abc import AsyncGenerator, Callable, Mapping
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import grpc
@@ -27,7 +27,7 @@ LEADER_SECONDS = 60.0
 LAG_UNDER_LOAD = 50
 """Entries that a healthy replica may lack for the moment, while clients write."""
 OPERATION_SECONDS = 120.0
-HURRIED = {"heal.after": "3s", "balance.after": "2s"}
+FAST_BALANCER = {"heal.after": "3s", "balance.after": "2s"}
 """Cluster settings that make the balancer act within seconds. By default, it waits longer than a run lasts."""
 CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
@@ -37,7 +37,7 @@ CHANNEL_OPTIONS = [
 
 
 class ClusterUnavailable(Exception):
-    """No node answered the harness."""
+    """No node responded to the harness."""
 
 
 class Cluster:
@@ -46,7 +46,7 @@ class Cluster:
     def __init__(
         self,
         root: Path,
-        dice: random.Random,
+        random: Random,
         tasks: asyncio.TaskGroup,
         *,
         nodes: int,
@@ -62,7 +62,7 @@ class Cluster:
         self.volume = volume
         """The kind of disk that the nodes use: a key of `disks.VOLUMES`, or "" for an ordinary directory."""
         self.bug = bug
-        self.network = Network(dice, tasks)
+        self.network = Network(random, tasks)
         self.nodes: list[Node] = []
         """The current members of the cluster."""
         self.left: list[Node] = []
@@ -85,7 +85,7 @@ class Cluster:
         for each in self.nodes:
             each.routes = self.network.routes(each.name)
             if each.running:
-                await each.try_order("route", routes=each.routes)
+                await each.try_command("route", routes=each.routes)
         return node
 
     async def start(self) -> None:
@@ -127,7 +127,7 @@ class Cluster:
         await self.network.close()
 
     @property
-    def everything_everywhere(self) -> bool:
+    def fully_replicated(self) -> bool:
         """Whether each node has a replica of each shard for certain: three nodes, and never another one."""
         return self._numbers == self._first_count == REPLICAS
 
@@ -143,14 +143,14 @@ class Cluster:
         return stub  # type: ignore[no-any-return]
 
     async def info(self) -> admin_pb2.GetClusterResponse:
-        """The cluster as the first node that answers sees it. Raises: `ClusterUnavailable`."""
+        """The cluster as the first node that responds sees it. Raises: `ClusterUnavailable`."""
         for node in self.nodes:
             if node.up:
                 try:
                     return await self.admin(node).GetCluster(admin_pb2.GetClusterRequest(), timeout=2.0)
                 except grpc.RpcError:
                     continue
-        raise ClusterUnavailable("no node tells how the cluster is")
+        raise ClusterUnavailable("no node returns the status of the cluster")
 
     async def leader(self, shard: int = 1) -> Node | None:
         """The node that leads a shard, as far as anybody knows."""
@@ -172,9 +172,9 @@ class Cluster:
         Raises: `TimeoutError`.
         """
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + LEADER_SECONDS
+        deadline = loop.time() + LEADER_SECONDS
         missing = ""
-        while loop.time() < give_up:
+        while loop.time() < deadline:
             try:
                 missing = self._missing(await self.info(), lag_max)
             except ClusterUnavailable as error:
@@ -184,7 +184,7 @@ class Cluster:
             await asyncio.sleep(5 * POLL_SECONDS)
         raise TimeoutError(f"after {LEADER_SECONDS:.0f} s of a healed network with all nodes up: {missing}")
 
-    async def ailment(self) -> str:
+    async def health_problem(self) -> str:
         """Why the cluster is not whole and healthy while clients write; empty if it is."""
         if down := [node.name for node in self.nodes if not node.listening]:
             return f"not listening: {', '.join(down)}"
@@ -212,11 +212,11 @@ class Cluster:
         return ""
 
     async def states(self) -> list[dict[str, Any]]:
-        """Every replica's index and state hash, as its own process tells them. Raises: `OrderFailed`."""
+        """Every replica's index and state hash, as its own process tells them. Raises: `CommandFailed`."""
         found = []
         for node in self.nodes:
-            answer = await node.order("states")
-            found += [{"node": node.name, **state} for state in answer["states"]]
+            response = await node.send_command("states")
+            found += [{"node": node.name, **state} for state in response["states"]]
         return found
 
     # --- Membership ---------------------------------------------------------------------------------------------------
@@ -230,14 +230,14 @@ class Cluster:
         shards = (await self.info()).shards
         return [each.shard for each in shards if any(replica.node == node_id for replica in each.replicas)]
 
-    async def ask(self, call: str, request: Any, what: str) -> Any:
+    async def call_admin(self, call: str, request: Any, what: str) -> Any:
         """Retries an admin RPC on all running nodes until one accepts it, and returns the response. Raises:
         `TimeoutError`.
         """
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + CHANGE_SECONDS
+        deadline = loop.time() + CHANGE_SECONDS
         said = "nobody was asked"
-        while loop.time() < give_up:
+        while loop.time() < deadline:
             for node in self.nodes:
                 if not node.up:
                     continue
@@ -248,30 +248,32 @@ class Cluster:
             await asyncio.sleep(0.2)
         raise TimeoutError(f"{what} was not accepted in {CHANGE_SECONDS:.0f} s: {said}")
 
-    async def lead_from(self, node: Node) -> None:
+    async def transfer_leaderships(self, node: Node) -> None:
         """Transfers to a node the leadership of each data shard that it has a replica of. Raises: `TimeoutError`."""
         node_id = (await self.ids())[node.name]
         for shard in (await self.info()).shards:
             if shard.shard and shard.leader_node != node_id and any(each.node == node_id for each in shard.replicas):
                 request = admin_pb2.TransferLeaderRequest(shard=shard.shard, target_node=node_id)
-                await self.ask("TransferLeader", request, f"the hand-over of shard {shard.shard} to {node.name}")
+                await self.call_admin(
+                    "TransferLeader", request, f"the leader transfer of shard {shard.shard} to {node.name}"
+                )
 
     async def join(self, node: Node) -> int:
         """Adds a started node to the cluster, and returns its node id."""
         request = admin_pb2.JoinNodeRequest(peer_address=node.peer_address)
-        answer = await self.ask("JoinNode", request, f"the join of {node.name}")
-        return int(answer.node)
+        response = await self.call_admin("JoinNode", request, f"the join of {node.name}")
+        return int(response.node)
 
     async def change(self, shard: int, action: str, node: int, target: int | None = None) -> None:
         """Adds, removes or moves a replica of a shard, and waits until the change is done. Raises: `TimeoutError`."""
         value = admin_pb2.ReplicaAction.Value(f"REPLICA_ACTION_{action}")
         request = admin_pb2.ChangeReplicasRequest(shard=shard, action=value, node=node, target_node=target)
         what = f"{action} in shard {shard}"
-        await self.ask("ChangeReplicas", request, what)
+        await self.call_admin("ChangeReplicas", request, what)
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + CHANGE_SECONDS
+        deadline = loop.time() + CHANGE_SECONDS
         change = "not asked"
-        while loop.time() < give_up:
+        while loop.time() < deadline:
             try:
                 change = next((each.change for each in (await self.info()).shards if each.shard == shard), "unknown")
             except ClusterUnavailable as error:
@@ -283,18 +285,18 @@ class Cluster:
 
     async def remove(self, node_id: int) -> None:
         """Removes a node without replicas from the cluster."""
-        await self.ask("RemoveNode", admin_pb2.RemoveNodeRequest(node=node_id), f"the removal of node {node_id}")
+        await self.call_admin("RemoveNode", admin_pb2.RemoveNodeRequest(node=node_id), f"the removal of node {node_id}")
 
     # --- Operations ---------------------------------------------------------------------------------------------------
 
-    async def hurry_planner(self) -> None:
+    async def speed_up_balancer(self) -> None:
         """Makes the cluster heal and balance within seconds."""
-        for name, value in HURRIED.items():
+        for name, value in FAST_BALANCER.items():
             await self.set(name, value)
 
     async def set(self, name: str, value: str) -> None:
         """Changes a setting of the whole cluster."""
-        await self.ask("ChangeSetting", admin_pb2.ChangeSettingRequest(name=name, value=value), name)
+        await self.call_admin("ChangeSetting", admin_pb2.ChangeSettingRequest(name=name, value=value), name)
 
     async def decommission(self, node_id: int) -> None:
         """Decommissions a node, and waits until it has left the cluster. Raises: `TimeoutError`."""
@@ -302,15 +304,15 @@ class Cluster:
         request = admin_pb2.ChangeNodesRequest(
             action=admin_pb2.NODE_ACTION_DECOMMISSION, nodes=[node_id], key=f"out-{node_id}"
         )
-        await self.ask("ChangeNodes", request, what)
+        await self.call_admin("ChangeNodes", request, what)
         await self.until(lambda info: all(each.node != node_id for each in info.nodes), what)
 
     async def until(self, is_so: Callable[[admin_pb2.GetClusterResponse], bool], what: str) -> None:
         """Polls the cluster's status until `is_so` accepts it. `what` names the condition. Raises: `TimeoutError`."""
         loop = asyncio.get_running_loop()
-        give_up = loop.time() + OPERATION_SECONDS
+        deadline = loop.time() + OPERATION_SECONDS
         said = ["no node responds"]
-        while loop.time() < give_up:
+        while loop.time() < deadline:
             with contextlib.suppress(ClusterUnavailable):
                 info = await self.info()
                 if info.shards and is_so(info):

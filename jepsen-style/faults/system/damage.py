@@ -4,19 +4,19 @@ Most of a directory is zeros that wait for the log, and free space of LMDB. Dama
 
 Rules of this file:
 - files are changed in place, so that a node that has them open sees it. The node is stopped or paused meanwhile;
-- every `Place` differs from what was there;
+- every `DamageSite` differs from what was there;
 - a round has one place in a file or checkpoint, so that its report is a report of that place. A segment may have two;
 - of a file that exists twice, one copy stays sound;
 - nothing of the product is used: its readers are what is tested.
 """
 
 import os
-import random
 import re
 import struct
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from random import Random
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
 TAIL_PAGES = 2
@@ -51,7 +51,7 @@ _PATTERNS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class DamageSite:
     """One damaged place in a file: where it is, how it was damaged, and the bytes that it has since."""
 
     part: str
@@ -82,13 +82,13 @@ def contents(data: Path) -> dict[Path, bytes]:
 
 def damage(
     data: Path,
-    dice: random.Random,
+    random: Random,
     ways: Sequence[str],
     *,
     parts: Sequence[str] = PARTS,
     old: Mapping[Path, bytes] | None = None,
     spared: Collection[Path] = (),
-) -> list[Place]:
+) -> list[DamageSite]:
     """Damages one place in a data directory for each of `ways`, as far as it finds places, and returns them.
 
     `old` is an earlier result of `contents`. Files in `spared` are not touched.
@@ -96,34 +96,34 @@ def damage(
     targets = _targets(data)
     # The small files are many, and would get most of the places.
     weights = [0 if not targets[part] else 1 if part == SMALL else 3 for part in parts]
-    places: list[Place] = []
+    places: list[DamageSite] = []
     for way in ways:
-        for part in dice.choices(parts, weights, k=DRAWS_MAX):
-            file = dice.choice(sorted(targets[part]))
+        for part in random.choices(parts, weights, k=DRAWS_MAX):
+            file = random.choice(sorted(targets[part]))
             if file in spared or any(_collides(each, part, way, file) for each in places):
                 continue
             before = file.read_bytes()
-            after = _changed(before, way, targets[part][file], dice, (old or {}).get(file, before))
+            after = _changed(before, way, targets[part][file], random, (old or {}).get(file, before))
             if hit := next((span for span in targets[part][file] if _at(after, span) != _at(before, span)), None):
                 _overwrite(file, before, after)
-                places.append(Place(part, way, file, hit.start, _at(after, hit)))
+                places.append(DamageSite(part, way, file, hit.start, _at(after, hit)))
                 break
     return places
 
 
-def _collides(place: Place, part: str, way: str, file: Path) -> bool:
+def _collides(place: DamageSite, part: str, way: str, file: Path) -> bool:
     if file == place.file:
         return part == place.part or bool({way, place.way} & {CUT, OLD})
     return len({re.sub(r"(\.a|\.b|\.mirror|/state|/header\.json)$", "", str(each)) for each in (file, place.file)}) == 1
 
 
-def _changed(content: bytes, way: str, spans: list[range], dice: random.Random, old: bytes) -> bytes:
+def _changed(content: bytes, way: str, spans: list[range], random: Random, old: bytes) -> bytes:
     changed = bytearray(content)
-    span, other = dice.choices(spans, [len(each) for each in spans], k=2)
-    at = dice.choice(span)
+    span, other = random.choices(spans, [len(each) for each in spans], k=2)
+    at = random.choice(span)
     page = range(at // PAGE * PAGE, min(len(content), (at // PAGE + 1) * PAGE))
     if way == FLIP:
-        changed[at] ^= 1 << dice.randrange(8)
+        changed[at] ^= 1 << random.randrange(8)
     elif way == CUT:
         del changed[at:]
     elif way == SWAP:
@@ -131,7 +131,7 @@ def _changed(content: bytes, way: str, spans: list[range], dice: random.Random, 
             span, other = span[: len(span) // 2], span[len(span) // 2 :]
         for here, there in zip(span, other, strict=False):
             changed[here], changed[there] = content[there], content[here]
-    elif way == OLD and dice.random() < 0.5:
+    elif way == OLD and random.random() < 0.5:
         return old
     else:
         changed[page.start : page.stop] = _at(old if way == OLD else b"", page)

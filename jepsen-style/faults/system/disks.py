@@ -42,14 +42,14 @@ def _run(*command: str) -> str:
     return done.stdout
 
 
-def _insist(attempt: Callable[[], object]) -> None:
+def _retry(attempt: Callable[[], object]) -> None:
     """Retries `attempt` while it raises `DiskFailed`, for at most `COMMAND_SECONDS`."""
-    give_up = time.monotonic() + COMMAND_SECONDS
+    deadline = time.monotonic() + COMMAND_SECONDS
     while True:
         try:
             attempt()
         except DiskFailed:
-            if time.monotonic() > give_up:
+            if time.monotonic() > deadline:
                 raise
             time.sleep(POLL_SECONDS)
         else:
@@ -80,7 +80,7 @@ class Loop:
         """Unmounts the disk, and retries while it is busy: a child that verifies a checkpoint outlives its node for a
         moment.
         """
-        _insist(lambda: _run("umount", str(self.path)))
+        _retry(lambda: _run("umount", str(self.path)))
 
     def shut_down(self) -> None:
         """Cuts the power: every write and sync fails from now on, and unsynced data is lost. `remount` makes the disk
@@ -137,7 +137,7 @@ class Thin(Loop):
     def starve(self) -> None:
         """Makes writes to new blocks fail with EIO, by shrinking the tmpfs to its current use."""
         # The node may take more blocks meanwhile, and tmpfs refuses a size below its use.
-        _insist(self._shrink_to_use)
+        _retry(self._shrink_to_use)
 
     def _shrink_to_use(self) -> None:
         facts = os.statvfs(self.image.parent)

@@ -1,9 +1,9 @@
-"""Starts a node with handles on it: `python -m faults.system.launch --control FD ... -- serve --set ...`.
+"""Starts a node with hooks for faults: `python -m faults.system.launch --control FD ... -- serve --set ...`.
 
     harness ──── socket pair, a line of JSON each way ────► thread in the node's process ──► failpoints, disk, clock, loop
 
 The node's own code is unchanged; before it starts, this wraps the few functions on which a fault acts:
-- `dialing.connected_socket`: which address is dialed for which (so that each directed link has its own proxy);
+- `dial.dial`: which address is dialed for which (so that each directed link has its own proxy);
 - `time.time_ns`: an offset of the wall clock;
 - `OsFile.fdatasync`: a delay;
 - the log: repeated events are all written, because they are counted;
@@ -39,12 +39,12 @@ if TYPE_CHECKING:
 
 ZOO = "tests.simulation.zoo"
 """The module of the deliberate bugs. Its `infect(name)` installs one in this process."""
-ANSWER_SECONDS = 5.0
+RESPONSE_SECONDS = 5.0
 """The timeout of a command that runs on the node's event loop."""
 Address = tuple[str, int]
 
 
-class Handles:
+class FaultHooks:
     """The hooks through which the harness injects faults into this node process and reads its state."""
 
     def __init__(self) -> None:
@@ -53,7 +53,7 @@ class Handles:
         self.clock_offset_ms = 0
         self.sync_delay_s = 0.0
         self.ballast: list[bytes] = []
-        self.host: Node | None = None
+        self.node: Node | None = None
         self.loop: asyncio.AbstractEventLoop | None = None
 
     def install(self) -> None:
@@ -61,7 +61,7 @@ class Handles:
         self.failpoints.install()
         self._install_clock()
         self._install_disk()
-        self._install_host()
+        self._install_node()
         logging.REPEATS_MAX = sys.maxsize
 
     def install_routes(self) -> None:
@@ -89,14 +89,14 @@ class Handles:
 
         _replace(OsFile, "fdatasync", slow_fdatasync)
 
-    def _install_host(self) -> None:
+    def _install_node(self) -> None:
         from raftcache.node.node import Node
 
         make = Node.__init__
 
-        def made(host: Node, *args: Any, **options: Any) -> None:
-            make(host, *args, **options)
-            self.host, self.loop = host, asyncio.get_running_loop()
+        def made(node: Node, *args: Any, **options: Any) -> None:
+            make(node, *args, **options)
+            self.node, self.loop = node, asyncio.get_running_loop()
 
         _replace(Node, "__init__", made)
 
@@ -132,22 +132,22 @@ class Handles:
     def _on_loop(self, function: Callable[[], list[dict[str, Any]]]) -> list[dict[str, Any]]:
         if self.loop is None:
             return []
-        answer: concurrent.futures.Future[list[dict[str, Any]]] = concurrent.futures.Future()
+        response: concurrent.futures.Future[list[dict[str, Any]]] = concurrent.futures.Future()
 
         def run() -> None:
             try:
-                answer.set_result(function())
+                response.set_result(function())
             except Exception as error:  # noqa: BLE001 - handed on to whoever asked
-                answer.set_exception(error)
+                response.set_exception(error)
 
         self.loop.call_soon_threadsafe(run)
-        return answer.result(ANSWER_SECONDS)
+        return response.result(RESPONSE_SECONDS)
 
     def _states(self) -> list[dict[str, Any]]:
         """Returns the applied index, role and state hash of each running replica. It must run on the node's event
         loop.
         """
-        if self.host is None or self.host.engine is None:
+        if self.node is None or self.node.engine is None:
             return []
         return [
             {
@@ -160,7 +160,7 @@ class Handles:
                 "records": replica.machine.record_count,
                 "hash": f"{replica.machine.state_hash:032x}",
             }
-            for replica in self.host.engine.replicas.values()
+            for replica in self.node.engine.replicas.values()
             if replica.machine is not None and not replica.stopped
         ]
 
@@ -170,11 +170,11 @@ class Handles:
             for line in lines:
                 request = json.loads(line)
                 try:
-                    answer = self.handle(request)
+                    response = self.handle(request)
                 except Exception as error:  # noqa: BLE001 - the harness reports it
-                    answer = {"error": f"{type(error).__name__}: {error}"}
+                    response = {"error": f"{type(error).__name__}: {error}"}
                 with contextlib.suppress(OSError):
-                    lines.write(json.dumps(answer | {"id": request["id"]}).encode() + b"\n")
+                    lines.write(json.dumps(response | {"id": request["id"]}).encode() + b"\n")
                     lines.flush()
         os._exit(1)
 
@@ -189,8 +189,10 @@ def _address(text: str) -> Address:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="Starts a node with handles for faults.")
-    parser.add_argument("--control", type=int, required=True, metavar="FD", help="a socket on which orders come")
+    parser = argparse.ArgumentParser(description="Starts a node with hooks for faults.")
+    parser.add_argument(
+        "--control", type=int, required=True, metavar="FD", help="the socket on which the harness sends commands"
+    )
     parser.add_argument("--bug", help="a deliberate bug of tests/simulation/zoo.py")
     parser.add_argument("--next-release", action="store_true", help="run as the made-up next release")
     parser.add_argument(
@@ -203,18 +205,18 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.next_release:
         become_next_release()
-    handles = Handles()
-    handles.set_routes(dict(each.split("=") for each in arguments.route))
+    hooks = FaultHooks()
+    hooks.set_routes(dict(each.split("=") for each in arguments.route))
     for each in arguments.arm:
         name, _, passes = each.partition(":")
-        handles.failpoints.arm(name, int(passes or 0))
-    handles.install_routes()  # Before anything imports the transport, which takes the function by its name.
+        hooks.failpoints.arm(name, int(passes or 0))
+    hooks.install_routes()  # Before anything imports the transport, which takes the function by its name.
     if arguments.bug:
         importlib.import_module(ZOO).infect(arguments.bug)
-    handles.install()
+    hooks.install()
     control = socket.socket(fileno=arguments.control)
     control.set_inheritable(False)
-    threading.Thread(target=handles.serve, args=(control,), name="faults", daemon=True).start()
+    threading.Thread(target=hooks.serve, args=(control,), name="faults", daemon=True).start()
     from raftcache.cli import main as cli
 
     sys.argv = ["raftcache", *(word for word in arguments.command if word != "--")]

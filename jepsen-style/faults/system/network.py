@@ -5,8 +5,8 @@ to B does so *forward* on the link A->B and *backward* on the link B->A: `block(
 """
 
 import asyncio
-import random
 from collections.abc import Callable, Iterable, Iterator
+from random import Random
 
 from faults.system.proxy import Conditions, Link
 
@@ -21,8 +21,8 @@ class Network:
     them.
     """
 
-    def __init__(self, dice: random.Random, tasks: asyncio.TaskGroup) -> None:
-        self._dice = dice
+    def __init__(self, random: Random, tasks: asyncio.TaskGroup) -> None:
+        self._random = random
         self._tasks = tasks
         self.links: dict[tuple[str, str], Link] = {}
         self._nodes: dict[str, int] = {}
@@ -47,7 +47,7 @@ class Network:
             await self.links.pop(pair).close()
 
     async def _add_link(self, source: str, target: str, port: int) -> None:
-        link = Link(f"{source}>{target}", ("127.0.0.1", port), self._dice, self._tasks)
+        link = Link(f"{source}>{target}", ("127.0.0.1", port), self._random, self._tasks)
         await link.start()
         self.links[source, target] = link
 

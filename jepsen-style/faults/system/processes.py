@@ -23,7 +23,7 @@ from typing import Any, Protocol
 from tests.framework.processes.ports import free_port
 
 START_SECONDS = 60.0
-ORDER_SECONDS = 6.0
+COMMAND_SECONDS = 6.0
 STOP_SECONDS = 30.0
 POLL_SECONDS = 0.02
 PACKAGE_ROOT = Path(__file__).resolve().parents[2]
@@ -31,7 +31,7 @@ PACKAGE_ROOT = Path(__file__).resolve().parents[2]
 PROJECT_ROOT = PACKAGE_ROOT.parent
 
 
-class OrderFailed(Exception):
+class CommandFailed(Exception):
     """A node did not execute a command of the harness: it is dead or paused, or it returned an error."""
 
 
@@ -43,12 +43,12 @@ class Volume(Protocol):
     def close(self) -> None: ...
 
 
-async def came_true(condition: Callable[[], bool], seconds: float) -> bool:
+async def became_true(condition: Callable[[], bool], seconds: float) -> bool:
     """Polls a condition, and returns whether it became true within `seconds`."""
     loop = asyncio.get_running_loop()
-    give_up = loop.time() + seconds
+    deadline = loop.time() + seconds
     while not condition():
-        if loop.time() > give_up:
+        if loop.time() > deadline:
             return False
         await asyncio.sleep(POLL_SECONDS)
     return True
@@ -56,7 +56,7 @@ async def came_true(condition: Callable[[], bool], seconds: float) -> bool:
 
 async def wait_until(condition: Callable[[], bool], what: str, seconds: float = START_SECONDS) -> None:
     """Polls a condition until it is true. Raises: `TimeoutError`, whose message names `what`."""
-    if not await came_true(condition, seconds):
+    if not await became_true(condition, seconds):
         raise TimeoutError(f"waited {seconds:.0f} s for {what}")
 
 
@@ -81,8 +81,8 @@ class Node:
         self.routes: dict[str, str] = {}
         """The proxy address that the node dials for each peer address."""
         self._control: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
-        self._orders = itertools.count(1)
-        self._ordering = asyncio.Lock()
+        self._command_ids = itertools.count(1)
+        self._command_lock = asyncio.Lock()
         directory.mkdir(parents=True, exist_ok=True)
 
     @property
@@ -239,36 +239,36 @@ class Node:
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 
-    async def order(self, do: str, **details: object) -> dict[str, Any]:
-        """Sends a command to the node's fault hooks (`launch.Handles.handle`), and returns the response. Raises:
-        `OrderFailed`.
+    async def send_command(self, do: str, **details: object) -> dict[str, Any]:
+        """Sends a command to the node's fault hooks (`launch.FaultHooks.handle`), and returns the response. Raises:
+        `CommandFailed`.
         """
-        async with self._ordering:
+        async with self._command_lock:
             if self._control is None or not self.up:
-                raise OrderFailed(f"{self.name} does not run")
+                raise CommandFailed(f"{self.name} does not run")
             reader, writer = self._control
             if writer.is_closing():  # uvloop would raise RuntimeError
-                raise OrderFailed(f"{self.name} has ended")
-            number = next(self._orders)
+                raise CommandFailed(f"{self.name} has ended")
+            number = next(self._command_ids)
             try:
-                async with asyncio.timeout(ORDER_SECONDS):
+                async with asyncio.timeout(COMMAND_SECONDS):
                     writer.write(json.dumps({"do": do, "id": number, **details}).encode() + b"\n")
-                    answer: dict[str, Any] = {}
-                    while answer.get("id") != number:  # earlier ones may have come too late for their asker
+                    response: dict[str, Any] = {}
+                    while response.get("id") != number:  # earlier ones may have come too late for their asker
                         line = await reader.readline()
                         if not line:
-                            raise OrderFailed(f"{self.name} has ended")
-                        answer = json.loads(line)
+                            raise CommandFailed(f"{self.name} has ended")
+                        response = json.loads(line)
             except (OSError, TimeoutError) as error:
-                raise OrderFailed(f"{self.name}: {error!r}") from error
-        if "error" in answer:
-            raise OrderFailed(f"{self.name}: {answer['error']}")
-        return answer
+                raise CommandFailed(f"{self.name}: {error!r}") from error
+        if "error" in response:
+            raise CommandFailed(f"{self.name}: {response['error']}")
+        return response
 
-    async def try_order(self, do: str, **details: object) -> None:
+    async def try_command(self, do: str, **details: object) -> None:
         """Sends a command to the node's fault hooks, and ignores a failure, such as that of a dead or paused node."""
-        with contextlib.suppress(OrderFailed):
-            await self.order(do, **details)
+        with contextlib.suppress(CommandFailed):
+            await self.send_command(do, **details)
 
     # --- The node's log -----------------------------------------------------------------------------------------------
 

@@ -16,11 +16,11 @@ Caveat: the kernel under the proxy acknowledges bytes that a cut cable would not
 """
 
 import asyncio
-import random
 import socket
 import struct
 from collections import deque
 from dataclasses import dataclass, fields
+from random import Random
 from typing import cast
 
 from tests.framework.processes.ports import free_port
@@ -103,11 +103,11 @@ class _Side(asyncio.Protocol):
 class _Flow:
     """One direction of one proxied connection. It delays, drops or cuts bytes as its `Conditions` say."""
 
-    def __init__(self, conditions: Conditions, source: _Side, sink: _Side, dice: random.Random) -> None:
+    def __init__(self, conditions: Conditions, source: _Side, sink: _Side, random: Random) -> None:
         self._conditions = conditions
         self._source = source
         self._sink = sink
-        self._dice = dice
+        self._random = random
         self._queue: deque[tuple[int, bytes | None]] = deque()
         """(not before, bytes); None is the end of the connection."""
         self._queued = 0
@@ -123,7 +123,7 @@ class _Flow:
         if conditions.discard:
             self._source.pair.tainted = True
             return
-        if conditions.cut_chance and self._dice.random() < conditions.cut_chance:
+        if conditions.cut_chance and self._random.random() < conditions.cut_chance:
             data = data[: len(data) // 2]
             self._add(data)
             self.end(reset=True)
@@ -137,7 +137,7 @@ class _Flow:
 
     def _add(self, data: bytes | None) -> None:
         conditions, size = self._conditions, len(data or b"")
-        delay_ms = conditions.delay_ms + (self._dice.random() * conditions.jitter_ms if conditions.jitter_ms else 0.0)
+        delay_ms = conditions.delay_ms + (self._random.random() * conditions.jitter_ms if conditions.jitter_ms else 0.0)
         now_ns = self._now_ns()
         busy_ns = int(size / conditions.bytes_per_second * NS_PER_SECOND) if conditions.bytes_per_second else 0
         self._due_ns = max(now_ns + int(delay_ms * 1_000_000), self._due_ns) + busy_ns
@@ -179,8 +179,8 @@ class _Pair:
         self.link = link
         self.dialer = _Side(self)
         self.target = _Side(self)
-        self.dialer.flow = self.forward = _Flow(link.forward, self.dialer, self.target, link.dice)
-        self.target.flow = self.backward = _Flow(link.backward, self.target, self.dialer, link.dice)
+        self.dialer.flow = self.forward = _Flow(link.forward, self.dialer, self.target, link.random)
+        self.target.flow = self.backward = _Flow(link.backward, self.target, self.dialer, link.random)
         self.tainted = False
         """Whether bytes were dropped. Such a connection is reset when the link heals."""
         self.dialed = False
@@ -213,10 +213,10 @@ class _Pair:
 class Link:
     """One proxied link: listens on a port of its own, and dials `target` for each connection."""
 
-    def __init__(self, name: str, target: tuple[str, int], dice: random.Random, tasks: asyncio.TaskGroup) -> None:
+    def __init__(self, name: str, target: tuple[str, int], random: Random, tasks: asyncio.TaskGroup) -> None:
         self.name = name
         self.target = target
-        self.dice = dice
+        self.random = random
         self.port = free_port()
         """The port on which the proxy listens."""
         self.forward = Conditions()

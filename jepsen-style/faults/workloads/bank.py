@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from faults.checkers import Verdict
-from faults.clients import Client, Outcome, Wanted, decode, encode
+from faults.clients import Client, Invocation, Outcome, decode, encode
 from faults.history import Json, Op, Status
 from faults.workloads import judging
 from faults.workloads.workload import Workload, pause_unless, until_answered
@@ -35,19 +35,19 @@ class Bank(Workload):
         ]
         absent = types_pb2.Condition(key=_key(bank, _name(0)), exists=False)
         request = kv_pb2.TransactionRequest(conditions=[absent], then=then)
-        wanted = Wanted("write", bank, opening)
-        return await client.attempt(wanted, "Transaction", request, lambda response: None, status_of=_status_of)
+        invocation = Invocation("write", bank, opening)
+        return await client.attempt(invocation, "Transaction", request, lambda response: None, status_of=_status_of)
 
     async def step(self, client: Client) -> None:
-        bank = client.dice.choice(self.keys)
+        bank = client.random.choice(self.keys)
         outcome = await self.read(client, bank)
-        if not outcome.ok or client.dice.random() < 0.2:
+        if not outcome.ok or client.random.random() < 0.2:
             await pause_unless(outcome)
             return
         assert isinstance(outcome.result, dict)
         balances = {str(name): int(balance) for name, balance in outcome.result.items()}
-        source, target = client.dice.sample(sorted(balances), 2)
-        amount = client.dice.randint(1, 20)
+        source, target = client.random.sample(sorted(balances), 2)
+        amount = client.random.randint(1, 20)
         if balances[source] < amount:
             return
         request = kv_pb2.TransactionRequest()
@@ -59,9 +59,9 @@ class Bank(Workload):
             put = kv_pb2.PutRequest(key=key, value=encode(balances[name] + change))
             request.then.append(kv_pb2.Operation(put=put))
         expected: Json = {source: balances[source], target: balances[target]}
-        wanted = Wanted("txn", bank, {"from": source, "to": target, "amount": amount, "expected": expected})
+        invocation = Invocation("txn", bank, {"from": source, "to": target, "amount": amount, "expected": expected})
         await pause_unless(
-            await client.attempt(wanted, "Transaction", request, lambda response: True, status_of=_status_of)
+            await client.attempt(invocation, "Transaction", request, lambda response: True, status_of=_status_of)
         )
 
     async def read(self, client: Client, key: str) -> Outcome:
@@ -75,7 +75,9 @@ class Bank(Workload):
                 if result.get.HasField("entry")
             }
 
-        return await client.attempt(Wanted("read", key), "Transaction", kv_pb2.TransactionRequest(then=then), balances)
+        return await client.attempt(
+            Invocation("read", key), "Transaction", kv_pb2.TransactionRequest(then=then), balances
+        )
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         return judging.banks(history)

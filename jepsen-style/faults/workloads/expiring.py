@@ -1,12 +1,12 @@
 """Keys with a fixed or sliding TTL, each written once and read until several clients have missed it."""
 
-import random
 from collections.abc import Sequence
+from random import Random
 
 from faults.checkers import Verdict
 from faults.checkers.expiry import check_expiry
 from faults.checkers.linearizability.witness import check_index_order
-from faults.clients import Client, Outcome, Wanted
+from faults.clients import Client, Invocation, Outcome
 from faults.history import Op
 from faults.workloads.workload import Workload, pause_unless
 from raftcache.v1 import kv_pb2
@@ -25,15 +25,15 @@ class Expiring(Workload):
 
     keys_at_once = 12
 
-    def __init__(self, dice: random.Random) -> None:
-        super().__init__(dice)
+    def __init__(self, random: Random) -> None:
+        super().__init__(random)
         self._reads_left: dict[str, float] = {}
 
     async def step(self, client: Client) -> None:
         if len(self._reads_left) < self.keys_at_once:
             await self._write(client)
             return
-        key = self.dice.choice(list(self._reads_left))
+        key = self.random.choice(list(self._reads_left))
         self._reads_left[key] -= 1
         if self._reads_left[key] <= 0:
             del self._reads_left[key]
@@ -43,11 +43,11 @@ class Expiring(Workload):
         await pause_unless(outcome)
 
     async def _write(self, client: Client) -> None:
-        key, ttl_ms, sliding = self.name(self.fresh()), self.dice.choice(TTLS_MS), self.dice.random() < 0.3
+        key, ttl_ms, sliding = self.name(self.fresh()), self.random.choice(TTLS_MS), self.random.random() < 0.3
         request = kv_pb2.PutRequest(key=key.encode(), value=b"1")
         setattr(request, "sliding_ttl_ms" if sliding else "ttl_ms", ttl_ms)
-        wanted = Wanted("write_ttl", key, {"ttl_ms": ttl_ms, "sliding": sliding})
-        outcome = await client.attempt(wanted, "Put", request, lambda response: None)
+        invocation = Invocation("write_ttl", key, {"ttl_ms": ttl_ms, "sliding": sliding})
+        outcome = await client.attempt(invocation, "Put", request, lambda response: None)
         if outcome.ok:
             self.keys.append(key)
             self._reads_left[key] = SLIDING_READS if sliding else float("inf")

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from faults.checkers import Verdict
-from faults.clients import Client, Outcome, Wanted, encode, result_of_cas, value_of_get
+from faults.clients import Client, Invocation, Outcome, encode, result_of_cas, value_of_get
 from faults.history import Json, Op, Status
 from faults.workloads import judging
 from faults.workloads.workload import Workload, pause_unless
@@ -21,7 +21,7 @@ class Lists(Workload):
     async def step(self, client: Client) -> None:
         key = self.key()
         known: dict[str, list[Json]] = client.memory.setdefault("known", {})
-        if key not in known or client.dice.random() < 0.3:
+        if key not in known or client.random.random() < 0.3:
             outcome = await self.read(client, key)
             if outcome.ok and isinstance(outcome.result, list):
                 known[key] = outcome.result
@@ -33,7 +33,7 @@ class Lists(Workload):
         if before:
             request.expected = encode(before)
         outcome = await client.attempt(
-            Wanted("append", key, element),
+            Invocation("append", key, element),
             "CompareAndSwap",
             request,
             lambda response: after if response.succeeded else None,
@@ -51,7 +51,10 @@ class Lists(Workload):
 
     async def read(self, client: Client, key: str) -> Outcome:
         return await client.attempt(
-            Wanted("list", key), "Get", kv_pb2.GetRequest(key=key.encode()), lambda answer: value_of_get(answer) or []
+            Invocation("list", key),
+            "Get",
+            kv_pb2.GetRequest(key=key.encode()),
+            lambda response: value_of_get(response) or [],
         )
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:

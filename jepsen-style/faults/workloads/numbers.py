@@ -17,10 +17,10 @@ class Counter(Workload):
 
     async def step(self, client: Client) -> None:
         key = self.key()
-        if client.dice.random() < 0.2:
+        if client.random.random() < 0.2:
             await pause_unless(await self.read(client, key))
         else:
-            delta = client.dice.randint(1, 3)
+            delta = client.random.randint(1, 3)
             await within_session(client, key, lambda stamp: client.increment(key, delta, stamp))
 
     async def read(self, client: Client, key: str) -> Outcome:

@@ -11,7 +11,7 @@ from redis.asyncio import Redis
 
 from faults.checkers import Verdict
 from faults.checkers.linearizability.objects import check_list
-from faults.clients import Client, Outcome, Wanted
+from faults.clients import Client, Invocation, Outcome
 from faults.history import Json, Op
 from faults.workloads.workload import Workload, pause_unless
 
@@ -28,15 +28,15 @@ class RedisLists(Workload):
 
     async def step(self, client: Client) -> None:
         key, element = self.key(), self.fresh()
-        if client.dice.random() < 0.3:
+        if client.random.random() < 0.3:
             await pause_unless(await self.read(client, key))
             return
-        way = client.dice.choice([*WAYS])
-        wanted = Wanted("append", key, element, {"way": way})
-        await pause_unless(await client.attempt_redis(wanted, partial(WAYS[way], key, b"%d " % element)))
+        way = client.random.choice([*WAYS])
+        invocation = Invocation("append", key, element, {"way": way})
+        await pause_unless(await client.attempt_redis(invocation, partial(WAYS[way], key, b"%d " % element)))
 
     async def read(self, client: Client, key: str) -> Outcome:
-        return await client.attempt_redis(Wanted("list", key), partial(_read, key))
+        return await client.attempt_redis(Invocation("list", key), partial(_read, key))
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         return [check_list(history)]

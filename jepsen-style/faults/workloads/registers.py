@@ -18,10 +18,10 @@ class Registers(Workload):
     """
 
     async def step(self, client: Client) -> None:
-        key, chance = self.key(), client.dice.random()
+        key, chance = self.key(), client.random.random()
         known: dict[str, Json] = client.memory.setdefault("known", {})
         # Some clients hardly write: a node that is cut off cannot hold them up, and if it answers them it must not be wrong.
-        if client.dice.random() < client.memory.setdefault("reads", client.dice.choice(READ_SHARES)):
+        if client.random.random() < client.memory.setdefault("reads", client.random.choice(READ_SHARES)):
             outcome = await self.read(client, key)
             if outcome.ok:
                 known[key] = outcome.result
@@ -48,7 +48,7 @@ class Sessions(Registers):
     """
 
     async def step(self, client: Client) -> None:
-        key, chance = self.key(), client.dice.random()
+        key, chance = self.key(), client.random.random()
         known: dict[str, Json] = client.memory.setdefault("known", {})
         if chance < 0.35:
             outcome = await self.read(client, key)
@@ -75,7 +75,7 @@ class StaleReads(Registers):
     ops_per_key = 400
 
     async def step(self, client: Client) -> None:
-        key, chance = self.key(), client.dice.random()
+        key, chance = self.key(), client.random.random()
         if chance < 0.25:
             outcome = await client.write(key, self.fresh())
         elif chance < 0.35:

@@ -1,10 +1,10 @@
 """Sets: every element a key of its own, all of one slot, read by a scan."""
 
-import random
 from collections.abc import Sequence
+from random import Random
 
 from faults.checkers import Verdict
-from faults.clients import Client, Outcome, Wanted
+from faults.clients import Client, Invocation, Outcome
 from faults.history import Json, Op
 from faults.workloads import judging
 from faults.workloads.workload import Workload, pause_unless
@@ -20,18 +20,18 @@ class Sets(Workload):
     keys_at_once = 2
     ops_per_key = 500
 
-    def __init__(self, dice: random.Random) -> None:
-        super().__init__(dice)
+    def __init__(self, random: Random) -> None:
+        super().__init__(random)
         self._shards: dict[str, int] = {}
 
     async def step(self, client: Client) -> None:
         key = self.key()
-        if client.dice.random() < 0.15:
+        if client.random.random() < 0.15:
             await pause_unless(await self.read(client, key))
             return
         element = self.fresh()
         request = kv_pb2.PutRequest(key=_key(key, element), value=b"1")
-        outcome = await client.attempt(Wanted("add", key, element), "Put", request, lambda response: None)
+        outcome = await client.attempt(Invocation("add", key, element), "Put", request, lambda response: None)
         if outcome.ok:
             self._shards[key] = outcome.response.header.shard
         await pause_unless(outcome)
@@ -47,7 +47,7 @@ class Sets(Workload):
             assert not response.next_page_token, "a set does not fit on a page"
             return [int(entry.key[len(prefix) :]) for entry in response.entries]
 
-        return await client.attempt(Wanted("read", key), "Scan", request, elements)
+        return await client.attempt(Invocation("read", key), "Scan", request, elements)
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         return judging.sets(history)

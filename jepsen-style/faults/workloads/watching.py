@@ -7,7 +7,7 @@ from functools import partial
 from faults.checkers import Verdict
 from faults.checkers.linearizability.witness import check_index_order
 from faults.checkers.watch import HALVES, check_watch
-from faults.clients import Client, Outcome, Wanted
+from faults.clients import Client, Invocation, Outcome
 from faults.history import Json, Op
 from faults.workloads.workload import Workload, pause_unless, until_answered
 from raftcache.statemachine.model.slots import slot_of
@@ -26,19 +26,19 @@ class Watching(Workload):
     """
 
     async def step(self, client: Client) -> None:
-        if client.dice.random() < WATCH_SHARE:
-            if client.dice.random() < FROM_NOW_SHARE:
+        if client.random.random() < WATCH_SHARE:
+            if client.random.random() < FROM_NOW_SHARE:
                 client.memory.pop("position", None)
             await pause_unless(await self.read(client, "{w"))
         else:
             await pause_unless(await self._write(client))
 
     async def _write(self, client: Client) -> Outcome:
-        key, value, request = self.dice.choice(OBJECTS), self.fresh(), kv_pb2.TransactionRequest()
+        key, value, request = self.random.choice(OBJECTS), self.fresh(), kv_pb2.TransactionRequest()
         for half in HALVES:
             request.then.add(put=kv_pb2.PutRequest(key=f"{{{key}}}{half}".encode(), value=b"%d" % value))
-        wanted = Wanted("write_pair", key, value)
-        return await client.attempt(wanted, "Transaction", request, lambda response: None)
+        invocation = Invocation("write_pair", key, value)
+        return await client.attempt(invocation, "Transaction", request, lambda response: None)
 
     async def read(self, client: Client, key: str) -> Outcome:
         def result_of(response: watch_pb2.WatchResponse) -> Json:
@@ -55,8 +55,8 @@ class Watching(Workload):
 
         position = client.memory.get("position", "")
         create = watch_pb2.WatchCreate(prefix=key.encode(), position=position, progress_ms=200)
-        wanted = Wanted("watch", key, _revisions(position) if position else None)
-        return await client.listen(wanted, "Watch", watch_pb2.WatchRequest(create=create), result_of)
+        invocation = Invocation("watch", key, _revisions(position) if position else None)
+        return await client.listen(invocation, "Watch", watch_pb2.WatchRequest(create=create), result_of)
 
     async def finish(self, client: Client) -> None:
         """Watches, writes and resumes once on the healed cluster, in case the faults let no watch resume."""

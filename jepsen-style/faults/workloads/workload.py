@@ -1,10 +1,10 @@
 """What every workload has in common: keys that rotate, sessions that survive lost replies, final reads."""
 
 import asyncio
-import random
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from random import Random
 
 from faults.checkers import Verdict
 from faults.clients import Client, Outcome, Stamp
@@ -28,8 +28,8 @@ class Workload(ABC):
     """How often a key is used before a new one replaces it. This keeps the search over one key's history short."""
     keys_at_once = 4
 
-    def __init__(self, dice: random.Random) -> None:
-        self.dice = dice
+    def __init__(self, random: Random) -> None:
+        self.random = random
         self.keys: list[str] = []
         """All keys that were ever used."""
         self._active: list[str] = []
@@ -66,7 +66,7 @@ class Workload(ABC):
         while len(self._active) < self.keys_at_once:
             self._active.append(self.name(len(self.keys)))
             self.keys.append(self._active[-1])
-        key = self.dice.choice(self._active)
+        key = self.random.choice(self._active)
         self._uses[key] = self._uses.get(key, 0) + 1
         if self._uses[key] >= self.ops_per_key:
             self._active.remove(key)
@@ -86,11 +86,11 @@ async def within_session(client: Client, key: str, write: Callable[[Stamp], Awai
     sessions: dict[str, Stamp] = client.memory.setdefault("sessions", {})
     stamp = sessions.get(key)
     if stamp is None:
-        answer = await client.call("OpenSession", kv_pb2.OpenSessionRequest(key=key.encode()))
-        if answer is None:
+        response = await client.call("OpenSession", kv_pb2.OpenSessionRequest(key=key.encode()))
+        if response is None:
             await asyncio.sleep(PAUSE_SECONDS)
             return None
-        stamp = Stamp(answer.session, 1, answer.header.shard)
+        stamp = Stamp(response.session, 1, response.header.shard)
     for _ in range(ATTEMPTS_MAX):
         outcome = await write(stamp)
         if outcome.ok:

@@ -132,15 +132,15 @@ class Bank:
 
 
 def simulate(
-    rng: random.Random, shape: Shape, thing: Callable[[], Answer], choose: Callable[[], tuple[str, Json]]
+    rng: random.Random, shape: Shape, object_type: Callable[[], Answer], choose: Callable[[], tuple[str, Json]]
 ) -> list[Op]:
     """A linearizable history: each operation takes effect at one random moment between its start and its end.
 
     Some lose their reply (`info`; then they took effect later, or never), some are refused (`fail`). `revision` and `index`
     are those that a correct server would claim.
     """
-    things = {f"k{number}": thing() for number in range(shape.keys)}
-    revisions = dict.fromkeys(things, 0)
+    types = {f"k{number}": object_type() for number in range(shape.keys)}
+    revisions = dict.fromkeys(types, 0)
     next_client = count(shape.clients)
     free_at = [(0, number) for number in range(shape.clients)]
     planned = []
@@ -155,15 +155,13 @@ def simulate(
         effect = rng.randint(start + 1, end - 1) if status == "ok" else start + rng.randint(1, 2_000)
         free_at[slot] = (end, client if status != "info" else next(next_client))
         happens = status == "ok" or (status == "info" and rng.random() < 0.5)
-        planned.append(
-            (effect, happens, Op(client, rng.choice(list(things)), what, argument, None, start, end, status))
-        )
+        planned.append((effect, happens, Op(client, rng.choice(list(types)), what, argument, None, start, end, status)))
     history = []
     for effect, happens, each in sorted(planned, key=lambda plan: (plan[0], plan[2].start_ns, plan[2].client)):
         if happens:
-            before = repr(things[each.key].__dict__)
-            result = things[each.key](each.op, each.argument)
-            revisions[each.key] += before != repr(things[each.key].__dict__) or each.op == "write"
+            before = repr(types[each.key].__dict__)
+            result = types[each.key](each.op, each.argument)
+            revisions[each.key] += before != repr(types[each.key].__dict__) or each.op == "write"
             if each.status == "ok":
                 each = replace(each, result=result, revision=revisions[each.key], index=effect)
         history.append(each)
@@ -214,7 +212,7 @@ def bank_history(rng: random.Random, shape: Shape) -> list[Op]:
     names = ("a", "b", "c")
     opening = Op(-1, "k0", "write", dict.fromkeys(names, 10), None, -2, -1, "ok", index=0, revision=0)
 
-    def thing() -> Bank:
+    def object_type() -> Bank:
         bank = Bank()
         bank("write", opening.argument)
         return bank
@@ -225,7 +223,7 @@ def bank_history(rng: random.Random, shape: Shape) -> list[Op]:
         source, target = rng.sample(names, 2)
         return "txn", {"from": source, "to": target, "amount": rng.randint(1, 8)}
 
-    return [opening, *simulate(rng, replace(shape, keys=1), thing, choose)]
+    return [opening, *simulate(rng, replace(shape, keys=1), object_type, choose)]
 
 
 def mutate(rng: random.Random, history: list[Op]) -> list[Op]:
@@ -246,10 +244,10 @@ def mutate(rng: random.Random, history: list[Op]) -> list[Op]:
 def brute_force(ops: list[Op], model: Model) -> bool:
     """Whether any subset of the unknown ones, in any order at all, explains the answers. For a handful of operations."""
     calls = calls_of(ops, model)
-    return any(_explains(order) for order in _orders(calls))
+    return any(_explains(order) for order in _command_ids(calls))
 
 
-def _orders(calls: list[Call]) -> Iterator[tuple[Call, ...]]:
+def _command_ids(calls: list[Call]) -> Iterator[tuple[Call, ...]]:
     must = [call for call in calls if call.end < NEVER]
     may = [call for call in calls if call.end == NEVER]
     for chosen in range(1 << len(may)):

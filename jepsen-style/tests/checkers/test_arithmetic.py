@@ -43,7 +43,7 @@ def read(value: Json, start: int, end: int) -> Op:
 
 @given(seeds, shapes)
 def test_right_counters_pass(seed: int, shape: Shape) -> None:
-    """Whatever replies were lost."""
+    """Correct counter histories pass, whichever responses were lost."""
     history = counter_history(random.Random(seed), shape)
     assert check_counter(history).kind in ("ok", "unknown")
     if any(each.ok for each in history):
@@ -68,7 +68,7 @@ WRONG_COUNTERS = {
 
 @pytest.mark.parametrize("name", WRONG_COUNTERS)
 def test_a_wrong_counter_is_found(name: str) -> None:
-    """Each by arithmetic alone."""
+    """Each kind of wrong counter history is found by arithmetic alone."""
     verdict = check_counter(WRONG_COUNTERS[name])
     assert "violation" == verdict.kind
     assert verdict.counterexample
@@ -91,7 +91,7 @@ def test_a_retried_increment_counts_once() -> None:
 
 
 def test_an_unknown_increment_may_be_seen_or_not() -> None:
-    """But not taken back."""
+    """An increment with an unknown outcome may count or not, but never vanishes once seen."""
     lost = increment(2, None, 0, None)
     assert "ok" == check_counter([lost, read(0, 20, 30)]).kind
     assert "ok" == check_counter([lost, read(0, 20, 30), read(2, 40, 50)]).kind
@@ -119,7 +119,7 @@ WRONG_SETS = {
 
 @pytest.mark.parametrize("name", WRONG_SETS)
 def test_a_wrong_set_is_found(name: str) -> None:
-    """Each with the operations that prove it."""
+    """Each kind of wrong set history is found, with the operations that prove it."""
     verdict = check_set(WRONG_SETS[name])
     assert "violation" == verdict.kind
     assert 1 <= len(verdict.counterexample) <= 3
@@ -155,7 +155,7 @@ OPENING = write({"a": 10, "b": 10}, 0, 10)
 
 @given(seeds, shapes)
 def test_right_banks_pass(seed: int, shape: Shape) -> None:
-    """By arithmetic, and by replaying the claimed order."""
+    """Correct bank histories pass both the sums and the replay of the claimed order."""
     history = bank_history(random.Random(seed), shape)
     if any(each.ok and each.op == "read" for each in history):
         assert "ok" == check_bank(history).kind
@@ -175,7 +175,7 @@ WRONG_BANKS = {
 
 @pytest.mark.parametrize("name", WRONG_BANKS)
 def test_a_wrong_bank_is_found(name: str) -> None:
-    """Each by its snapshot."""
+    """Each kind of wrong bank history is found by its snapshot."""
     verdict = check_bank(WRONG_BANKS[name])
     assert "violation" == verdict.kind
     assert verdict.counterexample[-1].op == "read"

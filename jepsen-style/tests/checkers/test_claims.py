@@ -66,7 +66,7 @@ WRONG_CLAIMS = {
 
 @pytest.mark.parametrize("name", WRONG_CLAIMS)
 def test_a_wrong_order_is_found(name: str) -> None:
-    """Each with an example of few operations."""
+    """Each kind of wrong claimed order is found, with a small counterexample."""
     verdict = check_witness(WRONG_CLAIMS[name])
     assert "violation" == verdict.kind
     assert 1 <= len(verdict.counterexample) <= 5
@@ -105,7 +105,7 @@ def test_a_read_of_a_revision_cannot_see_an_unknown_write_that_began_after_it() 
 
 @pytest.mark.parametrize("keys", [("x", "x"), ("x", "y")])
 def test_a_log_index_that_goes_back_is_found(keys: tuple[str, str]) -> None:
-    """Also between keys, where they name the same shard."""
+    """A falling log index is a violation, also between two keys of one shard."""
     shard: Json = {"shard": 3}
     one = write(1, 0, 10, index=7, key=keys[0], extra=shard)
     other = write(2, 20, 30, index=6, key=keys[1], extra=shard)
@@ -152,10 +152,10 @@ RIGHT_STALE_READS = {
     "old": [*WRITES, stale(1, 40, 50), stale(None, 40, 50, "n2")],
     "unknown write": [*WRITES, write(3, 35, None), stale(3, 40, 50)],
     "another node is older": [*WRITES, stale(2, 40, 50), stale(1, 60, 70, "n2")],
-    "a new life is older": [
+    "a new incarnation is older": [
         *(*WRITES, stale(2, 40, 50, extra={"incarnation": 1}), stale(1, 60, 70, extra={"incarnation": 2})),
     ],
-    "nobody knows which life": [*WRITES, stale(2, 40, 50, extra={}), stale(1, 60, 70, extra={})],
+    "nobody knows which incarnation": [*WRITES, stale(2, 40, 50, extra={}), stale(1, 60, 70, extra={})],
     "one was refused": [*WRITES, stale(2, 40, 50), stale(None, 60, 70, status="fail")],
     "concurrent reads": [*WRITES, stale(2, 40, 70), stale(1, 60, 80)],
     "concurrent writes": [write(1, 0, 50), write(2, 0, 50), stale(2, 60, 70), stale(1, 80, 90)],
@@ -168,11 +168,11 @@ def test_a_stale_read_may_be_old(name: str) -> None:
     assert "ok" == check_stale_reads(RIGHT_STALE_READS[name]).kind
 
 
-def test_stale_reads_of_unknown_lives_are_not_compared() -> None:
+def test_stale_reads_of_unknown_incarnations_are_not_compared() -> None:
     """While nodes join and leave, two reads at one gateway may be answered by two replicas: the later one may be older."""
     verdict = check_stale_reads([*WRITES, stale(2, 40, 50, extra={}), stale(1, 60, 70, extra={})])
     assert "ok" == verdict.kind
-    assert "which lives answered is not known" in verdict.reason
+    assert "which node processes served them is not known" in verdict.reason
 
 
 @pytest.mark.parametrize("status", ["ok", "fail", "info"])
@@ -206,7 +206,7 @@ WRONG_SESSIONS = {
 
 @pytest.mark.parametrize("name", WRONG_SESSIONS)
 def test_a_broken_session_is_found(name: str) -> None:
-    """Each with the two operations that contradict each other."""
+    """Each kind of session violation is found, with the two operations that contradict each other."""
     verdict = check_sessions(WRONG_SESSIONS[name])
     assert "violation" == verdict.kind
     assert 2 == len(verdict.counterexample)

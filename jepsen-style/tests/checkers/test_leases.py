@@ -44,7 +44,7 @@ def test_good_histories_pass_and_empty_ones_do_not() -> None:
     ],
 )
 def test_a_broken_history_is_caught(history: list[Op], words: str) -> None:
-    """By the rule that it breaks."""
+    """Each wrong lease or lock history is reported with the rule that it breaks."""
     verdict = (check_leases if history[0].op == "grant" else check_locks)(history)
     assert "violation" == verdict.kind
     assert words in verdict.reason

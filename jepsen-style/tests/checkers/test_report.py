@@ -56,7 +56,7 @@ def test_a_violation_comes_with_its_picture(tmp_path: Path) -> None:
 
 
 def test_unknown_is_not_shown_as_passed(tmp_path: Path) -> None:
-    """Neither is what the machine could not do."""
+    """The report shows neither an unknown verdict nor a skipped fault as passed."""
     facts = replace(RUN, verdicts=(unknown("register", "took too long"),), skipped={"power cut": "needs root"})
     page = page_of(tmp_path, facts)
     assert "No violation" not in page
@@ -83,7 +83,7 @@ def test_words_from_a_run_are_text_not_markup(tmp_path: Path) -> None:
     assert 2 == len(pictures(page))
 
 
-def test_lanes_have_one_row_for_each_client_and_room_for_all_words() -> None:
+def test_lanes_have_one_row_for_each_client_and_space_for_all_labels() -> None:
     """Boxes of one lane do not overlap."""
     history = [write(1, 0, 10, client=1), cas(1, 2, 5, None, client=2), read([1, 2, 3] * 9, 12, 13, client=1)]
     picture = ElementTree.fromstring(lanes(history))
@@ -96,7 +96,7 @@ def test_lanes_have_one_row_for_each_client_and_room_for_all_words() -> None:
 
 
 def test_labels_say_what_was_asked_and_answered() -> None:
-    """In the words of the history."""
+    """The label of an operation shows its request and its result."""
     assert "read = nothing" == label(read(None, 0, 1))
     assert "write 3  ?" == label(write(3, 0, None))
     assert "cas 1 to 2: no, 7" == label(cas(1, 2, 0, 1, swapped=False, found=7))
@@ -208,7 +208,7 @@ def test_silences_of_several_shards_at_one_time_are_told_together() -> None:
 
 @pytest.mark.parametrize("limit", [0.003, 1, 7, 90, 1_800, 123_456])
 def test_ticks_are_round_and_few(limit: float) -> None:
-    """From 0 to the limit."""
+    """An axis gets a few round numbers from 0 to its limit."""
     found = ticks(limit, 8)
     assert 0 == found[0]
     assert 3 <= len(found) <= 11

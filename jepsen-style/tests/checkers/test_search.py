@@ -48,7 +48,7 @@ def test_linearizable_registers_pass(seed: int, shape: Shape) -> None:
 
 @given(seeds, large)
 def test_linearizable_lists_pass(seed: int, shape: Shape) -> None:
-    """The same of lists."""
+    """A list history that was generated from one order of effects is never called a violation."""
     verdict = check_list(list_history(random.Random(seed), shape))
     assert "ok" == verdict.kind, verdict
 
@@ -66,7 +66,7 @@ def test_a_register_is_judged_as_by_trying_all_orders(seed: int, shape: Shape) -
 
 @given(seeds, small)
 def test_a_list_is_judged_as_by_trying_all_orders(seed: int, shape: Shape) -> None:
-    """The same of lists."""
+    """The list checker agrees with a naive search, on correct and on damaged histories."""
     rng = random.Random(seed)
     history = list_history(rng, shape)
     for ops in (history, mutate(rng, history), mutate(rng, mutate(rng, history))):
@@ -141,7 +141,7 @@ def test_what_may_happen_is_no_violation(name: str) -> None:
 
 
 def test_a_search_without_budget_says_unknown() -> None:
-    """And unknown is not ok."""
+    """A search that has no budget returns unknown, not ok."""
     history = register_history(random.Random(1), Shape(operations=200))
     verdict = check_register(history, budget=Budget(states_max=10))
     assert "unknown" == verdict.kind

@@ -30,7 +30,7 @@ def pruned(ops: list[Op], model: Model | None = None) -> list[Call]:
 
 @given(seeds, shapes)
 def test_pruning_a_register_changes_no_verdict(seed: int, shape: Shape) -> None:
-    """Also where values repeat, swaps are unknown, and refusals are silent."""
+    """Pruning keeps a register's verdict, even with repeated values, unknown swaps and refusals without a value."""
     rng = random.Random(seed)
     history = register_history(rng, shape)
     for ops in (history, mutate(rng, history), mutate(rng, mutate(rng, history))):
@@ -39,7 +39,7 @@ def test_pruning_a_register_changes_no_verdict(seed: int, shape: Shape) -> None:
 
 @given(seeds, shapes)
 def test_pruning_a_list_changes_no_verdict(seed: int, shape: Shape) -> None:
-    """The same of lists."""
+    """Pruning appends with unknown outcomes keeps a list's verdict."""
     rng = random.Random(seed)
     history = list_history(rng, shape)
     for ops in (history, mutate(rng, history), mutate(rng, mutate(rng, history))):
@@ -69,7 +69,7 @@ def test_a_swap_that_nobody_saw_is_no_observer() -> None:
 
 
 def test_nothing_is_left_out_where_a_refusal_does_not_say_what_it_found() -> None:
-    """It may have found any of them."""
+    """A failed CAS that names no value may have seen any unknown write, so all are kept."""
     refused = replace(cas(1, 9, 30, 40, swapped=False), result={"swapped": False})
     calls = pruned([write(1, 0, 10), write(2, 5, None), refused])
     assert [10, NEVER, 40] == [call.end for call in calls]

@@ -81,7 +81,7 @@ def test_verdicts_together_show_the_smallest_counterexample() -> None:
     assert small.counterexample == combine([large, small]).counterexample
 
 
-def test_a_history_with_impatient_clients_is_not_judged() -> None:
+def test_a_history_whose_clients_do_not_wait_is_not_judged() -> None:
     """Two operations of one client at a time, or a client that goes on after an unknown outcome, is a fault of ours."""
     one = write(1, 0, 10, client=1)
     assert "ok" == check_form([one, write(2, 20, 30, client=1)]).kind

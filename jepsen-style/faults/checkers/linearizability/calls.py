@@ -10,7 +10,7 @@ which value it wrote and which values its answer names. Footprints are what make
   said may have seen it, so the write stays as it is.
 
 Both need that nobody else wrote that value, and the first that every answer names the value that it depends on: a refused
-CAS that does not say what was there (`blurred`) may depend on any write, so then none is left out. Only the clients' own
+CAS that does not say what was there (`opaque`) may depend on any write, so then none is left out. Only the clients' own
 data is used. `tests/checkers/test_unknowns.py` holds this to the plain search.
 """
 
@@ -44,7 +44,7 @@ class Footprint:
     """The value that the operation makes visible. None if it changes nothing."""
     sees: tuple[Hashable, ...] = ()
     """The values that must have been written before the operation."""
-    blurred: bool = False
+    opaque: bool = False
     """Whether the response depends on the state without saying which value it found."""
 
 
@@ -150,7 +150,7 @@ def prune(calls: Sequence[Call], *, initial: Hashable | None) -> list[Call]:
         return list(calls)
     only = writers(calls)
     bounds = _first_seen(calls, {name for name in only if name != initial}, only)
-    blurred = any(call.footprint.blurred for call in calls)
+    opaque = any(call.footprint.opaque for call in calls)
     kept = []
     for call in calls:
         name = call.footprint.writes
@@ -158,7 +158,7 @@ def prune(calls: Sequence[Call], *, initial: Hashable | None) -> list[Call]:
             kept.append(call)
         elif name in bounds:
             kept.append(replace(call, end=bounds[name]))
-        elif blurred:
+        elif opaque:
             kept.append(call)
     return kept
 

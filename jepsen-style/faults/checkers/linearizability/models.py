@@ -47,7 +47,7 @@ class RegisterModel:
                     return Footprint(writes=name_of(new), sees=(name_of(expected),))
                 if "value" in answer(op):
                     return Footprint(sees=(name_of(answer(op)["value"]),))
-                return Footprint(blurred=True)
+                return Footprint(opaque=True)
             case _:
                 raise NotJudged(f"a register knows no {op.op!r}")
 
@@ -139,11 +139,11 @@ class CounterModel:
         return self._numbers[value]
 
     def footprint(self, op: Op) -> Footprint:
-        # Two increments cannot be told apart by what others see, so nothing may be left out: `blurred`.
+        # Two increments cannot be told apart by what others see, so nothing may be left out: `opaque`.
         if op.op == "increment":
-            return Footprint(writes=(id(op),), blurred=True)
+            return Footprint(writes=(id(op),), opaque=True)
         if op.op == "read":
-            return Footprint(blurred=True)
+            return Footprint(opaque=True)
         raise NotJudged(f"a counter knows no {op.op!r}")
 
     def step(self, op: Op) -> Step:
@@ -178,9 +178,9 @@ class BankModel:
 
     def footprint(self, op: Op) -> Footprint:
         if op.op in ("write", "txn") and not (op.ok and op.result is False):
-            return Footprint(writes=(id(op),), blurred=True)
+            return Footprint(writes=(id(op),), opaque=True)
         if op.op in ("read", "txn"):
-            return Footprint(blurred=True)
+            return Footprint(opaque=True)
         raise NotJudged(f"a bank knows no {op.op!r}")
 
     def step(self, op: Op) -> Step:

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from faults.checkers.linearizability.calls import NEVER, Call, State, Step
 from faults.checkers.verdict import Budget, Kind
 
-STATES_BETWEEN_LOOKS_AT_THE_CLOCK = 4096
+STATES_PER_CLOCK_CHECK = 4096
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +145,7 @@ def search(calls: Sequence[Call], budget: Budget | None = None) -> Outcome:
         seen.add(key)
         if len(seen) > budget.states_max:
             return Outcome("unknown", len(seen))
-        if len(seen) % STATES_BETWEEN_LOOKS_AT_THE_CLOCK == 0 and time.thread_time() > deadline:
+        if len(seen) % STATES_PER_CLOCK_CHECK == 0 and time.thread_time() > deadline:
             return Outcome("unknown", len(seen))
         stack.append((chosen, options, state, low, mask, loose))
         timeline.take(chosen)

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from faults.campaigns.ledger import Ledger, Writer
 from faults.campaigns.results import WRITES, Results, Round
+from faults.context import NemesisContext
 from faults.incident import SCRUBBING
 from faults.runner import HARNESS_ERRORS, compare_replicas
-from faults.scene import NemesisContext
 from faults.system.cluster import REPLICAS, Cluster
 from faults.system.processes import wait_until
 from raftcache import AsyncClient, RaftCacheError
@@ -46,16 +46,16 @@ SETTINGS = {
 
 
 @dataclass(slots=True)
-class Stage:
+class LoadedCluster:
     """A running cluster, and the writers that keep it under load."""
 
-    scene: NemesisContext
+    context: NemesisContext
     writers: list[Writer]
 
-    def hurry(self, hurried: bool) -> None:
+    def set_full_speed(self, full_speed: bool) -> None:
         """Makes the writers run without pauses, or with them again."""
         for writer in self.writers:
-            writer.hurried = hurried
+            writer.full_speed = full_speed
 
     async def audit(self) -> None:
         """Reads every key of every writer, and checks its value."""
@@ -64,11 +64,11 @@ class Stage:
 
     async def after_writes(self, count: int) -> None:
         """Waits until `count` more writes are acknowledged."""
-        goal = self.scene.counts[WRITES] + count
-        await wait_until(lambda: self.scene.counts[WRITES] >= goal, f"{count} writes")
+        goal = self.context.counts[WRITES] + count
+        await wait_until(lambda: self.context.counts[WRITES] >= goal, f"{count} writes")
 
 
-Play = Callable[[Stage, Round], Awaitable[None]]
+RoundScript = Callable[[LoadedCluster, Round], Awaitable[None]]
 """A function that runs one round: it injects a fault, waits for the recovery, and records the outcome in the
 `Round`.
 """
@@ -79,25 +79,25 @@ class Campaign:
     """The definition of a campaign: its name, its rounds and the disks that it needs."""
 
     name: str
-    schedule: Callable[[int, random.Random, Results], Iterator[Play]]
+    schedule: Callable[[int, random.Random, Results], Iterator[RoundScript]]
     """Yields the rounds for a requested number of faults. It may look at the results so far."""
     volume: str = ""
     request_seconds: float = 5.0
     """The timeout of the writers' requests. The default is that of the Python client."""
 
 
-async def conduct(campaign: Campaign, count: int, *, seed: int, folder: Path, bug: str = "") -> Results:
+async def run_campaign(campaign: Campaign, count: int, *, seed: int, folder: Path, bug: str = "") -> Results:
     """Runs a campaign with `count` faults, and returns its results.
 
     It ends early after `FAILED_ROUNDS_MAX` failed rounds, or after the first one if the nodes have a deliberate `bug`.
     """
     command = f"make {campaign.name} N={count} SEED={seed}" + (f" BUG={bug}" if bug else "")
     results = Results(f"`{command}`, release {VERSION}, {time.strftime('%Y-%m-%d')}")
-    plays = campaign.schedule(count, random.Random(f"{seed}/schedule"), results)
+    scripts = campaign.schedule(count, random.Random(f"{seed}/schedule"), results)
     for number in range(1, 2 if bug else FAILED_ROUNDS_MAX + 1):
-        async with _stage(campaign, folder / f"cluster-{number}", f"{seed}/{number}", bug) as stage:
-            for play in plays:
-                round_ = await _played(play, stage)
+        async with _loaded_cluster(campaign, folder / f"cluster-{number}", f"{seed}/{number}", bug) as loaded:
+            for script in scripts:
+                round_ = await _run_round(script, loaded)
                 results.rounds.append(round_)
                 results.save(folder / "results.jsonl")
                 print(f"{len(results.rounds):4}  {round_}", flush=True)
@@ -109,7 +109,7 @@ async def conduct(campaign: Campaign, count: int, *, seed: int, folder: Path, bu
 
 
 @contextlib.asynccontextmanager
-async def _stage(campaign: Campaign, folder: Path, seed: str, bug: str) -> AsyncIterator[Stage]:
+async def _loaded_cluster(campaign: Campaign, folder: Path, seed: str, bug: str) -> AsyncIterator[LoadedCluster]:
     async with asyncio.TaskGroup() as tasks, contextlib.AsyncExitStack() as stack:
         cluster = Cluster(
             folder,
@@ -123,46 +123,46 @@ async def _stage(campaign: Campaign, folder: Path, seed: str, bug: str) -> Async
         )
         stack.push_async_callback(cluster.close)
         await cluster.start()
-        scene = NemesisContext(cluster, random.Random(f"{seed}/nemesis"))
+        context = NemesisContext(cluster, random.Random(f"{seed}/nemesis"))
         client = AsyncClient([node.address for node in cluster.nodes], timeout=campaign.request_seconds)
         await stack.enter_async_context(client)
-        ledger = Ledger(scene.counts, scene.problems)
+        ledger = Ledger(context.counts, context.problems)
         writers = [Writer(client, ledger, each, random.Random(f"{seed}/{each}")) for each in range(WRITERS)]
         for writer in writers:
             await writer.fill()
             stack.callback(tasks.create_task(writer.work(), name="writer").cancel)
-        yield Stage(scene, writers)
+        yield LoadedCluster(context, writers)
 
 
-async def _played(play: Play, stage: Stage) -> Round:
+async def _run_round(script: RoundScript, loaded: LoadedCluster) -> Round:
     """Runs one round, then checks all keys, the replicas' hashes and the nodes' logs. Returns the round's record."""
-    scene, round_ = stage.scene, Round()
-    logged = {node: node.log.stat().st_size for node in scene.nodes}
-    with _noting(scene.problems):
-        await stage.after_writes(WRITERS)
-        await play(stage, round_)
+    context, round_ = loaded.context, Round()
+    logged = {node: node.log.stat().st_size for node in context.nodes}
+    with _recording_errors(context.problems):
+        await loaded.after_writes(WRITERS)
+        await script(loaded, round_)
     # Also after a failure: that is when losses are to be counted.
-    with _noting(scene.problems):
-        await stage.audit()
+    with _recording_errors(context.problems):
+        await loaded.audit()
         async with contextlib.AsyncExitStack() as quiet:
-            for writer in stage.writers:
-                await quiet.enter_async_context(writer.turn)
-            if not (verdict := await compare_replicas(scene.cluster)).ok:
-                scene.problems.append(verdict.reason)
+            for writer in loaded.writers:
+                await quiet.enter_async_context(writer.request_lock)
+            if not (verdict := await compare_replicas(context.cluster)).ok:
+                context.problems.append(verdict.reason)
     for node, since in logged.items():
         # A node that nobody has damaged must not say that it is.
-        forbidden = BUGS if node.name in scene.damaged else (*BUGS, *ALARMS)
+        forbidden = BUGS if node.name in context.damaged else (*BUGS, *ALARMS)
         said = node.events(*forbidden, since=since)
-        scene.problems += [f"{node.name} says {event}" for event in said if event not in scene.cut_off]
-    round_.counts = dict(scene.counts)
-    round_.problems = [each.replace(f"{scene.cluster.root}/", "") for each in scene.problems[:PROBLEMS_KEPT]]
-    scene.counts.clear()
-    scene.damaged.clear()
+        context.problems += [f"{node.name} says {event}" for event in said if event not in context.cut_off]
+    round_.counts = dict(context.counts)
+    round_.problems = [each.replace(f"{context.cluster.root}/", "") for each in context.problems[:PROBLEMS_KEPT]]
+    context.counts.clear()
+    context.damaged.clear()
     return round_
 
 
 @contextlib.contextmanager
-def _noting(problems: list[str]) -> Iterator[None]:
+def _recording_errors(problems: list[str]) -> Iterator[None]:
     """Catches errors of the harness and of the client, and appends them to `problems`."""
     try:
         yield

@@ -1,8 +1,8 @@
 """What a nemesis is given: the cluster, a seeded random source, and counters of what it did."""
 
-import random
 from collections import Counter
 from dataclasses import dataclass, field
+from random import Random
 
 from faults.system.cluster import Cluster
 from faults.system.network import Network
@@ -14,7 +14,7 @@ class NemesisContext:
     """The cluster that the nemeses of one run act on, their random source, and their record of faults and problems."""
 
     cluster: Cluster
-    dice: random.Random
+    random: Random
     """The random source of the nemeses. Clients and proxies have their own, so they do not change each other's
     draws.
     """
@@ -48,12 +48,12 @@ class NemesisContext:
 
     def some(self, count: int) -> list[Node]:
         """Returns `count` random nodes, or all if there are fewer."""
-        return self.dice.sample(self.nodes, min(count, len(self.nodes)))
+        return self.random.sample(self.nodes, min(count, len(self.nodes)))
 
     async def leader(self) -> Node:
         """The leader of a shard at random; a node at random where there is none."""
-        shard = self.dice.randint(0, self.cluster.shards)
-        return await self.cluster.leader(shard) or self.dice.choice(self.nodes)
+        shard = self.random.randint(0, self.cluster.shards)
+        return await self.cluster.leader(shard) or self.random.choice(self.nodes)
 
     def between(self, lo: float, hi: float) -> float:
-        return self.dice.uniform(lo, hi)
+        return self.random.uniform(lo, hi)
