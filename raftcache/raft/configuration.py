@@ -194,4 +194,5 @@ def decode_configuration(data: bytes) -> Configuration:
 
 
 def _sorted(ids: set[ReplicaId]) -> tuple[ReplicaId, ...]:
+    """Returns the replica ids as an ascending tuple, the form in which a `Configuration` holds them."""
     return tuple(sorted(ids))

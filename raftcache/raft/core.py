@@ -147,6 +147,9 @@ class RaftConfig:
         )
 
     def __post_init__(self) -> None:
+        """Asserts that the replica id and all limits are positive, and that heartbeats are more frequent than the
+        election timeout.
+        """
         assert self.replica > 0, self.replica
         assert 0 < self.heartbeat_ticks < self.election_timeout_ticks, (
             f"heartbeat {self.heartbeat_ticks} must be below the election timeout {self.election_timeout_ticks}"
@@ -374,8 +377,8 @@ class Raft:
         return self.vote_floor is not None and (self.log.last_term, self.log.last_index) < self.vote_floor
 
     def may_repair_log(self) -> bool:
-        """Returns whether `repair_log` may accept entries from other replicas now, which it does only while no leader
-        is there to send them and no snapshot is being installed.
+        """Returns whether this replica may now refill a damaged log with entries that it fetches from any other replica
+        (`repair_log`). It may only while no leader is there to send them and no snapshot is being installed.
         """
         return self.role is not Role.LEADER and not self._in_vote_embargo() and not self.log.restoring
 
@@ -569,8 +572,8 @@ class Raft:
         return self._append_own(EntryKind.CONFIGURATION, encode_configuration(configuration), configuration)
 
     def read_index(self, context: int, *, lease_at_ns: int = 0) -> None:
-        """Starts a linearizable read (thesis §6.4). A later `Ready` names `context` in `read_states` or in
-        `reads_dropped`.
+        """Starts a linearizable read (thesis §6.4). `context` is the caller's id for the read: a later `Ready` names it
+        in `read_states`, with the read index, or in `reads_dropped`.
 
         A nonzero `lease_at_ns` lets a leader skip the heartbeat round if its lease holds at that time. The time must be
         read *after* the client's request arrived: by an older one the lease might seem valid although another leader
@@ -611,8 +614,8 @@ class Raft:
             self._become_candidate(transfer=False)
 
     def push_commit(self) -> None:
-        """Makes the leader send its commit index to the followers with the next `Ready`, even if `push_commits` is
-        off.
+        """Makes the leader send its commit index to the followers at once, with the next `Ready`. Without this call,
+        and with the setting `push_commits` off, they would learn it only from the next append or heartbeat.
         """
         assert self.role is Role.LEADER, f"replica {self.id} pushes a commit as {self.role}"
         self._replicate_due = True
@@ -716,8 +719,9 @@ class Raft:
             self.report_unreachable(peer)
 
     def lower_vote_floor(self, end: LogEnd) -> None:
-        """Lowers the vote floor (the assumed end of this replica's damaged log) to `end`, the end of a leader's log, if
-        that is safe.
+        """Lowers this replica's vote floor to `end`, the term and index at which a leader's log ends, if that is safe.
+        The floor is the log position that the replica may have acknowledged before disk damage shortened its log; it
+        votes only for logs that reach it.
 
         The leader must have reported `end` *after* this replica was opened.
         """
@@ -778,8 +782,8 @@ class Raft:
         return self._quorum_position() >= since_ns and not self.has_ready()
 
     def quiesce(self) -> None:
-        """Prepares an idle leader for a time without ticks: the followers that are responsive now count as active until
-        `unquiesce_leader`.
+        """Prepares the leader of an idle group to get no ticks and send no heartbeats for a while, which saves CPU
+        time. The followers that are responsive now count as active until `unquiesce_leader`.
         """
         for progress in self.progress.values():
             progress.recent_active = progress.responsive
@@ -794,8 +798,9 @@ class Raft:
             progress.silent, progress.recent_active = not progress.responsive, False
 
     def note_leader_contact(self, at_ns: int, *, ticks_ago: int) -> None:
-        """Tells a follower that its leader was known to be alive at `at_ns`, `ticks_ago` ticks ago, as a heartbeat
-        would. Quiesced groups use it, because they exchange no heartbeats of their own.
+        """Tells a follower that its leader was known to be alive at `at_ns`, `ticks_ago` ticks ago, and sets its
+        election timer as a heartbeat at that time would have. Quiesced (idle) groups use it, because they exchange no
+        heartbeats of their own.
         """
         self._leader_contact_ns = max(self._leader_contact_ns, at_ns)
         self._election_elapsed = ticks_ago
@@ -977,6 +982,9 @@ class Raft:
         self.randomized_timeout_ticks = self._random.randint(earliest, earliest + config.election_timeout_ticks - 1)
 
     def _become_follower(self, term: Term, leader: ReplicaId) -> None:
+        """Makes this replica a follower of `leader` (0 if unknown) in `term`. It resets the timers, and drops pending
+        reads and any state of a leader or candidate.
+        """
         self._reset(term)
         self.role = Role.FOLLOWER
         self.leader = leader
@@ -1004,6 +1012,9 @@ class Raft:
         self._request_votes(term=self.term, pre=False, transfer=transfer)
 
     def _become_leader(self) -> None:
+        """Makes a candidate that has won its election the leader. It starts to probe the followers' logs, and appends
+        the no-op entry with which each term begins (Raft §8).
+        """
         assert self.role is Role.CANDIDATE, f"a {self.role.name} cannot become leader"
         assert self.vote == self.id, f"leader of term {self.term} voted for {self.vote}"
         self._reset(self.term)
@@ -1017,6 +1028,10 @@ class Raft:
     # --- elections --------------------------------------------------------------------------------------------------
 
     def _tick_follower(self) -> None:
+        """Advances the election timer of a replica that does not lead, and campaigns if it has run out. It also drops
+        reads to which the leader has not responded in time, and repeats the request for a snapshot if the state machine
+        is lost.
+        """
         self._election_elapsed += 1
         if self._forwarded:
             # The request or its response may be lost. Drop the reads after an election timeout; the caller retries
@@ -1036,6 +1051,9 @@ class Raft:
             self._become_follower(self.term, NO_REPLICA)
 
     def _request_votes(self, *, term: Term, pre: bool, transfer: bool) -> None:
+        """Queues a `RequestVote` for `term` to every other voter. `pre` makes it a pre-vote, and `transfer` says that
+        the leader asked for this campaign. A real request leaves only after the candidate's own vote is durable.
+        """
         # A pre-vote request binds nobody. A real one claims that this log and this replica's own vote are durable.
         queue = self._output.messages if pre else self._output.messages_after_persist
         last_index, last_term = self.log.last_index, self.log.last_term
@@ -1044,6 +1062,12 @@ class Raft:
                 queue.append(RequestVote(voter, self.id, term, last_index, last_term, pre=pre, transfer=transfer))
 
     def _on_request_vote(self, message: RequestVote) -> None:
+        """Grants or refuses a candidate's vote or pre-vote request, and queues the response to be sent once the vote is
+        durable.
+
+        Besides Raft's rules (§5.2, §5.4.1), it refuses if it has just heard from a leader that did not ask for this
+        campaign, or if the candidate lacks entries that damage has cut from this replica's log.
+        """
         candidate = message.from_
         # Raft §5.2: one vote per term, first come first served, and repeatable for the same candidate. No vote once the
         # term has a leader. A pre-vote for a future term is not restricted (thesis §9.6).
@@ -1070,6 +1094,9 @@ class Raft:
         )
 
     def _on_vote_reply(self, message: VoteReply) -> None:
+        """Counts a voter's response toward the running election or pre-vote. It ignores responses that belong to an
+        earlier campaign.
+        """
         if self.role is Role.PRE_CANDIDATE:
             # A granted pre-vote carries the term that was asked about. One from an earlier pre-vote has a lower term.
             if not message.pre or (message.granted and message.term != self.term + 1):
@@ -1097,6 +1124,9 @@ class Raft:
     # --- leader: time -----------------------------------------------------------------------------------------------
 
     def _tick_leader(self) -> None:
+        """Advances a leader's timers by one tick. It sends heartbeats when they are due, gives up a leader transfer
+        that has taken an election timeout, and steps down if no majority has responded for that long.
+        """
         self._heartbeat_elapsed += 1
         self._election_elapsed += 1
         if self.lead_transferee != NO_REPLICA:
@@ -1129,6 +1159,9 @@ class Raft:
         return joint_vote(self.configuration.voters, self.configuration.voters_outgoing, active) is VoteResult.WON
 
     def _broadcast_heartbeat(self, *, voters_only: bool) -> None:
+        """Queues a heartbeat to every other member of the group. `voters_only` skips the learners, which cannot help to
+        confirm a linearizable read.
+        """
         position = self._reads.position
         for peer, progress in self.progress.items():
             if peer == self.id or (voters_only and not is_voter(self.configuration, peer)):
@@ -1141,6 +1174,9 @@ class Raft:
             self._output.messages.append(Heartbeat(peer, self.id, self.term, commit, position, caught_up))
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
+        """Handles a leader's heartbeat on a follower: resets the election timer, advances the commit index, and
+        responds without waiting for the disk.
+        """
         self._follow(message.from_)
         commit = message.commit
         if not self._may_commit_by_heartbeat(commit):
@@ -1162,6 +1198,9 @@ class Raft:
         return self.vote_floor is None or self.log.term(commit) == self.term
 
     def _on_heartbeat_reply(self, message: HeartbeatReply) -> None:
+        """Handles a follower's response to a heartbeat on the leader: marks the follower as active, resumes replication
+        to it if it lags, and releases the linearizable reads that a majority has now confirmed.
+        """
         progress = self.progress.get(message.from_)
         if progress is None:
             return
@@ -1182,6 +1221,9 @@ class Raft:
     # --- leader: replication ----------------------------------------------------------------------------------------
 
     def _check_may_propose(self) -> None:
+        """Raises `NotLeader` if this replica does not lead, and `Unavailable` if it is transferring its leadership. In
+        both cases it must not append an entry.
+        """
         if self.role is not Role.LEADER:
             raise self._not_leader()
         if self.lead_transferee != NO_REPLICA:
@@ -1189,6 +1231,7 @@ class Raft:
             raise Unavailable(f"leadership is being transferred to replica {self.lead_transferee}")
 
     def _not_leader(self) -> NotLeader:
+        """Returns the `NotLeader` error with which this replica refuses a call. It names the leader if one is known."""
         return NotLeader(
             f"replica {self.id} is {self.role.name.lower()} in term {self.term}; leader: {self.leader or 'unknown'}",
             metadata={"leader": str(self.leader)} if self.leader else None,
@@ -1217,8 +1260,8 @@ class Raft:
         return self.term, index
 
     def _rebuild_progress(self, *, next_: Index) -> None:
-        """Makes `progress` match the members of the current configuration. A new member is probed at once, from index
-        `next_`.
+        """Makes the leader's per-follower replication state (`progress`) match the members of the current
+        configuration. A new member's log is probed at once, from index `next_`.
         """
         config, old = self.config, self.progress
         self.progress = {}
@@ -1284,6 +1327,9 @@ class Raft:
         return True
 
     def _on_append_reply(self, message: AppendEntriesReply) -> None:
+        """Handles a follower's response to AppendEntries on the leader. An acknowledgement advances its match index and
+        perhaps the commit index; a rejection moves its next index back.
+        """
         peer = message.from_
         progress = self.progress.get(peer)
         if progress is None or peer == self.id:
@@ -1376,6 +1422,10 @@ class Raft:
         self._leader_contact_ns = self._now_ns
 
     def _on_append(self, message: AppendEntries) -> None:
+        """Handles AppendEntries on a follower (Raft §5.3). It rejects the message, with a hint where the logs may
+        agree, if the previous entry does not match. Otherwise it appends the new entries, advances the commit index,
+        and acknowledges once they are durable.
+        """
         self._follow(message.from_)
         log = self.log
         previous, entries = message.previous_index, message.entries
@@ -1461,11 +1511,12 @@ class Raft:
             self._maybe_clear_vote_floor()
 
     def _maybe_clear_vote_floor(self) -> None:
-        """Clears the vote floor of a damaged log once the log is known to be complete again.
+        """Lets a replica whose damaged log is complete again vote normally, by clearing its vote floor (the log
+        position that it may have acknowledged before the damage, which a candidate's log must reach).
 
-        That is so when it durably holds an entry that the *current* leader committed in its own term, and that reaches
-        the floor. This leader was elected under the floor's restriction, so it has every committed entry of the lost
-        tail, and now this replica has too.
+        The log is complete when it durably holds an entry that the *current* leader committed in its own term, and that
+        reaches the floor. This leader was elected under the floor's restriction, so it has every committed entry of the
+        lost tail, and now this replica has too.
         """
         assert self.vote_floor is not None
         index = min(self.log.commit, self.log.durable)
@@ -1519,11 +1570,17 @@ class Raft:
             self._output.messages.append(ReadIndexReply(origin, self.id, self.term, context, index))
 
     def _on_read_index_request(self, message: ReadIndexRequest) -> None:
+        """Queues a follower's request for a read index, which the leader's next round of heartbeats confirms. The
+        request is dropped if this replica does not lead or too many reads are waiting.
+        """
         # Otherwise the request is dropped, and times out on the follower.
         if self.role is Role.LEADER and len(self._reads) < self.config.reads_pending_max:
             self._reads.add(message.from_, message.context)
 
     def _on_read_index_reply(self, message: ReadIndexReply) -> None:
+        """Handles the leader's response to this follower's ReadIndex request: the next `Ready` reports the read index
+        for all linearizable reads that shared the request.
+        """
         for context in self._forwarded.on_reply(message.context):
             self._output.read_states.append(ReadState(context, message.index))
 
@@ -1539,6 +1596,9 @@ class Raft:
     # --- membership -------------------------------------------------------------------------------------------------
 
     def _adopt_latest_configuration(self) -> None:
+        """Puts the newest membership configuration in the log into force, whether or not it is committed (thesis
+        §4.1).
+        """
         self.configuration_index, self.configuration = self._configurations[-1]
 
     def _forget_old_configurations(self) -> None:
@@ -1557,6 +1617,7 @@ class Raft:
     # --- leadership transfer ----------------------------------------------------------------------------------------
 
     def _abort_transfer(self) -> None:
+        """Cancels the leader transfer in progress, if there is one, so that the leader accepts proposals again."""
         self.lead_transferee = NO_REPLICA
         self._transfer_elapsed = 0
 
@@ -1568,6 +1629,10 @@ class Raft:
             self._output.messages.append(TimeoutNow(self.lead_transferee, self.id, self.term))
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
+        """Starts an election at once, without a pre-vote, because the leader is transferring its leadership to this
+        replica (thesis §3.10). A replica that has lost its state machine asks for a snapshot instead, which ends the
+        transfer.
+        """
         self._follow(message.from_)
         if self.promotable():
             # Even during a campaign: a transfer campaign passes the vote embargo, and an ordinary one does not.
@@ -1580,8 +1645,8 @@ class Raft:
     # --- snapshots --------------------------------------------------------------------------------------------------
 
     def _send_snapshot(self, peer: ReplicaId, progress: Progress) -> None:
-        """Sends the newest checkpoint to a follower whose next entry is compacted. If no checkpoint is recent enough,
-        it sets `checkpoint_wanted` instead.
+        """Sends the newest checkpoint (the stored snapshot of the state machine) to a follower whose next entry is
+        compacted. If no checkpoint is recent enough, it asks the caller to take one, by setting `checkpoint_wanted`.
         """
         if not progress.recent_active:
             return  # the follower seems to be down; its next message brings us back here
@@ -1594,13 +1659,15 @@ class Raft:
         self._output.messages.append(InstallSnapshot(peer, self.id, self.term, meta))
 
     def _clear_checkpoint_wanted(self, index: Index) -> None:
-        """Withdraws the leader's request for a new checkpoint if the one at `index` satisfies it."""
+        """Withdraws the leader's request that its caller take a new checkpoint (a stored snapshot) for a follower, if
+        the existing one at `index` is recent enough.
+        """
         if index >= self.checkpoint_wanted:
             self.checkpoint_wanted = Index(0)
 
     def _on_snapshot_request(self, message: SnapshotRequest) -> None:
-        """Sends a snapshot to a follower that lost its state machine, or asks for a checkpoint first. Replication to
-        the follower continues, because its log is intact.
+        """Sends a snapshot to a follower that has lost its state machine. If no stored snapshot is recent enough, it
+        asks the caller to take one first. Replication to the follower continues, because its log is intact.
         """
         progress = self.progress.get(message.from_)
         if progress is None or self.role is not Role.LEADER:
@@ -1633,6 +1700,12 @@ class Raft:
         self._output.messages.append(SnapshotRequest(self.leader, self.id, self.term, self._snapshot_wanted))
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:
+        """Handles a snapshot from the leader on a follower, and acknowledges the resulting commit index.
+
+        The snapshot replaces log and state machine if the log lacks its last entry, and only the state machine if that
+        alone is lost. A follower that has the entries already just advances its commit index, and an old snapshot is
+        ignored.
+        """
         self._follow(message.from_)
         meta, log = message.meta, self.log
         check_configuration(meta.configuration)

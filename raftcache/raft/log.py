@@ -59,8 +59,8 @@ class LogReader(Protocol):
         ...
 
     def snapshot(self) -> SnapshotMeta | None:
-        """Returns the index, term and membership of the newest checkpoint that can be sent to a follower, or None if
-        there is none.
+        """Returns the index, term and membership of the newest stored snapshot that can be sent to a follower, or None
+        if there is none.
         """
         ...
 
@@ -244,8 +244,8 @@ class RaftLog:
         self._cut_durability(keep)
 
     def _cut_durability(self, keep: Index) -> None:
-        """Makes sure that no entry after index `keep` counts as written or durable, also when the writes in flight
-        complete.
+        """Makes sure that no entry after index `keep` counts as written or durable, also when the disk writes in flight
+        complete. It is needed when those entries are truncated or replaced by a snapshot.
         """
         self.writing = min(self.writing, keep)
         self.durable = min(self.durable, keep)
@@ -290,10 +290,11 @@ class RaftLog:
         return self.writing < self.last_index or (self._restoring is not None and not self._restoring_taken)
 
     def take_unwritten(self, number: int, *, has_hard_state: bool) -> tuple[list[LogEntry], SnapshotMeta | None, bool]:
-        """Returns what storage lacks as `(entries, snapshot, whether the snapshot keeps the log)`, and records it as
-        the write `number` in flight.
+        """Hands out what must be persisted next, as `(entries, snapshot, whether the snapshot keeps the log)`, and
+        records it as a disk write in flight. `number` is that of the `Ready` that carries the write.
 
-        With `has_hard_state`, the write is recorded even if it has neither entries nor a snapshot.
+        With `has_hard_state`, the write includes a new term or vote, and is recorded even if it has neither entries nor
+        a snapshot.
         """
         entries: list[LogEntry] = []
         if self.writing < self.last_index:
@@ -322,7 +323,9 @@ class RaftLog:
         return self._writes[0].number if self._writes else 0
 
     def written(self, number: int) -> None:
-        """Records that the write `number`, which must be the oldest in flight, is durable."""
+        """Records that the disk write of the `Ready` with this `number` is durable, and advances the durable index. It
+        must be the oldest write in flight.
+        """
         write = self._writes.popleft()
         assert write.number == number, f"write {number} is done before write {write.number}"
         if write.snapshot is not None:

@@ -54,8 +54,8 @@ class RepairFetch:
 
 @dataclass(slots=True)
 class _Reachable:
-    """The entries of one term, from `first` to `last`, that a log under repair has or could get by a chain of
-    fetches.
+    """A run of entries of one term, from `first` to `last`, that a damaged log already has or could get by fetching
+    pieces from other replicas, one after the other. `next_fetch` plans the repair with these.
     """
 
     first: Index
@@ -64,8 +64,8 @@ class _Reachable:
     """The first fetch of the chain that leads to the entry `last`, or None if the local log already has that entry."""
 
     def towards(self, index: Index) -> RepairFetch | None:
-        """Returns the first fetch that is needed to get the entry at `index`, cut off after that entry. Returns None if
-        the local log already has it.
+        """Returns the first piece of log that a damaged replica must fetch from another in order to get the entry at
+        `index`, cut off after that entry. Returns None if the local log already has it.
         """
         if self.fetch is None or self.fetch.span.first > index:
             return None
@@ -126,6 +126,8 @@ def next_fetch(
 
 
 def _most_up_to_date(reached: dict[Term, _Reachable]) -> LogEnd:
-    """Returns the term and index of the most up-to-date entry that can be reached."""
+    """Returns the term and index of the most up-to-date entry that a damaged log has or could fetch from other
+    replicas. `reached` holds those entries by term.
+    """
     term = max(reached)
     return term, reached[term].last

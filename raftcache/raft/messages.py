@@ -261,8 +261,8 @@ Message = (
 
 @dataclass(slots=True)
 class ReadState:
-    """A linearizable read that may be served once the entry at `index` is applied locally. `context` is the value given
-    to `Raft.read_index`.
+    """Raft's confirmation of a linearizable read: it may be served once the entry at `index` is applied locally.
+    `context` is the id that the caller gave the read in `Raft.read_index`.
     """
 
     context: int

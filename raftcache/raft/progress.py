@@ -53,6 +53,7 @@ class Inflights:
         self._window: deque[tuple[Index, int]] = deque()
 
     def __len__(self) -> int:
+        """Returns the number of append messages that the follower has not acknowledged yet."""
         return len(self._window)
 
     @property
@@ -154,8 +155,8 @@ class Progress:
     # --- transitions ------------------------------------------------------------------------------------------------
 
     def age_snapshot_request(self) -> None:
-        """Clears `state_lost` once a responsive follower has stopped asking for a snapshot. The leader calls it every
-        election timeout.
+        """Lets the leader forget that a follower has lost its state machine (`state_lost`), once that follower responds
+        but has stopped asking for a snapshot. The leader calls it every election timeout.
 
         A follower without a state asks once per election timeout. If it stops, it has its state back, and its last
         request crossed the snapshot.
@@ -185,6 +186,9 @@ class Progress:
         self.pending_snapshot = index
 
     def _reset(self, state: ProgressState) -> None:
+        """Switches the replication to this follower to `state` (probe, replicate or snapshot), and forgets the messages
+        in flight to it, which may be lost.
+        """
         self.state = state
         self.paused = False
         self.probe_due = False

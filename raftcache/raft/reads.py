@@ -109,8 +109,8 @@ class ReadQueue:
         return confirmed
 
     def drop(self) -> list[int]:
-        """Empties the queue when leadership is lost, and returns the contexts of the leader's own reads, oldest
-        first.
+        """Empties the queue of linearizable reads when leadership is lost. Returns the contexts (the ids given to
+        `Raft.read_index`) of the leader's own reads, oldest first, so that their caller can retry them.
         """
         reads = [read for read_round in self._rounds for read in read_round.reads] + self._waiting
         self._rounds.clear()
@@ -157,7 +157,9 @@ class ForwardedReads:
         return bool(self._waiting)
 
     def add(self, context: int) -> None:
-        """Queues a read for the next ReadIndex request to the leader."""
+        """Queues a follower's linearizable read, which its caller identifies by `context`, for the next ReadIndex
+        request to the leader.
+        """
         self._waiting.append(context)
         self._count += 1
 
@@ -173,7 +175,7 @@ class ForwardedReads:
 
     def on_reply(self, position: int) -> list[int]:
         """Removes the ReadIndex request with the id `position`, to which the leader has responded, and returns the
-        contexts of its reads. The list is empty for an unknown id.
+        caller's ids of the reads that shared it. The list is empty for an unknown request.
         """
         for at, batch in enumerate(self._batches):
             if batch.position == position:
@@ -183,8 +185,8 @@ class ForwardedReads:
         return []
 
     def expire(self, *, sent_before: int) -> list[int]:
-        """Removes the ReadIndex requests that were sent before the tick `sent_before`, and returns the contexts of
-        their reads.
+        """Gives up the ReadIndex requests that were sent before the tick `sent_before` and have had no response.
+        Returns the caller's ids of their reads, so that these can be retried.
         """
         expired: list[int] = []
         while self._batches and self._batches[0].tick < sent_before:
@@ -194,8 +196,8 @@ class ForwardedReads:
         return expired
 
     def drop(self) -> list[int]:
-        """Empties the queue when the leader changes or is lost, and returns the contexts of all its reads, oldest
-        first.
+        """Empties a follower's queue of linearizable reads when the leader changes or is lost. Returns the caller's ids
+        of all its reads, oldest first, so that these can be retried.
         """
         contexts = [context for batch in self._batches for context in batch.contexts] + self._waiting
         self._batches.clear()

@@ -54,10 +54,18 @@ class Network(Protocol):
         `pace` returns the current limit in bytes per second, or 0 for none.
         """
 
-    def request(self, node: NodeId, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None: ...
+    def request(self, node: NodeId, rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
+        """Sends the encoded request of an RPC to `node`. `on_reply` is called once, later, with the encoded response or
+        an error. `deadline_ns` is a time of the monotonic clock.
+        """
+
     def request_address(
         self, address: tuple[str, int], rpc_number: int, payload: bytes, on_reply: OnReply, deadline_ns: int
-    ) -> None: ...
+    ) -> None:
+        """Sends the encoded request of an RPC to whichever node listens at `address`, for when its id is not known yet.
+        `on_reply` is called once, later, with the encoded response or an error.
+        """
+
     def connected(self, node: NodeId) -> bool:
         """Returns whether this node has a working connection to `node`."""
 
@@ -100,8 +108,11 @@ class Network(Protocol):
     def enable_membership(
         self, boot_ids: BootHistory, durable: Callable[[], tuple[int, int]], feature_level: Callable[[], int]
     ) -> None:
-        """Starts to present this node to its peers as a member, with its boot ids and the position up to which its log
-        and votes are durable. By these, peers recognize a stale copy of a data directory; see `storage.boot_ids`.
+        """Starts to present this node to its peers as a member of its cluster.
+
+        It tells them its `boot_ids`, which identify its recent starts, and the position up to which its log and votes
+        are `durable`. By these, peers recognize a node that runs on a stale copy of its data directory; see
+        `storage.boot_ids`. `feature_level` returns the cluster's feature level, which says what its releases may use.
         """
         ...
 

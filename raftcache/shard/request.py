@@ -62,8 +62,8 @@ class Latch:
 
 @dataclass(slots=True, eq=False)
 class Request:
-    """One operation on its way to a shard. The gateway sets the fields from `token` to `span`; the node sets the
-    others.
+    """One client or internal operation on its way to a shard, with its deadline and its routing state. The gateway (the
+    gRPC or Redis server that received it) sets the fields from `token` to `span`; the node sets the others.
     """
 
     token: Any
@@ -176,7 +176,9 @@ class CallbackSink:
 
 
 class Submitter(Protocol):
-    """Accepts requests for any shard. This is all that a gateway sees of its node."""
+    """Accepts requests for any shard. This is all that a gateway (the gRPC or Redis server for clients) sees of its
+    node.
+    """
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
         """Starts the requests and returns at once. Each gets exactly one reply through `sink`, also if it fails."""

@@ -48,8 +48,8 @@ two entries an hour.
 
 @dataclass(slots=True)
 class ClockPoll:
-    """One round in which a leader reads the clocks of its voters. Times are stored as offsets from this node's
-    monotonic clock, so that they stay valid as time passes.
+    """One round in which a leader reads the clocks of its voters, to agree on the time by which keys expire. Times are
+    stored as offsets from this node's monotonic clock, so that they stay valid as time passes.
     """
 
     term: Term
@@ -82,8 +82,8 @@ class ClockSync:
         self._visited_every_ns = (VISIT_QUIESCED_EVERY_TICKS - 1) * env.settings.tick_ns
 
     def tick(self) -> None:
-        """Starts a new poll for each leader whose last one is old, and repeats the failed requests of unfinished
-        polls.
+        """Keeps the leaders on this node informed of their voters' clocks: starts a new poll of those clocks for each
+        leader whose last one is old, and repeats the failed requests of unfinished polls.
         """
         now_ns = self._clock.monotonic_ns()
         for replica in self._registry.to_visit():
@@ -101,8 +101,9 @@ class ClockSync:
                 self._poll_voters(replica, poll)
 
     def begin(self, replica: Replica) -> None:
-        """Starts a poll of the voters' clocks, unless this term already has one. It does nothing until the leader has
-        applied an entry of its own term, because only then a majority has all earlier entries.
+        """Makes a leader poll its voters' clocks, to agree on the time by which keys expire, unless this term already
+        has a poll. It does nothing until the leader has applied an entry of its own term, because only then a majority
+        has all earlier entries.
         """
         machine, term, poll = replica.machine, replica.raft.term, self._polls.get(replica.shard)
         if machine is None or machine.applied_term != term or (poll is not None and poll.term == term):
@@ -111,7 +112,9 @@ class ClockSync:
         self._poll_voters(replica, poll)
 
     def read_clocks(self, replica_id: ReplicaId) -> ClockReading:
-        """Returns this node's wall clock, and the shard time at the replica. It serves the RPC `READ_CLOCKS`."""
+        """Returns this node's wall clock and the replica's estimate of the shard time (the clock by which keys expire),
+        for a leader that polls its voters. It serves the RPC `READ_CLOCKS`.
+        """
         replica = self._registry.replicas.get(replica_id)
         if replica is None:
             return ClockReading(self._clock.wall_ms())
@@ -157,8 +160,9 @@ class ClockSync:
             self._maybe_finish(replica, poll, wait_for_all=True)
 
     def _check_estimate(self, replica: Replica, poll: ClockPoll, estimate_ms: int) -> None:
-        """Unquiesces the leader if a voter's estimate of the shard time has drifted too far. Only an entry corrects the
-        estimate, and only an active leader proposes one for that (`expiry`).
+        """Wakes the leader of a quiesced (idle) shard if a voter's estimate of the shard time, by which keys expire,
+        has drifted too far from its own. Only a log entry corrects the estimate, and only an active leader proposes one
+        for that (`expiry`).
         """
         lo_ms = replica.clock.now_ms(poll.began_ns) - ESTIMATES_AGREE_MS
         hi_ms = replica.clock.now_ms(self._clock.monotonic_ns()) + ESTIMATES_AGREE_MS
@@ -166,9 +170,11 @@ class ClockSync:
             replica.unquiesce()
 
     def _maybe_finish(self, replica: Replica, poll: ClockPoll, *, wait_for_all: bool) -> None:
-        """Finishes the poll once a majority has responded: sets the time of day, and in a new term the shard time. With
-        `wait_for_all` it also waits for outstanding voters, unless the leader has kept the time itself and the wall
-        clocks agree.
+        """Finishes a leader's poll of its voters' clocks once a majority has responded. It sets the leader's time of
+        day from their median, and in a new term also the shard time, by which keys expire.
+
+        With `wait_for_all` it also waits for outstanding voters, unless the leader has kept the time itself and the
+        wall clocks agree.
         """
         walls_ms, time, now_ns = list(poll.walls_ms.values()), replica.clock, self._clock.monotonic_ns()
         if 2 * len(walls_ms) <= len(replica.raft.configuration.voters):
@@ -183,8 +189,9 @@ class ClockSync:
             self._set_shard_time(replica, poll, now_ns)
 
     def _set_shard_time(self, replica: Replica, poll: ClockPoll, now_ns: int) -> None:
-        """Sets the shard time at which a new leader continues: the highest estimate among the voters, or, if no voter
-        has kept the time, the time of the last entry plus the outage.
+        """Sets the shard time (the clock by which keys expire) at which a new leader continues. That is the highest
+        estimate among the voters or, if all of them were down, the time of the last entry plus the length of the
+        outage.
         """
         machine, time = replica.machine, replica.clock
         assert machine is not None, f"replica {replica.replica_id} leads without a state"

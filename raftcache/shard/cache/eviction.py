@@ -99,8 +99,8 @@ class Evictor:
         self._progress: dict[tuple[Replica, int], EvictionProgress] = {}
 
     def tick(self) -> None:
-        """Proposes the evictions that no client write has triggered, and does the periodic work of warm-up and read
-        gossip.
+        """Proposes the evictions that no client write has triggered. It also does the periodic work that keeps the LRU
+        and LFU orders of all replicas complete and alike (`EvictionWarmup`, `ReadGossip`).
         """
         self.warmup.tick()
         self.read_gossip.tick()
@@ -124,15 +124,17 @@ class Evictor:
         return here and replica.machine is not None and namespace in replica.machine.namespaces.evicting
 
     def on_reads_served(self, replica: Replica) -> None:
-        """Passes the keys that the replica has just read to the read gossip, so that the other replicas count them as
-        used.
+        """Queues the keys that the replica has just read to be sent to the shard's other replicas, so that their LRU
+        and LFU orders count them as used too.
         """
         if replica.machine is not None and replica.machine.table.hits:
             self.read_gossip.collect(replica, replica.machine)
 
     def propose(self, replica: Replica, *, at_once: bool = False) -> None:
-        """Queues the evictions that are due ahead of the leader's client writes, and stalls or releases those writes.
-        With `at_once`, a small excess does not wait for a write to go along with.
+        """Makes a leader propose evictions, ahead of its queued client writes, for the namespaces that exceed their
+        quota. It stalls those writes while eviction is far behind, and releases them afterwards.
+
+        A small excess usually waits to share a log entry with a client write; with `at_once` it does not.
         """
         machine, behind = replica.machine, False
         if machine is not None and machine.namespaces.evicting and replica.is_clock_synced:
@@ -185,6 +187,9 @@ class Evictor:
         return behind
 
     def _on_evicted(self, replica: Replica, progress: EvictionProgress, outcome: Result | RaftCacheError) -> None:
+        """Records that a proposed eviction has succeeded or failed, and schedules the replica again if more keys must
+        go or client writes are stalled.
+        """
         progress.in_flight, progress.failed = False, isinstance(outcome, RaftCacheError)
         if progress.evict_again or replica.writes.evictions_only:
             self._ready_queue.add(replica)

@@ -49,8 +49,8 @@ _POLICY_CLASSES: Final[dict[Eviction, type[EvictionPolicy]]] = {
 
 @dataclass(slots=True)
 class WarmupTask:
-    """The progress of filling one replica's eviction order, for one namespace, with the keys that are already
-    stored.
+    """The progress of filling one replica's new, in-memory LRU or LFU order for one namespace with the keys that are
+    already stored, as after a restart.
     """
 
     replica: Replica
@@ -77,8 +77,8 @@ class EvictionWarmup:
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, on_progress: Callable[[Replica], None]
     ) -> None:
-        """`on_progress` is called with a replica whenever its eviction order has gained keys, and so may have more
-        victims.
+        """Creates the node's filler of LRU and LFU orders, with no work yet. `on_progress` is called with a replica
+        whenever its order has gained keys, and so may have more to evict.
         """
         self._env = env
         self._registry = registry
@@ -94,18 +94,21 @@ class EvictionWarmup:
         """
 
     def tick(self) -> None:
-        """Drops the exports that other nodes have stopped reading."""
+        """Forgets how far other nodes have got in copying an LRU or LFU order from this one, if they have requested no
+        page for `EXPORT_IDLE_NS`.
+        """
         if self._exports:
             since_ns = self._env.clock.monotonic_ns() - EXPORT_IDLE_NS
             self._exports = {name: walk for name, walk in self._exports.items() if walk[1] > since_ns}
 
     def close(self) -> None:
-        """Cancels all warm-ups."""
+        """Stops filling LRU and LFU orders in the background, because the node is shutting down."""
         self._tasks.clear()
 
     def sync_policies(self, replica: Replica, table: KeyTable) -> None:
-        """Creates, drops and resizes the replica's eviction orders, so that they match the policies and shares of its
-        namespaces. A new order starts to warm up.
+        """Creates, drops and resizes the replica's in-memory LRU and LFU orders, so that they match the eviction
+        policies and quotas of its namespaces. A new order is then filled in the background with the keys that are
+        already stored.
         """
         namespaces, policies = table.namespaces, table.eviction_policies
         wanted = {
@@ -125,6 +128,9 @@ class EvictionWarmup:
     # --- Warming up ---------------------------------------------------------------------------------------------------
 
     def _begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
+        """Starts to fill a namespace's new LRU or LFU order in the background, first from the order of another replica
+        (the leader's if possible), then from the stored records. The order of an empty namespace is complete at once.
+        """
         policy = table.eviction_policies[namespace]
         policy.complete = not table.namespaces.usage(namespace).keys
         if not policy.complete:
@@ -141,7 +147,9 @@ class EvictionWarmup:
         return replica.machine.table is table and table.eviction_policies.get(task.namespace) is task.policy
 
     def _step(self) -> None:
-        """Advances the first warm-up by one request or one batch of keys, and schedules the next step."""
+        """Does about a millisecond of work on the first LRU or LFU order that waits to be filled: requests a page of
+        keys from another replica, or adds one batch of keys. The next step is then scheduled.
+        """
         if not self._tasks:
             return
         task = self._tasks[0]
@@ -164,13 +172,18 @@ class EvictionWarmup:
             self._env.scheduler.call_soon(self._step)
 
     def _request_page(self, task: WarmupTask) -> None:
+        """Asks another replica for the next page of its LRU or LFU order, which `task` is copying into the local
+        one.
+        """
         peer, node = task.sources[0]
         request = EvictionOrderRequest(peer, task.namespace, not task.copying)
         self._env.rpc.call(node, EVICTION_ORDER, request, partial(self._on_page, task, node))
         self._env.network.flush()
 
     def _on_page(self, task: WarmupTask, node: NodeId, page: list[tuple[bytes, int]] | RaftCacheError) -> None:
-        """Takes a page of keys from `node`, or moves on to the next source if it has none, and continues the warm-up."""
+        """Handles the page of keys that `node` has sent from its LRU or LFU order, and goes on filling the local order.
+        If that node fails or has no complete order, the next replica is asked.
+        """
         self._env.scheduler.call_soon(self._step)
         if isinstance(page, RaftCacheError):
             # Every warm-up waits while one request times out, so none of them tries this node again.

@@ -31,7 +31,9 @@ class ReplicaNamespaceUsage:
 
 @dataclass(slots=True)
 class ReplicaUsageReport:
-    """What one replica reports about all its namespaces."""
+    """One replica's report of the size, quota and hit counts of each of its namespaces. Quotas are divided among
+    shards, and statistics are computed, from these reports.
+    """
 
     shard: ShardId
     applied_index: int
@@ -41,7 +43,9 @@ class ReplicaUsageReport:
 
 
 def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> NodeNamespaceUsage:
-    """Returns the namespace usage of this node's replicas that own slots, or of only the leaders among them."""
+    """Returns the size and the hit and eviction counts of each namespace at this node's replicas, for quota allocation
+    and statistics. It covers the replicas that own hash slots, or with `leaders_only` just the leaders among them.
+    """
     now_ns, replicas = clock.monotonic_ns(), []
     for replica in registry.replicas.values():
         machine = replica.machine
@@ -55,13 +59,20 @@ def node_usage(registry: ReplicaRegistry, clock: Clock, leaders_only: bool) -> N
 
 
 def _counters(namespaces: NamespaceTable, number: int, now_ms: int) -> list[int]:
+    """Returns the size and the counters of the namespace `number` at one replica, as sent to other nodes: a list in the
+    order of the fields of `ReplicaNamespaceUsage`, without `share`.
+    """
     used, of = namespaces.usage(number), namespaces.stats[number]
     wanted = [of.wanted_bytes, of.wanted_keys] if now_ms - of.wanted_ms < WANTED_FOR_MS else [0, 0]
     return [used.record_bytes, used.keys, of.hits, of.misses, of.evictions, of.expirations, *wanted, int(of.exhausted)]
 
 
 def read_reports(usage: NodeNamespaceUsage) -> list[ReplicaUsageReport]:
-    """Returns the decoded report of each replica. Raises: `ValueError`, `TypeError` or `struct.error` if one is malformed."""
+    """Decodes a node's response about namespace usage into one report per replica, with the size, quota and counters of
+    each namespace.
+
+    Raises: `ValueError`, `TypeError` or `struct.error` if a report is malformed.
+    """
     reports = []
     for replica in usage.replicas:
         allocation, _ = read_allocation(replica.allocation, 0)

@@ -47,8 +47,9 @@ class ReadGossip:
         self._in_flight: dict[NodeId, int] = {}
 
     def collect(self, replica: Replica, machine: StateMachine) -> None:
-        """Takes the keys that the replica has just read from its state machine, and sends them once a message is
-        full.
+        """Takes the keys that the replica has just read from its state machine, and buffers them for the shard's other
+        replicas, whose LRU and LFU orders should count them as used. They are sent once a message is full, or at the
+        next tick.
         """
         hits = machine.table.hits
         for namespace, keys in hits.items():
@@ -64,12 +65,16 @@ class ReadGossip:
         hits.clear()
 
     def tick(self) -> None:
-        """Sends the collected reads, and renews the leaders' budget."""
+        """Sends the keys that were read on this node and are still buffered to the other replicas, for their LRU and
+        LFU orders. It also resets the limit on how many of the leaders' reads are sent per tick.
+        """
         self._leader_keys_left = LEADER_KEYS_PER_TICK
         self._send()
 
     def _send(self) -> None:
-        """Sends the collected reads, in one message to each node that has a replica of their shards."""
+        """Tells the other replicas which keys were read here since the last call, so that their LRU and LFU orders
+        count them as used. Each node gets one message for all shards, unless it has too many unacknowledged ones.
+        """
         messages: dict[NodeId, list[KeysRead]] = {}
         for (replica, namespace), keys in self._reads.items():
             for peer, node in peers_of(replica, self._registry):
@@ -81,6 +86,9 @@ class ReadGossip:
                 self._rpc.call(node, GOSSIP_READS, message, partial(self._on_sent, node))
 
     def _on_sent(self, node: NodeId, outcome: RaftCacheError | None) -> None:
+        """Records that a message with read keys is no longer in flight to `node`. A failed one is not repeated, because
+        it only informs the choice of keys to evict.
+        """
         self._in_flight[node] -= 1
 
     def on_keys_read(self, message: list[KeysRead]) -> None:

@@ -23,8 +23,8 @@ _REPLICA: Final = struct.Struct("<Q")
 
 
 class QuiescedLeaders:
-    """The quiesced leaders on this node that have a follower on one particular other node. It builds the coalesced
-    heartbeat for that node.
+    """The leaders on this node whose groups are quiesced (idle, and without Raft heartbeats), and that have a follower
+    on one particular other node. It builds the one coalesced heartbeat that tells that node that all of them are alive.
     """
 
     def __init__(self) -> None:
@@ -42,7 +42,9 @@ class QuiescedLeaders:
         self._digest = self._confirmed = b""
 
     def add(self, follower: ReplicaId, leader: Replica) -> None:
-        """Adds a leader that is quiescing, and whose `follower` is on the other node."""
+        """Adds the leader of an idle group, which is stopping its own heartbeats, to the shared heartbeat for the node
+        of its `follower`. If that follower is down, the leader is only noted, to be woken when the node returns.
+        """
         if not leader.raft.progress[follower].responsive:
             self.unreachable[follower] = leader
             return
@@ -53,14 +55,17 @@ class QuiescedLeaders:
         self._digest = b""
 
     def remove(self, follower: ReplicaId) -> None:
-        """Removes the leader of `follower`, because it unquiesces."""
+        """Takes the leader of `follower` out of the heartbeat that idle groups share, because it becomes active and
+        sends its own heartbeats again.
+        """
         if self.unreachable.pop(follower, None) is None:
             del self.reachable[follower], self._encoded[follower]
             self._digest = b""
 
     def encode_heartbeat(self) -> bytes:
-        """Returns the next coalesced heartbeat: the digest of the list of groups, and the list itself unless the other
-        node has confirmed that digest.
+        """Returns the next coalesced heartbeat, the one message that replaces the heartbeats of all idle groups to the
+        other node. It holds the digest of the list of groups, and the list itself unless that node has confirmed the
+        digest.
         """
         if self._digest and self._digest == self._confirmed:
             return self._digest
@@ -69,8 +74,8 @@ class QuiescedLeaders:
         return self._digest + lines
 
     def on_response(self, response: bytes) -> list[Replica]:
-        """Records the response to a coalesced heartbeat. Returns the leaders that must unquiesce, because their
-        follower disagrees or its node is back.
+        """Records the other node's response to the heartbeat that all idle groups share. Returns the leaders that must
+        become active again, because their follower is not in the state that the heartbeat named, or its node is back.
         """
         if len(response) < DIGEST_BYTES or len(response) % _REPLICA.size:
             self._confirmed = b""
@@ -81,8 +86,8 @@ class QuiescedLeaders:
 
 
 class QuiescedFollowers:
-    """The followers on this node whose leaders are quiesced on one particular other node, as that node's last coalesced
-    heartbeat listed them.
+    """The followers on this node whose leaders, on one particular other node, are quiesced (idle, and sending no Raft
+    heartbeats). That node lists them in one coalesced heartbeat instead, and this is its last list.
     """
 
     def __init__(self) -> None:
@@ -96,8 +101,9 @@ class QuiescedFollowers:
         self._digest = b""
 
     def on_heartbeat(self, heartbeat: bytes) -> bool:
-        """Reads a coalesced heartbeat, and unquiesces the followers that it no longer lists as before. Returns False if
-        it holds only a digest that is unknown here.
+        """Reads a coalesced heartbeat, in which another node lists all idle groups that it leads, and wakes the
+        followers that it no longer lists with the same term and index. Returns False if it holds only the digest of a
+        list that is unknown here.
 
         Raises: `struct.error` if the heartbeat is malformed.
         """
@@ -113,7 +119,8 @@ class QuiescedFollowers:
         return True
 
     def encode_response(self, refusing: list[ReplicaId]) -> bytes:
-        """Returns the response to the last coalesced heartbeat: its digest, and the followers in `refusing`, whose
-        state differs from what it says.
+        """Returns the response to the last heartbeat that another node sent for all its idle groups. It holds that
+        heartbeat's digest, and the ids in `refusing`: the followers that are not in the state that it named, and whose
+        leaders must wake up.
         """
         return self._digest + b"".join([_REPLICA.pack(follower) for follower in refusing])

@@ -228,8 +228,9 @@ class LeaderTransfers:
             return
 
     def _may_transfer_to_preferred(self, replica: Replica, shard: ShardMetadata) -> bool:
-        """Returns whether `replica` has led for long enough, no change or transfer is in progress, and the shard's
-        preferred replica is caught up and could take over.
+        """Returns whether `replica` may now give its leadership to the shard's preferred replica, the one that should
+        lead so that leaders are spread. It must have led for long enough, no membership change or transfer may be in
+        progress, and the target must be caught up.
         """
         if not replica.is_leader or shard.change is not None or not shard.replicas:
             return False
@@ -246,8 +247,9 @@ class LeaderTransfers:
     def _on_preferred_health(
         self, shard_id: ShardId, node: NodeId, preferred: ReplicaId, epoch: int, response: PeerHealth | RaftCacheError
     ) -> None:
-        """Handles the health that a shard's preferred node has reported. It transfers the leadership there, or backs
-        off if that node declines or is slow.
+        """Handles the health report of the node whose replica should lead the shard (its `preferred` one, by which
+        leaders are spread). It transfers the leadership there, or backs off if that node declines or is slow. Nothing
+        is transferred if the cluster metadata has changed since `epoch`.
         """
         self._checking_preferred = False
         registry = self._registry
@@ -268,8 +270,9 @@ class LeaderTransfers:
     # --- Away from a disk that is full or slow ------------------------------------------------------------------------
 
     def _compare_latency(self) -> None:
-        """Marks this node's log as outpaced once a connected node's log has been far faster for `OUTPACED_TICKS` in a
-        row.
+        """Compares this node's log sync latency with those that the connected nodes report. Once one of them has been
+        far faster for `OUTPACED_TICKS` in a row, the local disk counts as slow ("outpaced"), so that leaderships move
+        away.
         """
         here_ns, network = self._latency.steady_ns(), self._env.network
         outpaced = any(
@@ -378,10 +381,9 @@ class LeaderTransfers:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_health_request(self, replica_id: ReplicaId) -> PeerHealth:
-        """Serves the RPC that asks for this node's `PeerHealth`, including whether the named replica would accept a
-        leadership.
-
-        Raises: `struct.error` if the payload is malformed.
+        """Returns this node's log latency, whether it has space for writes and deletes, and whether the named replica
+        would accept a leadership. Other nodes ask for that (the RPC `PEER_HEALTH`) periodically, and before they
+        transfer a leadership here.
         """
         replica = self._registry.replicas.get(replica_id)
         able = replica is not None and not replica.stopped and replica.raft.promotable() and not replica.is_replaying

@@ -109,7 +109,9 @@ class ReplicaLifecycle:
         self._timers.every(BACKOFF_TICKS_MIN, self._retry_failed_match)
 
     def _retry_due(self) -> None:
-        """Retries the opens and rebuilds whose backoff has ended."""
+        """Tries again to open the replicas that failed to open, and to rebuild those whose state was damaged, if their
+        backoff has ended.
+        """
         for replica_id, absent in list(self.absent.items()):
             if absent.due_tick <= self._timers.now:
                 absent.due_tick = NEVER
@@ -122,11 +124,16 @@ class ReplicaLifecycle:
                     self._reopen_soon(replica)
 
     def _retry_failed_match(self) -> None:
+        """Schedules another attempt to create and destroy replicas as the cluster metadata demands, if the last one
+        found the disk full.
+        """
         if self._match_failed:
             self.match_metadata_soon()
 
     def not_serving(self) -> list[tuple[ShardId, str]]:
-        """Returns the shards whose replica on this node is stopped or absent, each with the reason."""
+        """Returns the shards whose replica on this node has stopped after an error or could not be opened, each with
+        the reason.
+        """
         stopped = [(replica.shard, replica.stopped) for replica in self._registry.replicas.values() if replica.stopped]
         return stopped + [(absent.shard, absent.reason) for absent in self.absent.values()]
 
@@ -177,19 +184,23 @@ class ReplicaLifecycle:
             self._set_absent(replica_id, AbsentReplica(shard, f"{type(error).__name__}: {error}", 0, attempts))
 
     def _set_absent(self, replica_id: ReplicaId, absent: AbsentReplica) -> None:
+        """Records and reports that a replica that should run on this node could not be opened. It schedules another
+        attempt with exponential backoff, unless `absent.due_tick` is `NEVER`.
+        """
         if absent.due_tick != NEVER:
             absent.due_tick = self._timers.now + _backoff_ticks(absent.attempts + 1)
         self.absent[replica_id] = absent
         self._observer.event("replica_stopped", shard=absent.shard, replica=replica_id, reason=absent.reason)
 
     def _retry_open(self, replica_id: ReplicaId) -> None:
+        """Tries again to open a replica that failed to open earlier, unless it has been destroyed meanwhile."""
         absent = self.absent.pop(replica_id, None)
         if absent is not None and replica_id in self._wal.replicas():
             self._try_open(replica_id, absent.shard, attempts=absent.attempts + 1)
 
     def _open(self, replica_id: ReplicaId, shard: ShardId, state: StateStore | None = None) -> Replica:
-        """Builds a running replica from what is on disk, and registers it. Its state is the cleanly closed live state
-        or a checkpoint, and the log after that is applied later.
+        """Builds a running replica from what is on disk, and registers it. Its state machine is the one that a clean
+        shutdown left, or else a checkpoint (a stored snapshot); the log after that is applied later.
         """
         settings = self._env.settings
         log = self._wal.log(replica_id)
@@ -280,8 +291,9 @@ class ReplicaLifecycle:
         return machine
 
     def _checkpoint_resumed_state(self, machine: StateMachine, log: ReplicaLog, state: StateStore) -> bool:
-        """Saves a cleanly closed live state as a checkpoint if damage has cut the log below it, because it may be the
-        last copy of those entries. Returns whether it did.
+        """Saves the state machine that a clean shutdown left as a checkpoint (a durable snapshot), if damage has
+        removed entries from the log that it has applied. It may then be the last copy of those writes. Returns whether
+        it was saved.
         """
         newest = state.newest()
         covered = max(log.start_index, newest.index if newest is not None else 0)
@@ -294,13 +306,16 @@ class ReplicaLifecycle:
             self._env.fatal(f"checkpoint of shard {log.shard}: {error}")
 
     def _on_damage(self, log: ReplicaLog, path: str, found: str) -> None:
-        """Reports a damaged checkpoint file, and makes the log forget its checkpoint. The log is then not compacted
-        until a new checkpoint is taken.
+        """Reports that the checkpoint (stored snapshot) at `path` has the damage `found`, and makes the replica's log
+        stop relying on it. The log is then not compacted until a new checkpoint is taken.
         """
         log.forget_snapshot()
         self._observer.event("damage_found", shard=log.shard, file=path, reason=found)
 
     def _open_machine(self, state: StateStore) -> StateMachine | None:
+        """Opens a replica's stored records and returns a state machine over them, or None if the replica has no state
+        yet.
+        """
         records = state.open(keep_marker=True)
         return StateMachine(records, self._env.limits) if records is not None else None
 
@@ -389,8 +404,9 @@ class ReplicaLifecycle:
     # --- Damage -------------------------------------------------------------------------------------------------------
 
     def rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:
-        """Stops a replica whose live state is damaged, and rebuilds that state from checkpoint and log, as after a
-        crash. With `from_peers` the checkpoints are discarded as well, and the leader sends a snapshot.
+        """Stops a replica whose state machine is damaged, and rebuilds that from its checkpoint (a stored snapshot) and
+        its log, as after a crash. With `from_peers` the checkpoints are discarded as well, and the leader sends a
+        snapshot.
 
         The first attempt starts at once. If the state is lost again without progress (an entry that cannot be applied,
         a full disk), the attempts back off.
@@ -410,8 +426,8 @@ class ReplicaLifecycle:
             self._reopen_soon(replica)
 
     def _reopen_soon(self, replica: Replica) -> None:
-        """Starts to rebuild a stopped replica. Its checkpoint is copied in the background, so that the other shards go
-        on, and then it is reopened.
+        """Starts to rebuild the state machine of a replica that was stopped because of damage. Its checkpoint (a stored
+        snapshot) is copied in the background, so that the other shards go on, and then the replica is reopened.
         """
         between_syncs, name = self._log.between_syncs, f"reopen {replica.replica_id}"
 
@@ -425,8 +441,8 @@ class ReplicaLifecycle:
         between_syncs(name, begin)
 
     def _reopen(self, replica: Replica) -> None:
-        """Replaces a stopped replica with a new object that has the rebuilt state. If that fails, it schedules another
-        attempt.
+        """Finishes the repair of a replica that was stopped because its state machine was damaged: opens it anew from
+        disk, and replaces the stopped `Replica` object. If that fails, it schedules another attempt.
         """
         if self._registry.replicas.get(replica.replica_id) is not replica:
             return

@@ -67,8 +67,11 @@ class LogLatency:
     )
 
     def __init__(self, clock: Clock, *, hang_ns: int, cpu_ns: Callable[[], int]) -> None:
-        """A disk that has not responded for `hang_ns` counts as hanging. That must be shorter than an election timeout,
-        so that a leader transfers its leadership before the others start an election.
+        """Creates a tracker without measurements. `cpu_ns` returns the CPU time that the process has used, which does
+        not count as the disk's.
+
+        A disk that has not responded for `hang_ns` counts as hanging. That must be shorter than an election timeout, so
+        that a leader transfers its leadership before the others start an election.
         """
         self.outpaced = False
         """Whether another node's log has been steadily far faster than this one. `LeaderTransfers` sets it."""
@@ -121,7 +124,9 @@ class LogLatency:
         return LatencyReport(max(self._mean_ns, self.pending_ns()), self.worst_ns(), self.steady_ns(), measured)
 
     def steady_ns(self) -> int:
-        """Returns the shortest of the last few syncs, without the CPU time that the process used meanwhile."""
+        """Returns the duration of the shortest of the log's last few syncs, without the CPU time that the process used
+        meanwhile. Single slow syncs do not raise it, so it shows a disk that is always slow.
+        """
         return max(0, min(self._recent_ns.copy()))  # a thread may append
 
     def worst_ns(self) -> int:
@@ -159,8 +164,9 @@ def outpaces(fast: LatencyReport, *, slow_ns: int) -> bool:
 
 
 def may_return_to_preferred(*, here: LatencyReport, preferred: LatencyReport) -> bool:
-    """Returns whether a leadership may go from this node to its preferred one, judging by the latencies of both logs.
-    It may not if it would soon leave that node again.
+    """Returns whether a leadership may go from this node to the shard's preferred node (the one that should normally
+    lead it), judging by the sync latencies of both logs. It may not if that node is so slow that the leadership would
+    soon leave it again.
     """
     if outpaces(here, slow_ns=2 * preferred.steady_ns):
         return False

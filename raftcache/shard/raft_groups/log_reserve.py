@@ -46,8 +46,9 @@ def split_ready(ready: Ready) -> tuple[Ready | None, Ready]:
 
 
 def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
-    """Returns the held-back `Ready`s without the older ones that have only messages. A replica's newest acknowledgement
-    includes its older ones, so this keeps the backlog from growing.
+    """Returns the `Ready`s that wait for space in a full log, without those that have only messages and are not their
+    replica's newest such one. The newest acknowledgement includes the older ones, so this keeps the backlog from
+    growing.
     """
     kept: list[ReplicaReady] = []
     spoken: set[ReplicaId] = set()
@@ -60,8 +61,8 @@ def drop_superseded_acks(held: Sequence[ReplicaReady]) -> list[ReplicaReady]:
 
 
 def backlogged_replicas(waiting: Sequence[ReplicaReady], bytes_max: int) -> set[ReplicaId]:
-    """Returns the replicas that have more than an equal share of `bytes_max` in waiting entries, or none if all
-    together have at most `bytes_max`.
+    """Returns the replicas that must accept no more entries because too many of theirs wait for the disk: those with
+    more than an equal share of `bytes_max`. The set is empty if all together have at most `bytes_max`.
     """
     sizes: dict[ReplicaId, int] = {}
     for replica, ready in waiting:
@@ -109,7 +110,7 @@ def allot_reserve(batch: Sequence[ReplicaReady], free_bytes: int) -> dict[Replic
 
 def _has_client_data(shard: ShardId, ready: Ready) -> bool:
     """Returns whether `ready` would add client data to the log: a snapshot, or commands that grow a shard other than
-    the catalog.
+    the one with the cluster metadata. A nearly full log holds such data back.
     """
     if ready.snapshot is not None and not ready.snapshot_keeps_log:
         return True

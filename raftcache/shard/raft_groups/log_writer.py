@@ -61,7 +61,9 @@ class LogWriter:
         *,
         persisted: Callable[[list[ReplicaReady]], None],
     ) -> None:
-        """`persisted` is called with each batch of replicas and their `Ready`s once it is durable."""
+        """Creates the writer that batches the entries and votes of all replicas into `wal`. `persisted` is called with
+        each batch of replicas and their `Ready`s once it is durable.
+        """
         settings = env.settings
         self.full_reason = ""
         """Why the log refuses entries now, or "" while it accepts them."""
@@ -201,14 +203,16 @@ class LogWriter:
         )
 
     def finish_turn(self) -> None:
-        """Persists what is left in the batch at the end of an engine turn, and runs the actions that wait for a moment
-        between two syncs.
+        """Persists the entries and votes that are still unwritten at the end of an event-loop iteration, and runs the
+        actions that wait for a moment in which no sync is in flight.
         """
         self.persist()
         self._run_between_syncs()
 
     def tick(self) -> None:
-        """Updates `backlogged`, retries a full log, and preallocates the next segment in a thread if it is due."""
+        """Does the log's periodic work: finds the replicas that must accept no more entries because too many wait for
+        the disk, retries writing if the log was full, and preallocates the next segment file in a thread if it is due.
+        """
         self.backlogged = backlogged_replicas(self._batch, self._settings.backlog_bytes_max)
         if self.full_reason and not self.syncing:
             self._retry_full_log()
@@ -217,8 +221,8 @@ class LogWriter:
             self._scheduler.run_blocking(self._preallocate, self._on_preallocated)
 
     def _retry_full_log(self) -> None:
-        """Lets the next batch try a full log again. The queued compactions are written first, because they are small
-        and free space.
+        """Clears the mark that the write-ahead log is full, so that the next batch of entries tries to write again.
+        Queued log compactions are written first, because they are small and free space.
         """
         side, self._compactions = self._compactions, {}
         try:
@@ -229,6 +233,9 @@ class LogWriter:
         self._ready_queue.schedule_turn()
 
     def _on_preallocated(self) -> None:
+        """Notes that the thread that preallocates the log's next segment file has ended, so that a later tick may start
+        another.
+        """
         self._preallocating = False
 
     def housekeep(self) -> None:
@@ -265,8 +272,9 @@ class LogWriter:
         return True
 
     def _write_what_fits(self, batch: list[ReplicaReady]) -> tuple[list[ReplicaReady], bool]:
-        """Writes the part of `batch` that fits into a full log's reserve, and keeps the rest for later. Returns that
-        part, and whether anything was written.
+        """Writes the part of `batch` that a full log still accepts: votes, and essential entries that fit into the
+        space reserved for them. The rest is kept for later. Returns the accepted part, and whether anything was
+        written.
         """
         passing = self._hold_back(batch, self.wal.free_bytes)
         try:
@@ -348,14 +356,21 @@ class LogWriter:
         self._network.flush()
 
     def _run_between_syncs(self) -> None:
+        """Runs the queued actions that need the write-ahead log to themselves, in order, for as long as no write or
+        sync is in flight.
+        """
         while self._between_syncs and not self.syncing:
             self._between_syncs.pop(next(iter(self._between_syncs)))()
 
     def _loosen(self) -> None:
+        """Moves some entries that are still needed from the log's oldest segment file to its end, so that the file can
+        be deleted. That happens only if the log is large and mostly unneeded.
+        """
         if not self._closed:
             self.wal.relocate_oldest()
 
     def _preallocate(self) -> None:
+        """Creates the zero-filled file for the log's next segment, which blocks. A full disk is ignored here."""
         # The next write reports that the disk is full.
         with contextlib.suppress(StorageFull):
             self.wal.preallocate()

@@ -72,7 +72,9 @@ class PeerHealthMonitor:
         self._timers.every(POLL_EVERY_TICKS, self._poll_peers)
 
     def _check_leaders(self) -> None:
-        """Decides by the other nodes' last reports whether each leader on this node accepts writes."""
+        """Decides for each leader on this node whether it must refuse writes because no majority of its voters has disk
+        space and memory for them, going by the other nodes' last reports.
+        """
         registry = self._registry
         before, self._probes = self._probes, {}
         for replica in registry.replicas.values():
@@ -83,6 +85,7 @@ class PeerHealthMonitor:
                 replica.space.quorum_refusal, replica.space.refuses_deletes = "", False
 
     def _poll_peers(self) -> None:
+        """Asks every other connected node for its health: whether it has free space, and how fast its log is."""
         registry = self._registry
         deadline_ns = self._clock.monotonic_ns() + POLL_TIMEOUT_NS
         for node in sorted(registry.metadata.nodes):
@@ -90,6 +93,7 @@ class PeerHealthMonitor:
                 self._rpc.call(node, PEER_HEALTH, NO_REPLICA, partial(self._on_response, node), deadline_ns)
 
     def _on_response(self, node: NodeId, response: PeerHealth | RaftCacheError) -> None:
+        """Stores the health that `node` has reported. After an error, its previous report stays in force."""
         if not isinstance(response, RaftCacheError):
             self.peers[node] = response
 
@@ -114,8 +118,10 @@ class PeerHealthMonitor:
             )
 
     def _probe_stall(self, replica: Replica, probe: StallProbe, *, anyway: bool) -> bool:
-        """Proposes an empty entry if the leader's entries are stuck behind a full log, or if `anyway` is set. Returns
-        whether an earlier such entry has failed to get them applied.
+        """Proposes an empty entry if the leader has applied none of its waiting entries since the last check, or if
+        `anyway` is set. A full log has space reserved for such an entry, and writes the waiting ones along with it.
+
+        Returns whether an earlier such entry has failed to get them applied.
         """
         raft = replica.raft
         stands, tried = raft.applied == probe.applied, probe.blank_index > raft.applied

@@ -16,13 +16,13 @@ from raftcache.shard.replica.replica import Replica
 
 
 class ReadyQueue:
-    """The replicas that the engine must step because they have work to do. Adding one schedules a turn of the engine on
-    the event loop. There is one per node.
+    """The replicas on this node that have Raft work or requests to process. Adding one schedules a *turn*: a callback
+    of the event loop in which the node's engine processes them. There is one per node.
     """
 
     def __init__(self, scheduler: Scheduler, turn: Callable[[], None]) -> None:
-        """`turn` is the engine's function that steps the queued replicas. At most one call of it is scheduled at a
-        time.
+        """Creates an empty queue of replicas with work to do. `turn` is the function that processes them; the queue
+        schedules it on the event loop, at most one call at a time.
         """
         self.now: dict[ReplicaId, Replica] = {}
         """The replicas to step as soon as possible."""
@@ -39,19 +39,25 @@ class ReadyQueue:
         self._turn_scheduled = False
 
     def add(self, replica: Replica) -> None:
-        """Queues a replica that has work to do, unquiesces it, and schedules a turn of the engine."""
+        """Queues a replica that has work to do, resumes its ticks if it was idle, and schedules the event-loop callback
+        that processes the queue.
+        """
         replica.unquiesce()
         self.now[replica.replica_id] = replica
         self.schedule_turn()
 
     def schedule_turn(self) -> None:
-        """Schedules a turn of the engine on the event loop, unless one is scheduled already."""
+        """Schedules the event-loop callback that processes the queued replicas and delivers replies (a *turn* of the
+        engine), unless one is scheduled already.
+        """
         if not self._turn_scheduled:
             self._turn_scheduled = True
             self._scheduler.call_soon(self._turn)
 
     def on_turn_started(self) -> None:
-        """Notes that the scheduled turn of the engine has started, so that `schedule_turn` schedules another."""
+        """Notes that the scheduled event-loop callback that processes the queued replicas has started, so that
+        `schedule_turn` schedules another for work that arrives from now on.
+        """
         self._turn_scheduled = False
 
     def remove(self, replica_id: ReplicaId) -> None:

@@ -33,7 +33,9 @@ class ReplicaRegistry:
     """
 
     def __init__(self, entry: NodeMetadata, metadata: ClusterMetadata, env: Env) -> None:
-        """`entry` is this node as the cluster metadata should list it."""
+        """Creates a node's registry with no replicas yet, and with the slot owners and replica locations of `metadata`.
+        `entry` describes this node as the cluster metadata should list it.
+        """
         self.node = entry.node
         self.node_entry = entry
         self.metadata = ClusterMetadata(metadata.cluster, 0)
@@ -129,7 +131,7 @@ class ReplicaRegistry:
 
     def to_visit(self, *, ticks_ago: int = 0) -> list[Replica]:
         """Returns the replicas that periodic work should look at in this tick: all active ones, and a rotating 25th of
-        the quiesced ones. `ticks_ago` selects the 25th of an earlier tick.
+        the quiesced ones (those of idle groups, which get no ticks). `ticks_ago` selects the 25th of an earlier tick.
         """
         due = self.round_robin(self._timers.now - ticks_ago, VISIT_QUIESCED_EVERY_TICKS)
         return [*self.active.values(), *[replica for replica in due if replica.is_quiesced]]

@@ -34,7 +34,9 @@ class ReplicaGc:
     """
 
     def __init__(self, env: Env, registry: ReplicaRegistry, on_left: Callable[[], None]) -> None:
-        """`on_left` is called when a group has confirmed a removal. `collectable` then returns that replica."""
+        """Creates the component that confirms that a replica has left its Raft group before its files are deleted.
+        `on_left` is called when a group has confirmed a removal; `collectable` then returns that replica.
+        """
         self._rpc = env.rpc
         self._registry = registry
         self._on_left = on_left
@@ -46,12 +48,14 @@ class ReplicaGc:
         self._left: set[ReplicaId] = set()
 
     def start_timers(self) -> None:
-        """Starts to poll the groups once a second. Nothing is sent while no removal is unconfirmed."""
+        """Starts to ask Raft groups, once a second, whether they have removed the local replicas that the cluster
+        metadata no longer lists. Nothing is sent while there are none.
+        """
         self._timers.every(POLL_EVERY_TICKS, self._poll_groups)
 
     def collectable(self, unlisted: dict[ReplicaId, ShardId]) -> list[ReplicaId]:
-        """Returns those of the `unlisted` replicas that are confirmed to have left their groups, and may be destroyed.
-        It starts to poll the groups of the others.
+        """Returns those of the `unlisted` replicas (which the cluster metadata has dropped) that are confirmed to have
+        left their Raft groups, so that their files may be deleted. It starts to poll the groups of the others.
         """
         gone = sorted(unlisted.keys() & self._left)
         staying = {replica: shard for replica, shard in unlisted.items() if replica not in self._left}
@@ -62,8 +66,8 @@ class ReplicaGc:
         return gone
 
     def _poll_groups(self) -> None:
-        """Requests the status of each shard with an unconfirmed removal from the other nodes that have a replica of
-        it.
+        """Asks other nodes for the current members of each Raft group from which the cluster metadata has dropped a
+        local replica, to learn whether that replica has really left and may be deleted.
         """
         metadata = self._registry.metadata
         shards = sorted(set(self.unconfirmed.values()) & metadata.shards.keys())
@@ -72,6 +76,9 @@ class ReplicaGc:
             self._rpc.call(node, GROUP_MEMBERS, shards, self._on_response)
 
     def _on_response(self, response: list[GroupMembers] | RaftCacheError) -> None:
+        """Handles the group members that another node has reported for the shards that it leads. Local replicas that
+        have left those groups are marked for deletion, and `on_left` is called. Errors are ignored.
+        """
         if isinstance(response, RaftCacheError):
             return
         left = {

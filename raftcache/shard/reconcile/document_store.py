@@ -37,13 +37,17 @@ class VersionedDocument(Protocol):
     """An immutable document with an epoch: a version number that grows by one with each change."""
 
     @property
-    def epoch(self) -> int: ...
-    def encode(self) -> bytes: ...
+    def epoch(self) -> int:
+        """The document's version number, which grows by one with each change."""
+
+    def encode(self) -> bytes:
+        """Returns the whole document as bytes, to be stored or sent to another node."""
 
 
 class DocumentStore:
-    """Builds the key-value operations that read and write one replicated document in the catalog, where it is stored as
-    a base version plus patches.
+    """Builds the key-value operations that read and write one versioned document, such as the cluster metadata, in the
+    catalog (the shard for the cluster's own data). It is stored there as a full base version plus one patch for each
+    change.
     """
 
     def __init__(self, key: bytes) -> None:
@@ -51,23 +55,33 @@ class DocumentStore:
         self._base_key = key + b".base"
 
     def read_head(self) -> Get:
-        """Returns the read of the document's main key, whose version is the current epoch."""
+        """Returns the `Get` of the stored document's main key. That key's version is the document's current version
+        number (its epoch).
+        """
         return Get(self._key, namespace=SYSTEM_NAMESPACE)
 
     def read_base(self) -> Get:
-        """Returns the read of the base version. Its value is the epoch, followed by the whole document."""
+        """Returns the `Get` of the stored document's base: the full copy to which the later patches apply. Its value is
+        that copy's version number, followed by the whole document.
+        """
         return Get(self._base_key, namespace=SYSTEM_NAMESPACE)
 
     def read_patches(self, *, after: int, until: int) -> Scan:
-        """Returns the scan of the patches for the epochs in `(after, until]`."""
+        """Returns the `Scan` that reads the stored patches that bring the document from version `after` to version
+        `until`.
+        """
         return Scan(self._patch_key(after + 1), self._patch_key(until + 1), namespace=SYSTEM_NAMESPACE)
 
     def epoch_of(self, patch_key: bytes) -> int:
+        """Returns the document version (epoch) to which the patch stored under `patch_key` leads."""
         return int(patch_key.rpartition(b"/")[2])
 
     def write_patch(self, patch: bytes, outcome: VersionedDocument, *, has_base: bool) -> Transaction:
-        """Returns the transaction that stores `patch`, which leads to the document `outcome`. It succeeds only if the
-        catalog is at the epoch before. It also writes the base version if that is missing or due.
+        """Returns the compare-and-swap transaction that stores `patch`, which leads to the document `outcome`. It
+        succeeds only if the stored document still has the version before.
+
+        It also writes a full copy of the document, as the base for later patches, if there is none yet (`has_base` is
+        False) or a new one is due.
         """
         epoch = outcome.epoch
         values = {self._key: b"", self._patch_key(epoch): patch}
@@ -79,7 +93,9 @@ class DocumentStore:
         return Transaction((self._epoch_equals(epoch - 1),), tuple(writes), namespace=SYSTEM_NAMESPACE)
 
     def _epoch_equals(self, epoch: int) -> Condition:
+        """Returns the transaction condition that the stored document has the version number `epoch`."""
         return Condition(self._key, ConditionKind.VERSION, Comparison.EQUAL, number=epoch)
 
     def _patch_key(self, epoch: int) -> bytes:
+        """Returns the key of the patch that leads to the document version `epoch`. The keys sort by version."""
         return self._key + f"/{epoch:020}".encode()

@@ -25,7 +25,9 @@ class MetadataCache:
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, save: Callable[[ClusterMetadata], bool]
     ) -> None:
-        """`save` writes the metadata to disk, and returns False if the disk is full."""
+        """Creates the cache around the cluster metadata that `registry` holds. `save` writes a new version to disk, and
+        returns False if the disk is full.
+        """
         self._observer = env.observer
         self._registry = registry
         self._lifecycle = lifecycle

@@ -85,18 +85,24 @@ class Reconciler:
         self._correcting = False
 
     def start_timers(self) -> None:
-        """Starts to reconcile the shards that this node leads, and this node's own entry in the cluster metadata."""
+        """Starts the periodic work that makes the Raft groups led here match the cluster metadata, and that keeps this
+        node's address, name and labels in that metadata current.
+        """
         self._timers.every(STEP_EVERY_TICKS, self._begin_step)
         self._timers.every(OWN_ENTRY_EVERY_TICKS, self._correct_own_entry)
 
     def _begin_step(self) -> None:
-        """Reads the newest cluster metadata from the catalog if a shard seems to need a step, and then takes it."""
+        """Checks whether a shard led here seems to need a step of a membership change. If so, it reads the cluster
+        metadata linearizably, because the cached copy may be old, and the step is taken when that read returns.
+        """
         if self._reconcile_shards(act=False) and not self._confirming:
             self._confirming = True
             self._metadata.update(lambda metadata: metadata, self._on_confirmed)
 
     def _on_confirmed(self, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Takes the due steps, if the metadata that was just read from the catalog is still this node's newest."""
+        """Handles the linearizable read of the cluster metadata that precedes each step of a membership change. If the
+        result is still this node's newest version, it takes the due steps in the shards led here.
+        """
         self._confirming = False
         if isinstance(outcome, RaftCacheError):
             self._confirm_failure = f"the catalog to answer ({outcome.message})"
@@ -108,8 +114,9 @@ class Reconciler:
             self._write_metadata_updates()
 
     def _reconcile_shards(self, *, act: bool) -> bool:
-        """Works out the next step of each shard led here, and notes what each waits for. With `act`, it takes the
-        steps. Without, it returns whether any is due.
+        """Works out, for each shard led here, the next step that brings its Raft group closer to the cluster metadata,
+        and notes for operators what it waits for. With `act`, it takes the steps. Without, it only returns whether any
+        is due.
         """
         due = False
         shards = self._registry.metadata.shards
@@ -166,7 +173,9 @@ class Reconciler:
                 assert_never(change)
 
     def _execute(self, replica: Replica, step: ChangeStep) -> str:
-        """Takes one step of a shard's change, and returns what the shard waits for now, in words for operators."""
+        """Takes one step of a shard's membership change: proposes a configuration, transfers the leadership, queues an
+        update of the cluster metadata, or just waits. Returns what the shard waits for now, in words for operators.
+        """
         match step:
             case WaitStep():
                 pass
@@ -185,8 +194,8 @@ class Reconciler:
         return step.waits_for
 
     def _write_metadata_updates(self) -> None:
-        """Writes the due metadata updates of all shards led here in one compare-and-swap. Separate writes would
-        conflict with each other.
+        """Records the progress of the membership changes of all shards led here in the cluster metadata, in one
+        compare-and-swap. Separate writes would conflict with each other.
         """
         if self._updating_metadata or not self._metadata_updates:
             return

@@ -51,7 +51,7 @@ OnRead = Callable[[RaftCacheError | None], None]
 
 
 def pack_document(document: VersionedDocument) -> bytes:
-    """Returns the document's epoch followed by its encoding, for sending it to another node."""
+    """Returns a document's version number (its epoch) followed by its encoding, for sending it to another node."""
     return EPOCH.pack(document.epoch) + document.encode()
 
 
@@ -66,13 +66,15 @@ D = TypeVar("D", bound=VersionedDocument)
 
 
 class DocumentCache(Protocol[D]):
-    """This node's cached copy of a replicated document, with the functions that decode and patch that type of
-    document.
+    """This node's cached copy of a document that all nodes share, such as the cluster metadata, with the functions that
+    decode and patch that type of document.
     """
 
     @property
     def newest(self) -> D:
-        """The newest version that this node has seen. Until the catalog has one, it is an empty document of epoch 0."""
+        """The newest version of the shared document that this node has seen. Until one is stored in the cluster, it is
+        an empty document with the version number (epoch) 0.
+        """
         ...
 
     def adopt(self, document: D) -> None:
@@ -98,7 +100,9 @@ class DocumentCache(Protocol[D]):
 
 @dataclass(slots=True, frozen=True)
 class DocumentKind:
-    """What identifies one replicated document: its key in the catalog, and the RPCs that spread it."""
+    """Identifies one document that all nodes cache, such as the cluster metadata: its key in the catalog (the shard
+    that stores it), and the RPCs that spread it between nodes.
+    """
 
     key: bytes
     """The document's main key, in the catalog's system namespace."""
@@ -109,8 +113,9 @@ class DocumentKind:
 
 
 class ReplicatedDocument(Generic[D]):
-    """One node's access to a document that the catalog stores and every node caches, such as the cluster metadata. It
-    updates the document by compare-and-swap, and keeps the cache current by pushes and pulls between nodes.
+    """One node's access to a document that every node caches, such as the cluster metadata. The catalog (shard 0)
+    stores the authoritative version. This class updates that by compare-and-swap, and keeps the cache current by pushes
+    and pulls between nodes.
     """
 
     def __init__(
@@ -198,8 +203,9 @@ class ReplicatedDocument(Generic[D]):
         self._refresh(self._submit, on_read, epoch_min=self._cache.newest.epoch)
 
     def _write(self, current: D, changed: D, done: Callable[[D | RaftCacheError | None], None]) -> None:
-        """Writes the difference between `current` and `changed` to the catalog, if it still has the epoch of `current`.
-        `done` gets the new document, an error, or None if another change came first.
+        """Stores the difference between the document versions `current` and `changed` by compare-and-swap, which
+        succeeds only if the stored version is still `current`. `done` gets the new document, an error, or None if
+        another change came first.
         """
         epoch, patch = current.epoch + 1, self._cache.patch_between(current, changed)
         # Cache what the other nodes will decode from the patch, and not `changed` itself.
@@ -218,6 +224,9 @@ class ReplicatedDocument(Generic[D]):
         self._submit(operation, on_result)
 
     def _submit(self, operation: Operation, on_result: Callable[[object], None]) -> None:
+        """Sends a read or write to the catalog (the shard that stores the document), and calls `on_result` with its
+        result or error.
+        """
         deadline_ns = self._env.clock.monotonic_ns() + UPDATE_TIMEOUT_NS
         request = Request(None, operation, Slot(-1), deadline_ns, shard=CATALOG_SHARD)
         self._submit_to([request], CallbackSink(lambda reply: on_result(reply.result)))
@@ -225,10 +234,11 @@ class ReplicatedDocument(Generic[D]):
     # --- Reading it ---------------------------------------------------------------------------------------------------
 
     def _refresh(self, read: ReadCatalog, done: OnRead, *, epoch_min: int = 0) -> None:
-        """Brings the cached copy up to the catalog's current epoch, and calls `done` with None or an error.
+        """Brings this node's cached copy of the document up to the version that the catalog (the shard that stores it)
+        has, using `read`. It then calls `done` with None or an error.
 
-        It fails if the catalog's epoch is below `epoch_min`. A copy that is ahead of a later linearizable read did not
-        come from this catalog, and must not count as confirmed.
+        It fails if the catalog's version is below `epoch_min`. A copy that is ahead of a later linearizable read did
+        not come from this catalog, and must not count as confirmed.
         """
 
         def on_head(result: object) -> None:
@@ -247,8 +257,9 @@ class ReplicatedDocument(Generic[D]):
         read(self._store.read_head(), on_head)
 
     def _catch_up(self, read: ReadCatalog, epoch: int, done: OnRead, *, from_base: bool) -> None:
-        """Reads and applies the catalog's patches, page by page, until the cached copy has `epoch`. If the patches do
-        not reach back to the copy, it reads the base version first.
+        """Reads the document's stored patches with `read`, page by page, and applies them until the cached copy has the
+        version `epoch`. If they do not reach back to the copy, it first reads the full version on which they build
+        (`from_base`). `done` gets None or an error.
         """
         known = self._cache.newest.epoch
         if known >= epoch:
@@ -268,8 +279,10 @@ class ReplicatedDocument(Generic[D]):
         read(self._store.read_base() if from_base else self._store.read_patches(after=known, until=epoch), on_result)
 
     def _apply_read_result(self, result: object) -> None:
-        """Applies the result of a catalog read, a page of patches or the base version, to the cached copy. Raises:
-        `RaftCacheError` if the read failed.
+        """Updates the cached copy of the document with what a read of its stored keys has returned: a page of patches,
+        or a full version.
+
+        Raises: `RaftCacheError` if the read failed.
         """
         if isinstance(result, ScanResult):
             if result.entries:
@@ -281,12 +294,13 @@ class ReplicatedDocument(Generic[D]):
             raise _as_error(result)
 
     def _apply_full_document(self, data: bytes, epoch: int) -> None:
+        """Replaces the cached copy with the document encoded in `data`, if its version `epoch` is newer."""
         if epoch > self._cache.newest.epoch:
             self._cache.adopt(self._cache.decode(data, epoch))
 
     def _apply_patches(self, patches: list[bytes], last_epoch: int) -> None:
-        """Applies those of the consecutive `patches`, which end at `last_epoch`, that the cached copy lacks. It does
-        nothing if they do not reach back to the copy.
+        """Brings the cached copy of the document to the version `last_epoch`, by applying those of the consecutive
+        `patches` that it lacks. It does nothing if they do not reach back to the copy's version.
         """
         document = self._cache.newest
         behind = last_epoch - document.epoch
@@ -305,8 +319,8 @@ class ReplicatedDocument(Generic[D]):
     # --- Spreading it -------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """On the catalog's leader, pushes a changed document to all nodes. On other nodes, pulls from a random node now
-        and then.
+        """Spreads new versions of the document between nodes. The leader of the shard that stores it pushes each change
+        to all nodes; every other node pulls from a random node now and then, in case it has missed a push.
         """
         catalog = self._registry.local(CATALOG_SHARD)
         if catalog is not None and catalog.is_leader:
@@ -316,7 +330,9 @@ class ReplicatedDocument(Generic[D]):
             self._pull()
 
     def on_applied(self, catalog: Replica) -> None:
-        """Refreshes the cached copy from this node's own replica of the catalog, which has just applied entries."""
+        """Refreshes the cached copy of the document from `catalog`, this node's own replica of the shard that stores
+        it, which has just applied entries.
+        """
         machine = catalog.machine
         assert machine is not None, "only called after an apply"
 
@@ -359,7 +375,9 @@ class ReplicatedDocument(Generic[D]):
         return epoch if changes.patches and epoch < changes.epoch else None
 
     def _push(self) -> None:
-        """Sends the changes since the last push to all other nodes."""
+        """Sends the document's changes since the last push to all other nodes, so that they update their cached
+        copies.
+        """
         epoch = self._cache.newest.epoch
         # A new leader does not know what the last one pushed. Nodes that lack more than the recent patches say so.
         changes = self.changes_since(max(self._pushed_epoch, epoch - max(1, len(self._recent_patches))))
@@ -370,28 +388,39 @@ class ReplicatedDocument(Generic[D]):
                 self._env.rpc.call(node, self._kind.push, changes, partial(self._on_push_response, node))
 
     def _on_push_response(self, node: NodeId, epoch: int | RaftCacheError | None) -> None:
-        """Sends a node that was too far behind for the pushed patches everything since its `epoch`."""
+        """Handles a node's response to pushed changes of the document. If it was too far behind to apply them, it has
+        named its version (`epoch`), and is sent everything since.
+        """
         if isinstance(epoch, int) and (changes := self.changes_since(epoch)) is not None:
             self._env.rpc.call(node, self._kind.push, changes, ignore_response)
 
     def _pull(self) -> None:
-        """Requests newer changes from a random other node."""
+        """Asks a random other node for the document's changes after the cached version, in case this node has missed a
+        push.
+        """
         others = [node for node in self._registry.nodes() if node != self._registry.node]
         if others:
             node = self._env.random.choice(others)
             self._env.rpc.call(node, self._kind.pull, self._cache.newest.epoch, self._on_pulled)
 
     def _on_pulled(self, changes: DocumentChanges | RaftCacheError | None) -> None:
+        """Applies the changes that another node has sent on request to the cached copy of the document. It does nothing
+        if there are none or the request failed.
+        """
         if isinstance(changes, DocumentChanges):
             self.apply_changes(changes)
 
     def _report(self, error: Exception) -> None:
+        """Emits the event `bad_request_from_node` for a version or patch of the document that could not be read."""
         self._env.observer.event(
             "bad_request_from_node", from_node=self._registry.node, error=str(error) or repr(error)
         )
 
 
 def _as_error(result: object) -> RaftCacheError:
+    """Returns the error for a read of a stored document that did not give the expected result: `result` itself if it is
+    an error, and otherwise `Unavailable`.
+    """
     return (
         result
         if isinstance(result, RaftCacheError)

@@ -86,7 +86,7 @@ class ConsistencyCheck:
     # --- The leader's part --------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Begins a check for the shards led here that are due."""
+        """Begins to compare the state hashes of all replicas, for each shard led here whose periodic check is due."""
         for replica in self._registry.round_robin(self._timers.now, COMPARE_EVERY_TICKS):
             if replica.is_leader:
                 self._begin_round(replica)
@@ -95,8 +95,9 @@ class ConsistencyCheck:
                 self.undecided.pop(replica.shard, None)
 
     def _begin_round(self, replica: Replica) -> None:
-        """Requests every member's state summary at the last index of the leader's log, and compares them when all
-        requests have ended. No member can be past that index before the request arrives.
+        """Starts a leader's check that all replicas have the same state. It requests every member's counts and hashes
+        at the last index of its log, and compares them when all requests have ended. No member can be past that index
+        before the request arrives.
         """
         shard, index = replica.shard, replica.raft.last_index
         members = members_of(replica.raft.configuration)
@@ -167,7 +168,10 @@ class ConsistencyCheck:
     def on_summary_request(
         self, from_node: NodeId, request: StateSummaryRequest, respond: OnResponse[StateSummary | None]
     ) -> None:
-        """Responds with the summary of a replica's state once it has applied the given index. It serves `STATE_SUMMARY`."""
+        """Responds with the counts and hashes of a replica's state once it has applied the given index, so that its
+        leader can check that all replicas agree. The response is None if the replica has no state to offer. It serves
+        `STATE_SUMMARY`.
+        """
         replica = self._registry.replicas.get(request.replica)
         if replica is None or replica.shard != request.shard or replica.machine is None or replica.stopped:
             respond(None)
@@ -187,7 +191,9 @@ class ConsistencyCheck:
             respond(self._summarize(replica.machine))
 
     def _summarize(self, machine: StateMachine) -> StateSummary:
-        """Returns the summary of the current state, and saves its per-slot hashes in case it turns out to differ."""
+        """Returns the counts and hashes of a state machine, by which replicas are compared. It also saves the hash of
+        each slot, to locate the difference if there turns out to be one.
+        """
         self.slot_diff.save_hashes(machine)
         tables = machine.table_hashes()
         return StateSummary(
@@ -203,10 +209,11 @@ class ConsistencyCheck:
         )
 
     def on_verdict(self, from_node: NodeId, verdict: DivergenceVerdict, respond: OnResponse[None]) -> None:
-        """Handles the leader's finding that a replica here differs from others. It serves `REPORT_DIVERGENCE`.
+        """Handles the leader's finding that the state of a replica here differs from that of others. It serves
+        `REPORT_DIVERGENCE`.
 
-        If a majority disagrees with the replica, it is rebuilt from a snapshot, or stopped if that was done before. Without a
-        majority it verifies its own state by taking a checkpoint.
+        If a majority disagrees with the replica, it is rebuilt from a snapshot, or stopped if that was done before.
+        Without a majority it looks for damage in its own state by taking a checkpoint, which is a verified copy.
         """
         replica_id, index = verdict.replica, verdict.index
         respond(None)

@@ -82,8 +82,9 @@ class LogRefill:
         self._timers = env.timers
 
     def tick(self) -> None:
-        """Takes the next step for each replica that has lost entries. It also saves a replica's floor, the log position
-        that it must regain, when that has changed.
+        """Takes the next step in fetching the log entries that replicas here have lost to disk damage. It also saves a
+        replica's vote floor (the log position that it had reached before the damage, and must regain) when that has
+        changed.
         """
         for replica in self._registry.to_visit():
             replica_id = replica.replica_id
@@ -115,8 +116,8 @@ class LogRefill:
     # --- Fetching -----------------------------------------------------------------------------------------------------
 
     def _step(self, refill: _Refill) -> bool:
-        """Takes one step of a refill: queries the peers if that is due, and fetches the next entries. Returns False
-        when the refill is over.
+        """Takes one step in restoring a replica's damaged log: asks the peers which entries they hold if that is due,
+        and fetches the next missing ones. Returns False when nothing is left to do.
         """
         replica, raft, observer = refill.replica, refill.replica.raft, self._env.observer
         if raft.log_incomplete and not refill.log_incomplete:
@@ -135,7 +136,9 @@ class LogRefill:
         return True
 
     def _query(self, refill: _Refill, peer: ReplicaId) -> None:
-        """Requests the spans of entries that `peer` holds."""
+        """Asks `peer` which runs of log entries it holds, to find out where entries that were lost to disk damage can
+        be fetched.
+        """
         replica, raft, node = refill.replica, refill.replica.raft, self._registry.node_of(peer)
         if node is None:
             refill.offers.pop(peer, None)
@@ -146,7 +149,9 @@ class LogRefill:
         self._env.rpc.call(node, LOG_SPANS, request, partial(self._on_spans, refill, peer))
 
     def _on_spans(self, refill: _Refill, peer: ReplicaId, response: LogSpans | RaftCacheError) -> None:
-        """Records the spans that `peer` holds. If it is the leader, the end of its log may lower the vote floor."""
+        """Records which runs of log entries `peer` holds, for the repair of a damaged log. If it is the leader, the end
+        of its log may lower the position that the damaged log must regain (its vote floor).
+        """
         refill.queried.discard(peer)
         refill.offers.pop(peer, None)
         if isinstance(response, RaftCacheError):
@@ -156,8 +161,8 @@ class LogRefill:
             refill.replica.raft.lower_vote_floor(response.leader_log_end)
 
     def _next_fetch(self, refill: _Refill) -> RepairFetch | None:
-        """Returns which span of entries to fetch next, and from which replica, or None if no known span continues this
-        replica's log.
+        """Returns which run of entries a replica with a damaged log should fetch next, and from which replica, or None
+        if no known run continues its log.
         """
         raft = refill.replica.raft
         term = raft.log.term(raft.commit)
@@ -167,6 +172,9 @@ class LogRefill:
         return next_fetch((term, raft.commit), own, offers, raft.vote_floor)
 
     def _fetch(self, refill: _Refill) -> None:
+        """Gets the next entries that a damaged log lacks, if some replica is known to hold them. They are requested
+        from a peer, or read from the intact pieces behind the damage in the local log.
+        """
         replica, fetch = refill.replica, self._next_fetch(refill)
         if fetch is None:
             return
@@ -182,7 +190,9 @@ class LogRefill:
     def _on_entries(
         self, refill: _Refill, fetch: RepairFetch, page: list[tuple[Term, EntryKind, bytes]] | RaftCacheError
     ) -> None:
-        """Appends a fetched page of entries to the log, or forgets the holder's offer if it sent none."""
+        """Appends a page of entries that a peer has sent to the damaged log that lacked them. If it sent none, the peer
+        is not asked for entries again until it reports anew what it holds.
+        """
         refill.fetching = False
         if isinstance(page, RaftCacheError) or not page:
             refill.offers.pop(fetch.holder, None)
@@ -192,7 +202,9 @@ class LogRefill:
         self._append_fetched(refill.replica, fetch.span, entries)
 
     def _append_fetched(self, replica: Replica, span: TermSpan, entries: list[LogEntry]) -> None:
-        """Passes fetched entries to the replica's Raft core, which appends them to its log."""
+        """Passes entries that were fetched to repair a damaged log to the replica's Raft core, which appends them if
+        they continue its log.
+        """
         if entries and self._is_running(replica):
             try:
                 replica.raft.repair_log(span.previous_term, entries)
@@ -213,9 +225,11 @@ class LogRefill:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_spans_request(self, request: LogSpansRequest) -> LogSpans:
-        """Returns the spans of entries that a replica here holds after the sender's commit index. It serves `LOG_SPANS`.
+        """Tells a replica that is repairing a damaged log which runs of entries a replica here holds after the sender's
+        commit index. It serves the RPC `LOG_SPANS`.
 
-        A leader also learns where the sender's log ends, and a follower joins in the refill for a while.
+        A leader also learns where the sender's log ends. A follower fetches entries from its peers too for a while,
+        because the repair may need its log.
         """
         spans = [span for span in spans_in(self._log_pieces(request.shard, request.to)) if span.last > request.commit]
         response = LogSpans([_fields_of(span) for span in spans[:SPANS_MAX]])
@@ -230,12 +244,16 @@ class LogRefill:
         return response
 
     def on_entries_request(self, request: LogEntriesRequest) -> list[tuple[Term, EntryKind, bytes]]:
-        """Returns a page of the entries of a span, or none if they are gone. It serves the RPC `LOG_ENTRIES`."""
+        """Returns the term, kind and data of a page of the requested log entries, for a replica that is repairing a
+        damaged log. The list is empty if they are gone. It serves the RPC `LOG_ENTRIES`.
+        """
         entries = self._read(self._log_pieces(request.shard, request.to), TermSpan(*request.span))
         return [(entry.term, entry.kind, entry.data) for entry in entries]
 
     def _log_pieces(self, shard: ShardId, replica_id: ReplicaId) -> list[ReplicaLog]:
-        """Returns the replica's log, and the intact pieces behind its gaps; nothing if this node has no such replica."""
+        """Returns all parts of a replica's log from which entries can be read: the log itself, and the intact pieces
+        behind the gaps that disk damage has left. The list is empty if this node has no such replica.
+        """
         if replica_id not in self._wal.replicas() or self._wal.shard(replica_id) != shard:
             return []
         return [self._wal.log(replica_id), *self._wal.remnants(replica_id)]
@@ -243,21 +261,36 @@ class LogRefill:
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _read(self, pieces: list[ReplicaLog], span: TermSpan) -> list[LogEntry]:
+        """Reads one page of entries, from the start of `span`, out of whichever of the log `pieces` holds them. The
+        list is empty if none does.
+        """
         return read_span(pieces, span, self._env.settings.committed_bytes_per_ready)
 
     def _refill_of(self, replica: Replica) -> _Refill:
+        """Returns the state of the replica's attempt to fetch lost log entries, and starts a new attempt if it has
+        none.
+        """
         refill = self._refills.get(replica.replica_id)
         if refill is None or refill.replica is not replica:
             refill = self._refills[replica.replica_id] = _Refill(replica)
         return refill
 
     def _save_floor(self, replica: Replica) -> None:
+        """Writes the replica's current vote floor (the log position that it must regain after disk damage, or None) to
+        the write-ahead log, so that it survives a restart.
+        """
         if self._is_running(replica):
             self._wal.set_floor(replica.replica_id, replica.raft.vote_floor)
 
     def _is_running(self, replica: Replica) -> bool:
+        """Returns whether this `Replica` object still runs on this node: it has not been stopped, removed or
+        replaced.
+        """
         return not replica.stopped and self._registry.replicas.get(replica.replica_id) is replica
 
 
 def _fields_of(span: TermSpan) -> SpanFields:
+    """Returns a run of log entries as the tuple that RPCs carry: its term, first index, last index, and the term of the
+    entry before.
+    """
     return span.term, span.first, span.last, span.previous_term

@@ -40,8 +40,8 @@ class LogRepair:
         self._report_damage()
 
     def on_segment_checked(self, check: SegmentCheck) -> bool:
-        """Starts the repair of a log segment if its finished check has found damage. Returns False if there is no
-        damage, or if the segment was to be deleted anyway.
+        """Starts the repair of a segment file of the write-ahead log if `check`, a finished background verification of
+        it, has found damage. Returns False if there is no damage, or if the segment was to be deleted anyway.
         """
         known = len(self._wal.damage)
         if check.damage is not None:
@@ -49,7 +49,9 @@ class LogRepair:
         return len(self._wal.damage) > known
 
     def tick(self) -> None:
-        """Reports new damage, and takes the next step in emptying the damaged segments."""
+        """Reports newly found damage in the write-ahead log, and takes the next step in copying the needed entries out
+        of the damaged segment files, so that these can be deleted.
+        """
         wal = self._wal
         wal.mark_unreadable_damaged()
         self._report_damage()
@@ -64,8 +66,8 @@ class LogRepair:
             self._observer.event("log_repaired")
 
     def _drop_unreadable_entry(self, replica: Replica) -> None:
-        """Makes the replica independent of its unreadable log entry. If the entry is not applied yet, the replica is
-        rebuilt. If a checkpoint covers it, the log is compacted.
+        """Gets rid of a log entry that disk damage has made unreadable. If the entry is not applied yet, the replica is
+        reopened with its log cut there, and fetches it again. If a stored snapshot covers it, the log is compacted.
         """
         index, applied, newest = replica.log.unreadable, replica.raft.applied, replica.log.snapshot()
         if index > applied:
@@ -74,11 +76,17 @@ class LogRepair:
             self._log.write_later(ReplicaWrite(replica.replica_id, compact_to=newest.index))
 
     def _report_damage(self) -> None:
+        """Emits a `log_damaged` event for each newly found damage in the write-ahead log, and keeps the last one for
+        `raftcache status`.
+        """
         for damage in self._wal.damage:
             self.problem = f"its log is being repaired: {damage}"
             self._observer.event("log_damaged", file=damage.path, reason=str(damage))
         self._wal.damage.clear()
 
     def _report_repaired_hard_state(self, paths: list[str]) -> None:
+        """Emits a `log_damaged` event for each of `paths`: the files with terms and votes that were found damaged and
+        have been written again.
+        """
         for path in paths:
             self._observer.event("log_damaged", file=path, reason="this copy of the hard state was written again")

@@ -105,13 +105,15 @@ class Scrubber:
         self._steps = self._passes()
 
     def tick(self) -> None:
-        """Grants this tick's bytes of the rate limit, and continues the pass if it was waiting for them."""
+        """Grants the scrub (the background rereading of all stored data) this tick's bytes of its rate limit, and
+        continues it if it was waiting for them.
+        """
         self._credit_bytes = min(0, self._credit_bytes) + self._bytes_per_tick
         if not self._running:
             self._continue()
 
     def close(self) -> None:
-        """Stops the scrub after its current step."""
+        """Stops the background verification of stored data after its current step."""
         self._closed = True
 
     def notices(self) -> list[str]:
@@ -125,13 +127,19 @@ class Scrubber:
         ]
 
     def _continue(self) -> None:
+        """Runs the next step of the background verification of stored data, and schedules the one after. It pauses
+        until the next tick if the rate limit is used up, and stops after `close`.
+        """
         self._running = self._credit_bytes > 0 and not self._closed
         if self._running:
             pause = next(self._steps)
             pause(self._continue)
 
     def _passes(self) -> Iterator[ScheduleStep]:
-        """Runs scrub passes for ever. After each step it yields the function that schedules the next one."""
+        """Verifies all data of this node again and again: its small files, stored snapshots, log segments and records.
+        After each step it yields the function that schedules the next one, and after each pass it emits
+        `scrub_finished`.
+        """
         while True:
             began_ns, findings = self._clock.monotonic_ns(), self._findings
             self._read_bytes = self._counted_bytes = 0
@@ -154,6 +162,9 @@ class Scrubber:
     # --- What is read -------------------------------------------------------------------------------------------------
 
     def _check_small_files(self) -> Iterator[ScheduleStep]:
+        """Verifies the files with terms and votes, and the node's other small files such as its identity. Damaged ones
+        are rewritten from memory and reported. It yields the function that schedules each next step.
+        """
         repaired: list[str] = []
         suspects: list[str] = []
         yield partial(
@@ -170,6 +181,9 @@ class Scrubber:
             self._report(path, "its content has changed on disk; it was rewritten from memory")
 
     def _check_checkpoint(self, replica: Replica) -> Iterator[ScheduleStep]:
+        """Rereads and verifies the replica's newest checkpoint (its stored snapshot), piece by piece. A damaged one is
+        taken out of use, so that a new one is made. It yields the function that schedules each next step.
+        """
         check = replica.state.check_newest()
         if check is None:
             return
@@ -182,6 +196,9 @@ class Scrubber:
             self._count_finding()
 
     def _check_segment(self, check: SegmentCheck) -> Iterator[ScheduleStep]:
+        """Rereads and verifies one segment file of the write-ahead log, piece by piece, and starts its repair if it is
+        damaged. It yields the function that schedules each next step.
+        """
         while not check.done:
             before = check.batches
             yield self._read_piece(check)
@@ -190,6 +207,9 @@ class Scrubber:
             self._count_finding()
 
     def _check_live_records(self, replica: Replica) -> Iterator[ScheduleStep]:
+        """Verifies all records of the replica's state machine, a few at a time. Damage is reported, and makes the
+        replica rebuild its state. It yields the function that schedules each next step.
+        """
         machine = replica.machine
         if machine is None:
             return
@@ -205,18 +225,28 @@ class Scrubber:
             yield self._scheduler.call_soon
 
     def _check_some_records(self, audit: LiveStateCheck) -> None:
+        """Verifies the next records of a state machine for about `STEP_NS` on the event loop, and counts that work
+        against the scrub's rate limit.
+        """
         now_ns = self._clock.monotonic_ns
         began_ns = now_ns()
         records, size = audit.step(lambda: now_ns() - began_ns >= STEP_NS)
         self._account_read(records=records, size=size, took_ns=now_ns() - began_ns)
 
     def _read_piece(self, check: CheckpointCheck | SegmentCheck) -> ScheduleStep:
+        """Returns a function that reads and verifies the next `PIECE_BYTES` of the file under `check` in a thread, and
+        then calls its argument on the event loop.
+        """
+
         def work() -> None:
             self._piece_bytes = check.step(PIECE_BYTES)
 
         return partial(self._scheduler.run_blocking, work)
 
     def _is_running(self, replica: Replica) -> bool:
+        """Returns whether this `Replica` object still runs on this node: it has not been stopped, removed or
+        replaced.
+        """
         return not replica.stopped and self._replicas.get(replica.replica_id) is replica
 
     # --- Rate limit and findings --------------------------------------------------------------------------------------
@@ -229,17 +259,23 @@ class Scrubber:
         self._charge(max(size, max(1, records) * RECORD_BYTES_MIN, took_ns // NS_PER_BYTE))
 
     def _charge(self, counted_bytes: int) -> None:
+        """Counts `counted_bytes` against the rate limit of the background verification of stored data."""
         self._counted_bytes += counted_bytes
         self._credit_bytes -= counted_bytes
 
     def _report(self, path: str, reason: str) -> None:
+        """Counts damage that was found in the file at `path`, and emits the event `damage_found`."""
         self._count_finding()
         self._observer.event("damage_found", file=path, reason=reason)
 
     def _count_finding(self) -> None:
+        """Records that damaged data was found just now, for the warning in `raftcache status`."""
         self._findings += 1
         self._found_ns = self._clock.monotonic_ns()
 
 
 def _collect(find: Callable[[], list[str]], found: list[str]) -> None:
+    """Calls `find` and appends the paths that it returns to `found`. That gets a result out of work that runs in a
+    thread.
+    """
     found.extend(find())

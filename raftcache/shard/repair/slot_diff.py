@@ -34,7 +34,10 @@ class SlotDiff:
         self._saved_hashes[machine.shard] = machine.applied_index, machine.table.hashes.short_hashes()
 
     def saved_hashes(self, request: SlotHashesRequest) -> list[int] | None:
-        """Returns the hash of each slot as of the given check, or None if it is not the last one. It serves `SLOT_HASHES`."""
+        """Returns the hash of each slot's keys as the local replica saved it at the requested consistency check, so
+        that the leader can see where replicas differ. Returns None if that check is not the last one. It serves the RPC
+        `SLOT_HASHES`.
+        """
         saved = self._saved_hashes.get(request.shard)
         if saved is None or saved[0] != request.index:
             return None

@@ -53,6 +53,9 @@ class _ResultReader:
         self._split_left = 0
 
     def is_done(self) -> bool:
+        """Returns whether all results of the log entry have been handed out, including each single one of merged
+        puts.
+        """
         return self._position == len(self._results) and not self._split_left
 
     def next_unsplit(self) -> Result:

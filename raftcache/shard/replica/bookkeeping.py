@@ -29,9 +29,8 @@ class ReplicaSpace:
 
 @dataclass(slots=True)
 class ElectionHistory:
-    """The role and the leader that a replica had when the engine last stepped it, and how they came about.
-
-    `election_events` writes all fields.
+    """One replica's last observed Raft role and leader, how they came about, and how often they have changed. It feeds
+    the events and metrics about elections. `election_events` writes all fields.
     """
 
     role: Role = Role.FOLLOWER

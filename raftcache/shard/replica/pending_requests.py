@@ -38,7 +38,9 @@ class PendingRequests:
     """
 
     def __init__(self, env: Env, schedule_turn: Callable[[], None]) -> None:
-        """`schedule_turn` asks the engine to run again soon, so that replies are flushed and retries are made."""
+        """Creates an empty table of the requests that wait for a reply on this node. `schedule_turn` must make the
+        node's engine run again soon, so that queued replies are delivered and retries are made.
+        """
         self._clock = env.clock
         self._observer = env.observer
         self._schedule_turn = schedule_turn
@@ -53,6 +55,7 @@ class PendingRequests:
         """Whether the node is shutting down. New requests are then refused, and none is retried."""
 
     def __len__(self) -> int:
+        """Returns the number of requests on this node that wait for a reply."""
         return len(self._sinks)
 
     def add(self, request: Request, sink: ReplySink) -> None:

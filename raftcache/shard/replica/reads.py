@@ -53,8 +53,10 @@ class PendingReads:
         shard_clock: ShardClock,
         committed_at_start: Index,
     ) -> None:
-        """`committed_at_start` is the last index known to be committed when the replica was opened, or the log's last
-        index if none is known.
+        """Creates the empty read queues of one replica.
+
+        `committed_at_start` is the last index known to be committed when the replica was opened, or the log's last
+        index if none is known. Until the replica has applied it or caught up with a leader, it serves no stale scans.
         """
         self.needs_reroute = False
         """Whether the Raft core has refused a read-index round, because it knows no leader. The queued reads must then
@@ -94,7 +96,9 @@ class PendingReads:
     # --- Getting the read index ---------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
-        """Queues a linearizable read for the next `start_round`."""
+        """Queues a linearizable read. The next `start_round` requests one read index for it and all other queued
+        reads.
+        """
         self._queue.append(request)
 
     def enqueue_stale(self, request: Request) -> None:
@@ -132,8 +136,8 @@ class PendingReads:
             self._rounds[context], self._queue = self._queue, []
 
     def on_rounds_dropped(self, contexts: list[int]) -> None:
-        """Refuses the reads of the read-index rounds with these context numbers, which Raft has dropped. The router may
-        retry them at the next leader.
+        """Refuses the linearizable reads whose ReadIndex requests Raft has dropped, as after a change of leader.
+        `contexts` are the ids of those requests. The router may retry the reads at the next leader.
         """
         for context in contexts:
             if context == STALENESS_CONTEXT:
@@ -163,7 +167,9 @@ class PendingReads:
             self._readable.extend(self._confirmed.popleft()[1])
 
     def resume(self, reads: list[Request]) -> None:
-        """Makes deferred reads ready to be served again, after the log entry that they needed was applied."""
+        """Makes reads ready to be served again that had to wait for a log entry, to renew a sliding TTL or to make an
+        expiry final. That entry is now applied.
+        """
         self._readable.extend(reads)
 
     def can_serve(self) -> bool:

@@ -147,13 +147,16 @@ class Replica:
 
     @property
     def is_clock_synced(self) -> bool:
-        """Whether this replica is the leader and has agreed the shard's time with the voters in this term. It proposes
-        no writes before that.
+        """Whether this replica is the leader and, in this term, has agreed with the voters on the time by which the
+        shard's keys expire. It proposes no writes before that.
         """
         return self.is_leader and self.clock.synced_term == self.raft.term
 
     def tick(self, now_ns: int, *, log_hangs: bool) -> None:
-        """Advances the Raft core and the staleness by one tick. `log_hangs` says that this node's disk is stuck."""
+        """Advances the Raft core's timers by one tick, and updates how far this replica may be behind its leader.
+        `log_hangs` says that this node's disk is stuck: the replica then does not campaign, and fails its proposed
+        writes unless it still leads.
+        """
         self.raft.log.write_stalled = log_hangs
         if log_hangs and not self.is_leader:
             # Its entries may be committed elsewhere, but cannot be applied here until the disk responds. Fail the
@@ -178,8 +181,8 @@ class Replica:
         self.stopped = reason
 
     def stop_for_rebuild(self, reason: str, *, from_peers: bool) -> None:
-        """Marks the replica as stopped until its state is rebuilt from its checkpoint, or with `from_peers` from a
-        snapshot of its leader.
+        """Marks the replica as stopped until its damaged state machine is rebuilt from its own stored snapshot and log,
+        or with `from_peers` from a snapshot of its leader.
         """
         self.stopped, self.rebuilding, self.rebuilds_from_peers = reason, True, from_peers
 
@@ -193,15 +196,21 @@ class Replica:
         return self._on_unquiesce is not None
 
     def count_idle_tick(self) -> None:
-        """Adds one to `idle_ticks`."""
+        """Counts one more tick in which the replica had nothing to do. After enough of them in a row it is quiesced,
+        that is, gets no more ticks.
+        """
         self.idle_ticks += 1
 
     def quiesce(self, on_unquiesce: Callable[[], None]) -> None:
-        """Marks the replica as quiesced. The next `unquiesce` calls `on_unquiesce`, which must resume its ticks."""
+        """Marks the replica as quiesced: its group is idle, so it gets no ticks and sends no heartbeats of its own. The
+        next `unquiesce` calls `on_unquiesce`, which must resume its ticks.
+        """
         self._on_unquiesce = on_unquiesce
 
     def unquiesce(self) -> None:
-        """Makes a quiesced replica active again, and restarts the count of idle ticks after which it quiesces."""
+        """Resumes the ticks of a replica that was quiesced (paused because its group was idle), and restarts the count
+        of idle ticks after which it is paused again.
+        """
         self.idle_ticks = 0
         on_unquiesce = self._on_unquiesce
         if on_unquiesce is not None:
@@ -209,8 +218,8 @@ class Replica:
             on_unquiesce()
 
     def is_idle(self) -> bool:
-        """Returns whether the replica may quiesce: it has no waiting request, and no background work that needs every
-        tick.
+        """Returns whether the replica could do without ticks (be quiesced): it has no waiting request, and no
+        background work that needs every tick.
         """
         machine = self.machine
         if machine is None or self.stopped or not self.raft.is_idle() or self.writes or self.reads:
@@ -253,7 +262,8 @@ class Replica:
         self.writes.propose(self.machine, now_ns)
 
     def serve_reads(self, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
-        """Serves the reads that are ready, until `budget` is spent or they have used `share_bytes`.
+        """Serves the reads that are ready. It stops when `budget`, which all replicas share in this event-loop
+        iteration, is spent, or when this replica has read `share_bytes`.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
@@ -340,8 +350,8 @@ class Replica:
             self._on_applied()
 
     def _apply_step(self, machine: StateMachine, budget: WorkBudget) -> None:
-        """Applies the first entry of `unapplied`, or the next part of it if it is costly, and replies to the writes
-        that this completes.
+        """Applies the oldest committed entry that is not applied yet, or the next part of it if it is costly, and
+        replies to the writes that this completes. The work is charged to `budget`.
         """
         entry, before_bytes = self.unapplied[0], machine.table.work_bytes
         results: list[Result] = []
@@ -375,8 +385,8 @@ class Replica:
                 self.traces.finish(entry.index)
 
     def pause_between_entries(self, pause: bool) -> None:
-        """Sets whether `apply` ends the engine's turn after each entry. A flush needs that, because it cannot begin in
-        the middle of an entry.
+        """Sets whether `apply` stops for this event-loop iteration as soon as it has completed an entry. That lets a
+        flush of the state to disk begin, which it cannot in the middle of an entry.
         """
         self._pauses_between_entries = pause
 
@@ -387,7 +397,9 @@ class Replica:
         self._when_applied = index, function
 
     def on_checkpoint(self, index: Index) -> None:
-        """Restarts `checkpoint_log_bytes` from `index`, at which a checkpoint was taken."""
+        """Notes that a checkpoint (a stored snapshot) was taken at `index`. The bytes of applied log, which decide when
+        the next one is due, are counted from there.
+        """
         self.checkpoint_log_bytes = self.log.bytes_between(index, self.raft.applied)
 
     def replace_machine(self, machine: StateMachine) -> None:
@@ -399,7 +411,9 @@ class Replica:
         self.unapplied_bytes = self._entry_work_bytes = self.checkpoint_log_bytes = 0
 
     def _on_applied(self) -> None:
-        """Releases the reads whose read index is now applied, and updates the staleness."""
+        """Releases the linearizable reads whose read index is now applied, and updates when the replica was last caught
+        up with its leader.
+        """
         self.reads.on_applied(self.raft.applied)
         self._update_staleness()
 
@@ -411,6 +425,8 @@ class Replica:
         self._update_staleness()
 
     def _update_staleness(self) -> None:
-        """Tells `staleness` which entry the state machine has applied last."""
+        """Updates when the replica was last caught up with its leader, from the entry that the state machine has
+        applied last. Stale reads report the time since then as their age.
+        """
         if self.machine is not None:
             self.staleness.on_applied(self.machine.applied_index, self.machine.applied_term)

@@ -39,7 +39,9 @@ class Staleness:
     """
 
     def __init__(self, raft: Raft, pause_ns: int) -> None:
-        """`pause_ns` is the shortest pause of the process during which the other replicas could elect a new leader."""
+        """Starts to track how far the replica of `raft` may be behind its leader, which is unknown at first. `pause_ns`
+        is the shortest pause of the process during which the other replicas could elect a new leader.
+        """
         self.caught_up_ns: int | None = None
         """When the replica last knew that it had applied every acknowledged write, or None if it has not since it was
         opened.
@@ -72,15 +74,17 @@ class Staleness:
             self._target = (commit, term, now_ns)
 
     def on_applied(self, index: Index, term: Term) -> None:
-        """Advances `caught_up_ns` if the last applied entry, given by `index` and `term`, reaches the leader's commit
-        index.
+        """Checks whether the last applied entry, given by `index` and `term`, reaches the commit index that the leader
+        sent last. If so, the replica counts as caught up as of the time at which that index arrived.
         """
         commit, least_term, at_ns = self._target
         if at_ns and index >= commit and term >= least_term:
             self.caught_up_ns = max(self.caught_up_ns or 0, at_ns)
 
     def tick(self, now_ns: int) -> None:
-        """Updates the staleness, and requests a read index if the process was paused and none is outstanding."""
+        """Updates when the replica was last caught up with its leader. If the process was paused, the leader may have
+        changed unnoticed, so it requests a read index to find out, unless one is outstanding.
+        """
         self._refresh(now_ns)
         if self.unsure_after_pause and not self._requested_ns:
             with contextlib.suppress(Unavailable, Overloaded):
@@ -88,8 +92,8 @@ class Staleness:
                 self._requested_ns = now_ns
 
     def on_read_index(self, index: Index) -> None:
-        """Records the read index that was requested after a pause. It covers all writes that were acknowledged before
-        the request.
+        """Records the read index that the replica requested after a pause of the process. Once it is applied, the
+        replica counts as caught up as of that request, because it covers all writes that were acknowledged before.
         """
         self._target = (index, Term(0), self._requested_ns)
         # If the process was paused again since the request, the next tick requests another read index.
@@ -97,7 +101,9 @@ class Staleness:
         self._requested_ns = 0
 
     def on_read_index_dropped(self) -> None:
-        """Notes that Raft has dropped the outstanding read index, so that the next tick requests another."""
+        """Notes that Raft has dropped the read index request by which the replica checks, after a pause of the process,
+        whether it is caught up. The next tick requests another.
+        """
         self._requested_ns = 0
 
     def age_ms(self, now_ns: int) -> int:
@@ -110,14 +116,15 @@ class Staleness:
         return AGE_UNKNOWN_MS if self.caught_up_ns is None else (now_ns - self.caught_up_ns) // MS
 
     def quiesce(self, caught_up_ns: Callable[[], int]) -> None:
-        """Notes that the replica, which is caught up, quiesces. Until `unquiesce`, `caught_up_ns()` returns the latest
-        time at which it is known to be still caught up.
+        """Notes that the replica, which is caught up with its leader, stops getting ticks because its group is idle.
+        Until `unquiesce`, `caught_up_ns()` returns the latest time at which it is known to be still caught up.
         """
         self._quiesced_caught_up_ns = caught_up_ns
 
     def unquiesce(self, *, running_ns: int, now_ns: int) -> None:
-        """Notes that the replica is active again. `running_ns` is when the process was last seen running, so that the
-        quiesced time is not mistaken for a pause.
+        """Resumes tracking how far the replica may be behind, now that it gets ticks again after an idle time.
+        `running_ns` is when the process was last seen running, so that the idle time is not mistaken for a pause of the
+        process.
         """
         assert self._quiesced_caught_up_ns is not None, f"replica {self._raft.id} is not quiesced"
         self.caught_up_ns, self._quiesced_caught_up_ns, self._running_ns = (
@@ -128,15 +135,18 @@ class Staleness:
         self.detect_pause(now_ns)
 
     def detect_pause(self, now_ns: int) -> None:
-        """Sets `unsure_after_pause` if the process has not been seen running for an election timeout. Call it before
-        sending or trusting a commit index.
+        """Notes that the process is running, and checks whether it was suspended for an election timeout before. If so
+        it sets `unsure_after_pause`, because a new leader may have been elected meanwhile. Call it before sending or
+        trusting a commit index.
         """
         if self._running_ns and now_ns - self._running_ns > self._pause_ns:
             self.unsure_after_pause, self._paused_until_ns = True, now_ns
         self._running_ns = now_ns
 
     def _refresh(self, now_ns: int) -> None:
-        """Checks for a pause, and marks a leader that has applied all its committed entries as caught up now."""
+        """Checks whether the process was suspended for long enough to miss an election. Unless that leaves it in doubt,
+        a leader that has applied all its committed entries is marked as caught up now.
+        """
         self.detect_pause(now_ns)
         raft = self._raft
         if (

@@ -78,8 +78,8 @@ class TracingSubmitter:
     """
 
     def __init__(self, node: Submitter, tracer: Tracer, *, forwarded: bool = False) -> None:
-        """Wraps `node`. With `forwarded`, the requests come from another node, and only those that carry a trace
-        context get a span.
+        """Wraps `node`, so that each request submitted to it gets a tracing span. With `forwarded`, the requests come
+        from another node, and only those that carry a trace context get one.
         """
         self._forwarded = forwarded
         self._node = node
@@ -108,6 +108,9 @@ class _TracedSink:
         self._spans = spans
 
     def deliver(self, replies: list[Reply]) -> None:
+        """Ends the tracing span of each reply's request, with its shard, log index and any error, and then passes the
+        replies on to the wrapped sink.
+        """
         for reply in replies:
             span = self._spans.pop(id(reply.token), None)
             if span is not None:

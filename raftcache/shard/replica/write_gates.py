@@ -26,7 +26,9 @@ class WriteGate:
     """The base class of the reasons for which a leader keeps queued writes out of its log for a while."""
 
     def is_in_force(self) -> bool:
-        """Returns whether the gate may still block a write. Once it is False, the gate is dropped until added again."""
+        """Returns whether this reason for holding back a leader's writes (a gate) may still block one. Once it is
+        False, the gate is dropped until it is added again.
+        """
         raise NotImplementedError
 
     def blocks(self, request: Request) -> bool:
@@ -35,7 +37,8 @@ class WriteGate:
 
 
 class ClockGate(WriteGate):
-    """Blocks all writes at a new leader until it has synced its shard clock, whose time goes into every entry.
+    """Blocks all writes at a new leader until it has agreed with its voters on the shard time, the clock by which keys
+    expire, which goes into every entry.
 
     It stays in force while the replica does not lead, so that it is in place the moment the replica is elected.
     """
@@ -45,9 +48,15 @@ class ClockGate(WriteGate):
         self._clock = clock
 
     def is_in_force(self) -> bool:
+        """Returns whether writes may still have to wait for the clock: True until the replica leads and has, in its
+        term, agreed with its voters on the time by which keys expire.
+        """
         return self._raft.role is not Role.LEADER or self._clock.synced_term != self._raft.term
 
     def blocks(self, request: Request) -> bool:
+        """Returns True for every write at a leader, which has yet to agree with its voters on the time by which keys
+        expire. It returns False if the replica does not lead.
+        """
         # A replica that does not lead must not keep writes waiting: they belong to the next leader.
         del request
         return self._raft.role is Role.LEADER
@@ -61,7 +70,9 @@ class EvictionGate(WriteGate):
         """Whether eviction has fallen behind."""
 
     def is_in_force(self) -> bool:
+        """Returns whether eviction has fallen so far behind that the leader holds back other writes."""
         return self.behind
 
     def blocks(self, request: Request) -> bool:
+        """Returns whether the write must wait while eviction catches up, which is true of all writes but evictions."""
         return type(request.operation) is not Evict

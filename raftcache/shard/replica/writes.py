@@ -97,12 +97,16 @@ class PendingWrites:
     # --- Gates --------------------------------------------------------------------------------------------------------
 
     def add_gate(self, gate: WriteGate) -> None:
-        """Makes writes pass `gate` until it is no longer in force. Adding it twice does nothing."""
+        """Holds queued writes back from the log whenever `gate` blocks them, until that gate is no longer in force.
+        Adding it twice does nothing.
+        """
         if gate not in self._gates:
             self._gates.append(gate)
 
     def on_role_change(self) -> None:
-        """Makes writes wait for the shard clock again, the next time that the replica leads."""
+        """Handles a change of the replica's Raft role: the next time that it leads, writes wait again until it has
+        agreed with its voters on the time by which keys expire.
+        """
         self.add_gate(self._clock_gate)
 
     @property
@@ -111,20 +115,22 @@ class PendingWrites:
         return self._eviction_gate.behind
 
     def set_evictions_only(self, behind: bool) -> None:
-        """Makes all writes but evictions wait, or lets them pass again."""
+        """Holds back all writes but evictions if eviction has fallen `behind`, and otherwise lets them pass again."""
         self._eviction_gate.behind = behind
         self.add_gate(self._eviction_gate)
 
     def _is_blocked(self, request: Request) -> bool:
-        """Drops the gates that are no longer in force, and returns whether one of the others blocks `request`."""
+        """Returns whether a gate (a temporary reason to hold writes back, such as eviction being behind) keeps
+        `request` out of the log. Gates that are no longer in force are dropped first.
+        """
         self._gates = [gate for gate in self._gates if gate.is_in_force()]
         return any(gate.blocks(request) for gate in self._gates)
 
     # --- From the queue to the log ------------------------------------------------------------------------------------
 
     def enqueue(self, request: Request) -> None:
-        """Queues a write for the next `propose`. Evictions go to the front, and writes that may overtake a latch go
-        right behind them.
+        """Queues a write for the leader's next log entry. Evictions go to the front. Right behind them go the writes
+        that a transaction needs in order to finish while it has locked (latched) a hash slot.
         """
         if type(request.operation) is Evict:
             self._queue.appendleft(request)
@@ -142,8 +148,8 @@ class PendingWrites:
         return bool(self._queue)
 
     def can_propose(self) -> bool:
-        """Returns whether the first queued write may be proposed: no gate blocks it, and fewer batches of this term
-        than allowed are in flight.
+        """Returns whether the first queued write may be proposed now: nothing holds it back (see `WriteGate`), and
+        fewer log entries of this term are in flight than `batches_in_flight_max`.
         """
         current, limit = self._raft.term, self._settings.batches_in_flight_max
         return self._has_next() and (
@@ -151,7 +157,9 @@ class PendingWrites:
         )
 
     def _has_next(self) -> bool:
-        """Returns whether a write is queued, and no gate blocks the first one."""
+        """Returns whether a write is queued, and the first one is not held back by a gate (a temporary reason to wait,
+        such as eviction being behind).
+        """
         return bool(self._queue) and not (self._gates and self._is_blocked(self._queue[0]))
 
     def propose(self, machine: StateMachine, now_ns: int) -> None:
@@ -267,7 +275,9 @@ class PendingWrites:
         return [batch for batch in found if batch is not None]
 
     def on_committed(self, through: Index, now_ns: int) -> None:
-        """Reports the commit latency of the timed entry, if the new commit index `through` covers it."""
+        """Reports the time from proposal to commit to the metrics, if the new commit index `through` covers the one
+        entry that is being timed as a sample.
+        """
         index, term, began_ns = self._timed_entry
         if term and through >= index:
             # After a change of term, another entry may have been committed at that index.
@@ -305,6 +315,9 @@ class PendingWrites:
             self._refuse(self._proposed.pop(position), lost)
 
     def _refuse(self, batch: list[Request], refusal: RaftCacheError) -> None:
+        """Refuses the writes of `batch`, which certainly had no effect, with `refusal`, and counts them as failed for
+        the metrics. The router may retry them at the next leader.
+        """
         self.failed += len(batch)
         for request in batch:
             self._pending.refuse(request, refusal, self._shard)
@@ -345,8 +358,8 @@ class PendingWrites:
 def _close_sessions(
     machine: StateMachine, batch: list[Request], commands: list[Command | PutRun], *, opening: int
 ) -> None:
-    """Appends commands to the batch that close old sessions, so that there is space for `opening` new ones (see
-    `Sessions.to_close`). Nobody waits for their results.
+    """Appends commands to a log entry's batch that close old client sessions (which deduplicate retried writes), so
+    that there is space for `opening` new ones; see `Sessions.to_close`. Nobody waits for their results.
     """
     for session in machine.sessions_to_close(opening=opening):
         close = CloseSession(session)

@@ -62,6 +62,9 @@ class KeySampler:
         return operations, {key: count for key, count in counts.items() if count >= count_min}
 
     def _sample(self, operation: Operation) -> None:
+        """Credits the key of `operation` with all operations since the last sample, to estimate how hot it is, and
+        chooses at random which operation to sample next.
+        """
         key = self._key_of(operation)
         if key is not None:
             self._counts[key] = self._counts.get(key, 0) + self._next_sample - self._last_sample

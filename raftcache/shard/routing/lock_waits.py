@@ -29,7 +29,9 @@ timeout, because a longer silence would hide a node that is cut off.
 
 @dataclass(slots=True)
 class LockWaiter:
-    """One `ObserveLock` request that waits for its lock to change, until `until_ns` at the latest."""
+    """One long poll (an `ObserveLock` request) that waits for a distributed lock to change its holder, until `until_ns`
+    at the latest.
+    """
 
     request: Request
     observe: ObserveLock
@@ -65,6 +67,7 @@ class LockWaits:
         """The requests whose wait has ended. The router takes them from here to the leader."""
 
     def __len__(self) -> int:
+        """Returns the number of requests that wait for a distributed lock to change its holder."""
         return sum(map(len, self._waiters.values()))
 
     def add(self, request: Request, observe: ObserveLock, now_ns: int) -> None:
@@ -97,7 +100,8 @@ class LockWaits:
                 self._ready_queue.add(replica)
 
     def check(self, machine: StateMachine) -> None:
-        """Reads the shard's `unchecked` locks from `machine`, and ends the waits that are over.
+        """Reads from `machine` the shard's distributed locks that have changed or have a new waiter, and ends the waits
+        of the requests whose lock has changed as they wanted.
 
         Raises: `Corruption` or `StateLost` if the state is damaged or gone.
         """
@@ -110,12 +114,16 @@ class LockWaits:
                 self._finish_due(name, 0)
 
     def tick(self, now_ns: int) -> None:
-        """Ends the waits whose time is up."""
+        """Ends the waits of the requests that have waited long enough for a distributed lock to change. The router then
+        has them read the lock as it is.
+        """
         for name in list(self._waiters):
             self._finish_due(name, now_ns)
 
     def _finish_due(self, name: bytes, through_ns: int) -> None:
-        """Moves the waiters for lock `name` whose `until_ns` is at most `through_ns` to `finished`."""
+        """Ends the waits for the distributed lock `name` whose time limit is at most `through_ns`. Their requests go to
+        `finished`, from where the router takes them to the leader.
+        """
         for waiting in self._waiters.pop(name, []):
             if waiting.until_ns > through_ns:
                 self._waiters.setdefault(name, []).append(waiting)

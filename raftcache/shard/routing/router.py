@@ -200,8 +200,8 @@ class Router:
         return found
 
     def _route_to_leader(self, shard: ShardId, waiting: list[Request], now_ns: int) -> None:
-        """Queues the requests at this node's replica if it leads the shard, forwards them if another leader is known,
-        and parks them otherwise.
+        """Queues the requests at this node's replica if it leads the shard, and forwards them if another leader is
+        known. Otherwise it parks them: they wait here until there is a leader.
         """
         replica = self._registry.local(shard)
         leads = replica is not None and replica.is_leader
@@ -421,8 +421,8 @@ class Router:
             self.retry_soon(replica.shard)
 
     def retry_soon(self, shard: ShardId) -> None:
-        """Schedules a retry of the shard's parked requests, because there is news of its leader. It does so at most
-        once between two ticks.
+        """Schedules a retry of the requests that wait for the shard to have a leader, because there is news of one. It
+        does so at most once between two ticks.
         """
         if shard not in self._tried and self._parked.get(shard):
             self._tried.add(shard)
@@ -430,8 +430,9 @@ class Router:
             self._ready_queue.schedule_turn()
 
     def retry_due(self) -> None:
-        """Routes the requests that are due for another attempt: refused ones, finished lock waits, and parked ones with
-        news of their leader. The engine calls it at the start of each turn.
+        """Routes the requests that are due for another attempt: refused ones, those that have finished waiting for a
+        distributed lock, and those that wait for a leader of which there is news. The engine calls it at the start of
+        each event-loop iteration in which it runs.
         """
         if self._pending.to_retry:
             returned, self._pending.to_retry = self._pending.to_retry, []
@@ -456,7 +457,9 @@ class Router:
             self._route_to_leader(owner, group, now_ns)
 
     def tick(self) -> None:
-        """Retries all parked requests and deferred reads, and ends the lock waits whose time is up."""
+        """Retries all requests that wait for a leader, and the forwarded reads that a congested node did not serve. It
+        also ends the waits for distributed locks whose time is up.
+        """
         now_ns = self._clock.monotonic_ns()
         self._tried.clear()
         self.lock_waits.tick(now_ns)
@@ -467,17 +470,21 @@ class Router:
 
 
 def _unreplied(requests: Iterable[Request]) -> list[Request]:
+    """Returns those of `requests` that have not had their reply, such as a timeout, yet."""
     return [request for request in requests if not request.replied]
 
 
 def _serves_restore(request: Request) -> bool:
-    """Returns whether the request is allowed while a backup is being restored: it is for the catalog, or is part of the
-    restore.
+    """Returns whether the request is allowed while a backup is being restored: it is for the shard with the cluster
+    metadata, or is part of the restore.
     """
     return request.shard == CATALOG_SHARD or isinstance(request.operation, (Restore, SetNamespaces))
 
 
 def _too_new_error(operation: Operation, feature_level: int) -> UnsupportedVersion:
+    """Returns the error for an operation that the cluster may not use yet, because its `feature_level` has not been
+    raised after an upgrade.
+    """
     return UnsupportedVersion(
         f"{type(operation).__name__} needs feature level {operation.feature_level()}, and the cluster has {feature_level}: "
         "when all nodes run the new release, `raftcache upgrade` raises it"
@@ -485,6 +492,9 @@ def _too_new_error(operation: Operation, feature_level: int) -> UnsupportedVersi
 
 
 def _no_leader_error(shard: ShardId) -> Unavailable:
+    """Returns the error for a request that has waited in vain for its shard to have a reachable leader. A negative
+    `shard` means that no shard owns its slot.
+    """
     if shard < 0:
         return Unavailable("no shard owns this slot, according to this node's newest cluster metadata")
     return Unavailable(

@@ -39,7 +39,10 @@ class RpcNetwork(Protocol):
 
     def request(
         self, node: NodeId, rpc_number: int, payload: bytes, on_reply: OnResponse[bytes], deadline_ns: int, /
-    ) -> None: ...
+    ) -> None:
+        """Sends the encoded request of an RPC to `node`. `on_reply` is called once, later, with the encoded response or
+        an error. `deadline_ns` is a time of the monotonic clock.
+        """
 
     def request_address(
         self,
@@ -49,7 +52,10 @@ class RpcNetwork(Protocol):
         on_reply: OnResponse[bytes],
         deadline_ns: int,
         /,
-    ) -> None: ...
+    ) -> None:
+        """Sends the encoded request of an RPC to whichever node listens at `address`, for when its id is not known yet.
+        `on_reply` is called once, later, with the encoded response or an error.
+        """
 
 
 def ignore_response(response: object) -> None:
@@ -126,6 +132,9 @@ class RpcEndpoint:
             on_done(outcomes)
 
     def _deadline(self, rpc: Rpc[RequestT, ResponseT], deadline_ns: int | None) -> int:
+        """Returns `deadline_ns` if the caller gave one, and otherwise the monotonic time at which the RPC's default
+        timeout ends.
+        """
         return self._clock.monotonic_ns() + rpc.timeout_ms * NS_PER_MS if deadline_ns is None else deadline_ns
 
     def _on_reply(
@@ -201,6 +210,9 @@ class RpcEndpoint:
             handler(from_node, payload, respond)
 
     def _register(self, rpc_number: int, handler: _RawHandler) -> None:
+        """Registers the handler for the encoded requests of the RPC with this number. Raises: `ValueError` if it has
+        one already.
+        """
         if rpc_number in self._handlers:
             raise ValueError(f"RPC {rpc_number} already has a handler")
         self._handlers[rpc_number] = handler

@@ -96,7 +96,9 @@ GROUP_MEMBERS: Final = Rpc(15, list[ShardId], list[GroupMembers], timeout_ms=200
 
 
 class DocumentChanges(Struct):
-    """What a node needs to bring its copy of a replicated document to `epoch`: patches, or the whole document."""
+    """What a node needs to bring its cached copy of a shared document, such as the cluster metadata, to the version
+    `epoch`: patches, or the whole document.
+    """
 
     epoch: Unsigned
     patches: list[bytes] = []
@@ -134,7 +136,9 @@ READ_CLOCKS: Final = Rpc(11, ReplicaId, ClockReading, timeout_ms=1000)
 
 
 class KeysRead(Struct, array_like=True):
-    """Keys of one namespace that the sender has read, for the eviction order of one replica on the receiver."""
+    """Tells a replica on another node which keys of one namespace the sender has read, so that its LRU or LFU order
+    counts them as used too.
+    """
 
     replica: ReplicaId
     namespace: int
@@ -146,7 +150,9 @@ GOSSIP_READS: Final = Rpc(32, list[KeysRead], None, timeout_ms=1000)
 
 
 class EvictionOrderRequest(Struct):
-    """A request for the next page of the eviction order that a replica on the receiver has for a namespace."""
+    """A request for the next page of keys in the LRU or LFU order that a replica on the receiver has for a namespace.
+    The sender fills its own new order with them, as after a restart.
+    """
 
     replica: ReplicaId
     namespace: int
@@ -161,7 +167,9 @@ EVICTION_ORDER: Final = Rpc(33, EvictionOrderRequest, list[ScoredKey], timeout_m
 
 
 class EncodedReplicaUsage(Struct, array_like=True):
-    """One replica's report about its namespaces, as it travels. `cache.namespace_usage.read_reports` decodes it."""
+    """The size, quota and counters of each namespace at one replica, in the compact form that is sent between nodes.
+    `cache.namespace_usage.read_reports` decodes it.
+    """
 
     shard: ShardId
     applied_index: int
@@ -186,7 +194,9 @@ NAMESPACE_USAGE: Final = Rpc(14, bool, NodeNamespaceUsage, timeout_ms=1500)
 
 
 class HistoryRequest(Struct):
-    """A request for one piece of the page of a shard's changes that follows the revision `after`."""
+    """A request for a shard's key changes after the revision `after`, from a node whose watchers need them. A large
+    page of changes is requested in several pieces.
+    """
 
     shard: ShardId
     ranges: tuple[tuple[int, int], ...]
@@ -199,7 +209,9 @@ class HistoryRequest(Struct):
 
 
 class HistoryPiece(Struct, tag=True):
-    """A part of an encoded page of changes, which ends with the revision `through` and has `page_bytes` in all."""
+    """The response to a `HistoryRequest`: one piece of an encoded page of key changes for watchers. The whole page ends
+    with the revision `through`, and has `page_bytes`.
+    """
 
     through: Unsigned
     age_ns: Unsigned
@@ -209,7 +221,7 @@ class HistoryPiece(Struct, tag=True):
 
 
 class HistoryCompacted(Struct, tag=True):
-    """The response of a replica that no longer has the requested changes."""
+    """The response of a replica that was asked for past key changes on behalf of watchers, and no longer keeps them."""
 
     newest_revision: Unsigned
 
@@ -224,7 +236,9 @@ PUSH_COMMITS: Final = Rpc(13, ShardId, None, timeout_ms=1000)
 
 
 class StateSummaryRequest(Struct):
-    """A leader's request for the summary of a replica's state at the log index `index`."""
+    """A leader's request for the counts and hashes of a replica's state at the log index `index`, to check that all
+    replicas have the same state.
+    """
 
     shard: ShardId
     replica: ReplicaId
@@ -291,7 +305,9 @@ SpanFields = tuple[Term, Index, Index, Term]
 
 
 class LogSpansRequest(Struct):
-    """A request for the runs of entries that the replica `to` holds, from the replica `sender`, which refills a log."""
+    """Asks the replica `to` which runs of log entries it holds. The replica `sender` uses that to find entries that a
+    log has lost to disk damage.
+    """
 
     shard: ShardId
     to: ReplicaId
@@ -305,7 +321,7 @@ class LogSpansRequest(Struct):
 
 
 class LogSpans(Struct):
-    """The runs of log entries that a replica holds."""
+    """The runs of log entries that a replica holds, as it tells a peer that looks for entries lost to disk damage."""
 
     spans: list[SpanFields]
     leader_log_end: tuple[Term, Index] | None = None
@@ -317,7 +333,9 @@ LOG_SPANS: Final = Rpc(34, LogSpansRequest, LogSpans, timeout_ms=2000)
 
 
 class LogEntriesRequest(Struct):
-    """A request for the log entries of `span` that the replica `to` holds."""
+    """A request for the log entries of `span` (a run of one term) that the replica `to` holds, to repair a damaged
+    log.
+    """
 
     shard: ShardId
     to: ReplicaId
@@ -339,7 +357,9 @@ class MakeCopyRequest(Struct):
 
 
 class CopyStatus(Struct):
-    """Whether the copy of a shard for a backup is made."""
+    """A node's response to a request to copy a shard's state for a backup: the copy's id and age, or 0 while it is
+    still being made.
+    """
 
     copy: int
     """The copy's id, or 0 while it is not made yet."""

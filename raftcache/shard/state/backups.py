@@ -74,7 +74,9 @@ class BackupCopies:
         self._copy_due_ns = 0
 
     def tick(self) -> None:
-        """Frees the copies of idle backups, fails copies if the disk is full or stuck, and begins the next copy."""
+        """Looks after the temporary copies of shard states that backups read: frees those of backups that have gone
+        silent, fails copies if the disk is full or stuck, and begins the next requested copy.
+        """
         for backup, heard_ns in list(self._last_request_ns.items()):
             if self._clock.monotonic_ns() - heard_ns > KEEP_NS:
                 self._release(backup)
@@ -88,7 +90,7 @@ class BackupCopies:
         self._begin_next_copy()
 
     def close(self) -> None:
-        """Frees all copies."""
+        """Frees all temporary copies of shard states that this node holds for backups."""
         for backup in list(self._last_request_ns):
             self._release(backup)
 
@@ -158,8 +160,8 @@ class BackupCopies:
     # --- Copying ------------------------------------------------------------------------------------------------------
 
     def _begin_next_copy(self) -> None:
-        """Begins the first pending copy whose replica is ready, unless one is being made. Copies that cannot be made
-        are failed.
+        """Begins the first copy of a shard's state that a backup waits for and whose replica has applied far enough,
+        unless one is being made. Copies that cannot be made are failed.
         """
         for held in self._held.values():
             if self._copying is not None or held.outcome is not None:
@@ -180,6 +182,9 @@ class BackupCopies:
                 self._fail(held, "its replica here lags behind the leader")
 
     def _on_flushed(self, held: HeldCopy) -> None:
+        """Starts to copy a replica's state for a backup, now that it has been flushed to disk. If the flush failed or
+        lacks entries that the backup needs, a later tick tries again.
+        """
         machine = held.replica.machine
         flushed = machine.flushed if machine is not None and self._is_running(held.replica) else None
         if flushed is None or flushed.index < held.index_min:
@@ -190,6 +195,9 @@ class BackupCopies:
         held.replica.state.begin_backup_copy(partial(self._on_copied, held, flushed.index))
 
     def _on_copied(self, held: HeldCopy, index: int, outcome: BackupCopy | str) -> None:
+        """Handles the end of copying a shard's state, as of the log index `index`, for a backup. `outcome` is the copy,
+        which is kept if it is still wanted, or the reason why it failed. The next copy then begins.
+        """
         self._copying = None
         if isinstance(outcome, str):
             self._fail(held, outcome)
@@ -201,7 +209,9 @@ class BackupCopies:
         self._begin_next_copy()
 
     def _fail(self, held: HeldCopy, reason: str) -> RaftCacheError:
-        """Marks a copy as failed and frees its file. Returns the error that requests for it will get."""
+        """Marks the copy of a shard for a backup as failed, and frees its file. Returns the error that requests for it
+        will get.
+        """
         if isinstance(held.outcome, RaftCacheError):
             return held.outcome
         if held.outcome is not None:
@@ -211,10 +221,13 @@ class BackupCopies:
         return refusal
 
     def _is_running(self, replica: Replica) -> bool:
+        """Returns whether this `Replica` object has a state machine and still runs on this node: it has not been
+        stopped, removed or replaced.
+        """
         return replica.machine is not None and not replica.stopped and self._registry.local(replica.shard) is replica
 
     def _spare_disk_bytes(self) -> int:
-        """Returns the disk space that copies may still take; negative if they must be dropped. The margin makes them
-        give way well before the node refuses writes.
+        """Returns the disk space that temporary copies for backups may still take; it is negative if they must be
+        dropped. It leaves twice `disk_free_bytes_min` free, so that they give way well before the node refuses writes.
         """
         return self._env.disk_free() - 2 * self._env.settings.disk_free_bytes_min

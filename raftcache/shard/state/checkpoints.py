@@ -50,8 +50,8 @@ RETRY_TICKS = 100
 
 
 class Checkpointer:
-    """Takes checkpoints of this node's replicas, one at a time and the most urgent first, and compacts their logs
-    afterwards.
+    """Takes checkpoints (verified, durable snapshots of the state machine) of this node's replicas, one at a time and
+    the most urgent first, and compacts their logs afterwards.
     """
 
     def __init__(
@@ -89,13 +89,15 @@ class Checkpointer:
 
     @property
     def running(self) -> bool:
-        """Whether a checkpoint is being taken."""
+        """Whether this node is taking a checkpoint (a durable snapshot) of one of its replicas."""
         return self._running != NO_REPLICA
 
     # --- Taking them --------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Starts the most urgent checkpoint, if any is due and none is in progress."""
+        """Starts a checkpoint (a durable snapshot) of the replica that needs one most, if any is due and none is in
+        progress. It also compacts a write-ahead log that exceeds its limit, and now and then rebuilds a bloated state.
+        """
         pinning = self._oldest_segment_owner()
         if pinning is not None:
             self._compact(pinning)
@@ -127,8 +129,9 @@ class Checkpointer:
                 return
 
     def _most_urgent(self) -> Replica | None:
-        """Returns the replica that should take a checkpoint now, or None. Repairs and waiting followers come first,
-        then a log over its limit, then the replica with the most log since its last checkpoint.
+        """Returns the replica that should take a checkpoint (a durable snapshot) now, or None. First come replicas that
+        need one to repair damage or to send it to a follower, then the one that keeps the shared log over its limit,
+        then the one with the most log since its last checkpoint.
         """
         candidates = [replica for replica in self._registry.to_visit() if self._may_begin(replica)]
         for replica in candidates:
@@ -154,6 +157,9 @@ class Checkpointer:
         return longest if self._timers.now >= self._paused_until_tick else None
 
     def _may_begin(self, replica: Replica) -> bool:
+        """Returns whether the replica can take a checkpoint (a durable snapshot) now: it runs, has a state machine, and
+        is not backing off after a failed one.
+        """
         due = self._not_before.get(replica.replica_id, 0) <= self._timers.now
         return due and replica.machine is not None and not replica.stopped
 
@@ -174,18 +180,23 @@ class Checkpointer:
         return None if pinning is None else self._replicas.get(pinning)
 
     def _log_share_bytes(self, part: int) -> int:
-        """Returns `log_bytes_max` divided by `part` and by the number of replicas on this node."""
+        """Returns one replica's equal share of the size limit of the write-ahead log, which all replicas on this node
+        use together, divided by `part`.
+        """
         return max(1, self._settings.log_bytes_max // (part * max(1, len(self._replicas))))
 
     def _due_bytes(self, replica: Replica) -> int:
-        """Returns the bytes of log after which the replica's next checkpoint is due. The three replicas of a group have
-        consecutive ids, and get the full limit, 7/8 and 6/8 of it, so that their checkpoints do not coincide.
+        """Returns the bytes of applied log after which the replica's next checkpoint (a durable snapshot) is due. The
+        three replicas of a group have consecutive ids, and get the full limit, 7/8 and 6/8 of it, so that their
+        checkpoints do not coincide.
         """
         limit = min(self._settings.log_bytes_per_checkpoint, self._log_share_bytes(2))
         return limit - limit * (replica.replica_id % 3) // 8
 
     def begin(self, replica: Replica) -> None:
-        """Begins a checkpoint of the replica by flushing its state. It does nothing if the disk is nearly full."""
+        """Begins a checkpoint (a verified, durable snapshot) of the replica, by flushing its state machine to disk; the
+        copy follows. It does nothing if the disk is nearly full.
+        """
         if is_disk_starved(self._env):
             return
         self._began_tick = self._timers.now
@@ -193,8 +204,8 @@ class Checkpointer:
         self._flusher.flush(replica, lambda: self._on_flushed(replica))
 
     def _on_flushed(self, replica: Replica) -> None:
-        """Starts copying the replica's flushed state into a checkpoint, unless the flush failed or the replica has
-        stopped.
+        """Starts copying the replica's state, which has just been flushed to disk, into a checkpoint (a durable
+        snapshot), unless the flush failed or the replica has stopped.
         """
         flushed = replica.machine.flushed if replica.machine is not None else None
         if flushed is None or replica.stopped or self._replicas.get(replica.replica_id) is not replica:
@@ -208,12 +219,15 @@ class Checkpointer:
             self._lifecycle.on_error(replica, error)
 
     def _set_running(self, replica_id: ReplicaId) -> None:
+        """Records which replica is taking a checkpoint (a durable snapshot), or `NO_REPLICA` for none. It tells the log
+        writer too, which keeps its syncs off the event loop meanwhile, because they may be slow.
+        """
         self._running = replica_id
         self._log.checkpoint_running = self.running
 
     def _on_checkpoint(self, replica: Replica, result: CheckpointResult) -> None:
-        """Handles the end of a checkpoint: compacts the log if it was verified, rebuilds the replica if it revealed
-        damage, and retries later if it failed.
+        """Handles the end of a checkpoint (a durable snapshot of the replica's state): compacts the log if it was
+        verified, rebuilds the replica if it revealed damage, and retries later if it failed.
         """
         self._set_running(NO_REPLICA)
         self._paused_until_tick = self._timers.now + PAUSE_FACTOR * (self._timers.now - self._began_tick)
@@ -242,8 +256,8 @@ class Checkpointer:
                     self._env.fatal(f"checkpoint of shard {replica.shard}: {result.error}")
 
     def _compact(self, replica: Replica) -> None:
-        """Compacts the replica's log up to its newest checkpoint, except for entries that other replicas need. Some
-        trailing entries also stay, unless the log exceeds its limit.
+        """Compacts the replica's log up to its newest checkpoint (its stored snapshot), except for entries that other
+        replicas need. Some trailing entries also stay, unless the log exceeds its limit.
         """
         newest = replica.log.snapshot()
         if newest is None:
@@ -274,16 +288,16 @@ class Checkpointer:
         )
 
     def _checkpoint_would_free_log(self, replica: Replica) -> bool:
-        """Returns whether a new checkpoint would allow more of the replica's log to be compacted than its newest one
-        does.
+        """Returns whether a new checkpoint (a stored snapshot) would allow more of the replica's log to be compacted
+        than its newest one does.
         """
         newest = replica.log.snapshot()
         return _applied_since_checkpoint(replica) and (newest is None or newest.index < self._needed_after(replica))
 
 
 def _applied_since_checkpoint(replica: Replica) -> bool:
-    """Returns whether the replica has applied entries since its newest checkpoint. An entry without data counts,
-    because it also keeps a log segment from being deleted.
+    """Returns whether the replica has applied entries since its newest checkpoint (its stored snapshot). An entry
+    without data counts, because it also keeps a log segment from being deleted.
     """
     newest = replica.log.snapshot()
     return replica.machine is not None and (newest is None or newest.index < replica.machine.applied_index)

@@ -89,8 +89,9 @@ class Flusher:
         self._scheduled = False
 
     def tick(self) -> None:
-        """Checks the free space of states, builds a bit more of their in-memory indexes, and continues writing. It
-        takes a few milliseconds at most, however many shards there are.
+        """Does the periodic work on the replicas' state machines: checks their free space, builds a bit more of their
+        in-memory indexes after a start, and continues writing memtables to LMDB. It takes a few milliseconds at most,
+        however many shards there are.
         """
         fingerprints_left, expiries_left = FINGERPRINTS_PER_TICK, EXPIRIES_PER_TICK
         unstored_bytes = 0
@@ -151,13 +152,16 @@ class Flusher:
             self._begin(replica, machine.begin_storing if machine.mid_entry else machine.begin_flush)
 
     def close(self) -> None:
-        """Stops writing slices. The caller then flushes each state in one piece."""
+        """Stops writing memtables to LMDB in the background, and forgets the callbacks that wait for that. The caller
+        then flushes each state machine in one piece.
+        """
         self._storing.clear()
         self._flush_callbacks.clear()
 
     # --- Slices -------------------------------------------------------------------------------------------------------
 
     def _with_largest_memtable(self) -> Replica:
+        """Returns the running replica whose memtable (its writes that are not in LMDB yet) takes the most memory."""
         states = [each for each in self._replicas.values() if each.machine is not None and not each.stopped]
         return max(states, key=lambda each: each.machine.unstored_bytes if each.machine is not None else 0)
 
@@ -167,8 +171,8 @@ class Flusher:
             self._begin(replica, replica.machine.begin_storing)
 
     def _begin(self, replica: Replica, begin: Callable[[], None]) -> None:
-        """Queues the replica, and calls `begin` to freeze its memtable. An error in `begin` affects only that replica,
-        and is not raised.
+        """Queues the replica to have its memtable written to LMDB, and calls `begin`, which freezes that memtable. An
+        error in `begin` affects only that replica, and is not raised.
         """
         self._storing[replica.replica_id] = replica
         try:
@@ -178,6 +182,9 @@ class Flusher:
         self._schedule_slice()
 
     def _schedule_slice(self) -> None:
+        """Schedules the next short write of a queued memtable to LMDB on the event loop, unless one is scheduled
+        already, nothing is queued, or the disk is nearly full.
+        """
         if not self._storing or is_disk_starved(self._env):
             # Forget the backlog: writing it later, all at once, would block the event loop.
             self._owed_bytes = 0
@@ -217,7 +224,8 @@ class Flusher:
         self._schedule_slice()
 
     def _flush_between_entries(self, replica: Replica, machine: StateMachine) -> None:
-        """Begins to flush the replica's memtable, unless it is in the middle of an entry.
+        """Begins to flush the replica's memtable to LMDB, unless the replica has applied only a part of a log entry: a
+        flushed state must be that of one log index.
 
         In that case the replica goes to the end of the queue. If the memtables are over their limit, the largest one
         starts to be stored meanwhile.
@@ -236,7 +244,9 @@ class Flusher:
                 self._store(largest)
 
     def _end(self, replica: Replica) -> None:
-        """Removes the replica from the write queue, and calls the callbacks that wait for its flush."""
+        """Removes the replica from the queue of memtables to write to LMDB, because its write has ended or it has
+        stopped, and calls the callbacks that wait for its flush.
+        """
         replica.pause_between_entries(False)
         self._storing.pop(replica.replica_id, None)
         for then in self._flush_callbacks.pop(replica.replica_id, []):

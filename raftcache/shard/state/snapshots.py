@@ -45,8 +45,8 @@ class SnapshotTransfers:
         *,
         on_messages: Callable[[NodeId, list[tuple[ShardId, Message]]], None],
     ) -> None:
-        """`on_messages` delivers Raft messages to their replicas. The `InstallSnapshot` of a verified snapshot goes
-        through it.
+        """Creates the node's sender and receiver of Raft snapshots. `on_messages` delivers Raft messages to their
+        replicas; the `InstallSnapshot` of a received snapshot goes through it once its file is verified.
         """
         self._env = env
         self._observer = env.observer
@@ -81,8 +81,8 @@ class SnapshotTransfers:
     # --- Out -----------------------------------------------------------------------------------------------------------
 
     def send(self, replica: Replica, message: InstallSnapshot) -> None:
-        """Streams the replica's newest checkpoint to the follower that `message` names, and reports success or failure
-        to the Raft core.
+        """Streams the replica's newest stored snapshot to the follower that `message` names, and reports success or
+        failure to the Raft core.
         """
         pair = (replica.replica_id, message.to)
         node = self._registry.node_of(message.to)
@@ -123,6 +123,9 @@ class SnapshotTransfers:
         )
 
     def _on_sent(self, replica: Replica, to: ReplicaId, reader: OutgoingCheckpoint, ok: bool) -> None:
+        """Handles the end of sending a snapshot to the follower `to`: closes its file, emits `snapshot_sent`, and tells
+        the Raft core whether it arrived (`ok`).
+        """
         self._sending.pop((replica.replica_id, to), None)
         reader.close()
         if ok:
@@ -197,6 +200,9 @@ class IncomingSnapshot:
         self._incoming.add(chunk)
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
+        """Returns whether the transfer should pause because too many received bytes of the snapshot are not on disk
+        yet. If so, `resume` is called when it may go on.
+        """
         return self._incoming.is_behind(resume)
 
     def finish(self, done: Callable[[bool], None]) -> None:
@@ -204,4 +210,5 @@ class IncomingSnapshot:
         self._incoming.finish(lambda result: self._owner._on_received(self._replica, self._message, result, done))
 
     def abort(self) -> None:
+        """Discards the partly received snapshot, because its transfer has failed."""
         self._incoming.abandon()

@@ -44,7 +44,10 @@ class ShardFeed:
         fetcher: HistoryFetcher,
         wake: Callable[["ShardFeed"], None],
     ) -> None:
-        """`wake(feed)` must schedule the feed's `work`."""
+        """Creates the feed that delivers the key changes of `shard`, which owns the slots `ranges`, to this node's
+        watchers. It reads them from the local `histories`, or from other nodes through `fetcher`. It calls `wake(feed)`
+        to have its `work` scheduled.
+        """
         self.shard = shard
         self.ranges = ranges
         self.watchers: dict[Watcher, None] = {}
@@ -70,8 +73,9 @@ class ShardFeed:
         """
 
     def tick(self, now_ns: int) -> bool:
-        """Retries failed fetches. Returns False if the feed's source has not been caught up with a leader for an
-        election timeout, so that changes may be going unreported.
+        """Lets failed fetches of the shard's changes from other nodes be retried, and schedules delivery to the
+        watchers. Returns False if the replica that supplies the changes has not been caught up with a leader for an
+        election timeout, so that watchers may be missing some.
         """
         if self._histories.current(self.shard, self.ranges) is not None:
             self._caught_up_ns = max(self._caught_up_ns, now_ns - self._histories.age_ns(self.shard))
@@ -86,8 +90,9 @@ class ShardFeed:
         return now_ns - self._caught_up_ns <= self._histories.silence_ns
 
     def work(self, end: Callable[[Watcher, RaftCacheError], None]) -> Iterator[int]:
-        """Delivers changes to the cursors until there are no more, and yields the cost of each step. It calls `end` for
-        watchers whose changes are no longer kept.
+        """Delivers the shard's key changes to its watchers until there are no more, in small steps. It yields the cost
+        of each, so that the caller can limit the work per event-loop iteration. It calls `end` for watchers whose
+        changes are no longer kept.
         """
         while True:
             while self.joining:
@@ -110,8 +115,9 @@ class ShardFeed:
                         yield WATCHER_COST
 
     def _ready_pages(self) -> dict[int, HistoryPage | Compacted]:
-        """Returns the pages that can be delivered now, or `Compacted` errors, by the revision that they follow. It
-        starts fetching pages that the local history lacks.
+        """Returns the pages of key changes that can be delivered to watchers now, each under the revision that it
+        follows; a `Compacted` error stands for changes that are no longer kept. It starts to fetch pages that this node
+        lacks from other nodes.
         """
         found: dict[int, HistoryPage | Compacted] = {}
         history = self._histories.current(self.shard, self.ranges)
@@ -130,6 +136,10 @@ class ShardFeed:
         return found
 
     def _fetch(self, after: int, *, gone_here: bool) -> None:
+        """Requests the shard's key changes after the revision `after` from other nodes, and schedules their delivery to
+        watchers when they arrive. `gone_here` says that the local replica no longer keeps them.
+        """
+
         def done(response: HistoryPage | RaftCacheError, age_ns: int) -> None:
             self._fetches[after] = response
             if isinstance(response, HistoryPage):
@@ -143,8 +153,9 @@ class ShardFeed:
         self._fetcher.fetch(self.shard, self.ranges, after, done, compacted_here=gone_here)
 
     def _deliver(self, page: HistoryPage) -> Iterator[int]:
-        """Sends the changes of `page` to all cohorts whose revision lies in it, and advances them to its end. Yields
-        the cost of each step.
+        """Sends a page of key changes to the watchers that have been served up to a revision within it and whose
+        filters match, and advances all watchers at such a revision to the page's end. It yields the cost of each step,
+        so that the caller can limit the work.
         """
         for revision in [revision for revision in self._cohorts if page.after <= revision < page.through]:
             cohort = self._cohorts.pop(revision)
@@ -163,8 +174,8 @@ class ShardFeed:
             yield WATCHER_COST + len(page.changes)
 
     def _send_events(self, cursor: WatchCursor, events: WatchEvents, through: int) -> None:
-        """Passes events to the cursor's sink and advances the cursor to `through`, or pauses the cursor if the sink is
-        full.
+        """Sends events to the watcher of `cursor`, and records that it has been served up to the revision `through` in
+        this shard. If its receiver is full, the cursor is paused instead, and catches up later.
         """
         watcher = cursor.watcher
         if not watcher.sink.accepts_events():
@@ -177,7 +188,9 @@ class ShardFeed:
             watcher.sink.changed(events, watcher.position())
 
     def _merge(self, cohort: CursorCohort) -> None:
-        """Files the cohort under its new revision, and merges it with a cohort that is already there."""
+        """Stores a cohort (a group of watchers that have been served up to the same revision) under its new revision.
+        If another cohort is there already, the two become one.
+        """
         other = self._cohorts.get(cohort.revision)
         if other is not None:
             if other.size > cohort.size:

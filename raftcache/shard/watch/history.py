@@ -77,9 +77,11 @@ class WatchHistory:
         """
 
     def add(self, changes: ChangeList) -> int:
-        """Appends the changes of one apply step to the watch history, and returns by how many bytes the history grew.
+        """Appends key changes that the replica has just applied to the history from which watchers are served, and
+        returns by how many bytes it grew.
 
-        If the changes lack their previous records, the history is cleared instead, and the result is zero or negative.
+        If the changes lack the keys' previous records, which watchers need, the history is cleared instead, and the
+        result is zero or negative.
         """
         if changes.revisions[-1] == self.revision:
             # Watchers see nothing that takes no revision, such as keep-alives.
@@ -139,6 +141,7 @@ class WatchHistory:
         return False
 
     def _since(self, after: int) -> Iterator[Change]:
+        """Yields the kept key changes whose revision is above `after`, oldest first."""
         first = bisect_right(self._chunks, after, key=lambda chunk: chunk.revisions[-1])
         for chunk in self._chunks[first:]:
             for at in range(bisect_right(chunk.revisions, after), len(chunk)):
@@ -163,8 +166,9 @@ class WatchHistories:
         self._by_shard: dict[ShardId, WatchHistory] = {}
 
     def track(self, replica: Replica) -> None:
-        """Starts a new history for the replica if it has a new state machine, or if a restore has raised its revision.
-        It must be called before the replica applies entries.
+        """Makes sure that the replica's key changes are recorded for watchers. It starts a new history if the replica
+        has a new state machine, or if a restore from a backup has raised its revision. It must be called before the
+        replica applies entries.
         """
         shard, machine = replica.shard, replica.machine
         known = self._by_shard.get(shard)
@@ -174,6 +178,9 @@ class WatchHistories:
             self._begin(shard, machine)
 
     def _begin(self, shard: ShardId, machine: StateMachine) -> None:
+        """Replaces the shard's history of key changes with an empty one, and subscribes it to the changes that
+        `machine` applies from now on.
+        """
         self._forget(shard)
         history = self._by_shard[shard] = WatchHistory(machine)
 
@@ -185,8 +192,9 @@ class WatchHistories:
         machine.subscribe(on_changes)
 
     def current(self, shard: ShardId, ranges: SlotRanges) -> WatchHistory | None:
-        """Returns the shard's history if a replica runs here, owns exactly `ranges`, and has been caught up with a
-        leader within an election timeout; otherwise None.
+        """Returns the shard's local history of key changes if watchers can rely on it: a replica runs here, owns
+        exactly the slots `ranges`, and has been caught up with a leader within an election timeout. Otherwise it
+        returns None.
         """
         replica = self._registry.local(shard)
         if replica is None or replica.stopped or replica.machine is None or replica.machine.ranges != ranges:
@@ -195,7 +203,9 @@ class WatchHistories:
         return self._by_shard.get(shard) if self.age_ns(shard) <= self.silence_ns else None
 
     def of(self, shard: ShardId) -> WatchHistory | None:
-        """Returns the shard's history, however far the local replica lags, or None if there is none."""
+        """Returns the recent key changes that this node keeps for the shard's watchers, however far the local replica
+        lags, or None if it keeps none.
+        """
         return self._by_shard.get(shard)
 
     def age_ns(self, shard: ShardId) -> int:
@@ -210,13 +220,16 @@ class WatchHistories:
             self.held_bytes -= max(self._by_shard.values(), key=lambda history: history.held_bytes).drop_oldest()
 
     def drop_stale(self) -> None:
-        """Drops the histories of replicas that were removed or have a new state machine."""
+        """Frees the recent key changes that were kept for watchers from replicas that have since been removed or have a
+        new state machine.
+        """
         for shard, history in list(self._by_shard.items()):
             replica = self._registry.local(shard)
             if replica is None or replica.machine is not history.machine:
                 self._forget(shard)
 
     def _forget(self, shard: ShardId) -> None:
+        """Drops the shard's history of key changes, if it has one, and subtracts its size from the memory in use."""
         if shard in self._by_shard:
             self.held_bytes -= self._by_shard.pop(shard).held_bytes
 
@@ -227,4 +240,7 @@ def change_bytes(change: Change) -> int:
 
 
 def _bytes_of(changes: ChangeList) -> int:
+    """Returns the approximate bytes of memory that `changes` take in a watch history: their keys and records, plus a
+    fixed overhead for each.
+    """
     return changes.data_bytes + CHANGE_OVERHEAD_BYTES * len(changes.keys)

@@ -86,8 +86,8 @@ class HistoryFetcher:
         """For each shard, the tick until which the local replica announces commits at once."""
 
     def tick(self) -> None:
-        """Responds to the requests that wait for changes, and stops announcing commits for followers that no longer ask
-        for it.
+        """Responds to the other nodes' long polls for key changes, even if there are none. It also stops a leader from
+        announcing each commit at once when no follower with watchers has asked for that lately.
         """
         for shard in list(self._waiting):
             self.respond_to_waiting(shard)
@@ -111,7 +111,9 @@ class HistoryFetcher:
         self._request_piece(_PageFetch(shard, ranges, after, done, nodes, compacted_here))
 
     def _request_piece(self, fetch: _PageFetch) -> None:
-        """Requests the next piece of the page from the first remaining node, or fails the fetch if no node is left."""
+        """Requests the next piece of a page of key changes for watchers from the first node that is left to try, or
+        fails the fetch if there is none.
+        """
         if fetch.nodes:
             request = HistoryRequest(fetch.shard, fetch.ranges, fetch.after, fetch.through, len(fetch.data))
             deadline_ns = self._clock.monotonic_ns() + self._histories.silence_ns
@@ -122,7 +124,9 @@ class HistoryFetcher:
             fetch.done(Unavailable(f"no replica of shard {fetch.shard} responds"), 0)
 
     def _on_piece(self, fetch: _PageFetch, response: HistoryPiece | HistoryCompacted | RaftCacheError | None) -> None:
-        """Completes the fetch or requests its next piece. If the node could not help, it starts over with the next one."""
+        """Handles another node's response with a piece of a page of key changes for watchers: completes the fetch, or
+        requests the next piece. If the node could not help, the fetch starts over with the next one.
+        """
         if isinstance(response, HistoryPiece):
             fetch.through = response.through
             fetch.data += response.data
@@ -142,7 +146,9 @@ class HistoryFetcher:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def on_history_request(self, from_node: NodeId, request: HistoryRequest, respond: _OnPiece) -> None:
-        """Responds with a piece of a shard's recent changes, after waiting briefly if there are none. It serves `FETCH_HISTORY`."""
+        """Sends another node a piece of a shard's recent key changes for its watchers. If there are no new ones, it
+        waits for some, at most until the next tick. It serves the RPC `FETCH_HISTORY`.
+        """
         self._respond(request, respond, may_wait=True)
 
     def respond_to_waiting(self, shard: ShardId) -> None:
@@ -152,6 +158,10 @@ class HistoryFetcher:
                 self._respond(request, respond, may_wait=False)
 
     def _respond(self, request: HistoryRequest, respond: _OnPiece, *, may_wait: bool) -> None:
+        """Responds to another node's request for a shard's key changes: with a piece of them, with `HistoryCompacted`
+        if they are no longer kept, or with None if no replica here is caught up. With `may_wait`, a request that finds
+        no new changes is held back instead.
+        """
         shard, offset = request.shard, request.offset
         history = self._histories.current(shard, request.ranges)
         if history is None or history.revision < request.through:
@@ -186,12 +196,18 @@ class HistoryFetcher:
         self._push_commits(shard, True)
 
     def _push_commits(self, shard: ShardId, push: bool) -> None:
+        """Sets whether this node's replica of the shard, as leader, tells its followers of each commit at once, so that
+        watchers there see changes without delay.
+        """
         replica = self._registry.local(shard)
         if replica is not None:
             replica.set_push_commits(push)
 
 
 def _compacted_error(fetch: _PageFetch) -> Compacted:
+    """Returns the error for watchers whose next changes no reachable replica keeps any more. It tells them to list the
+    keys again.
+    """
     return Compacted(
         f"the changes of shard {fetch.shard} after revision {fetch.after} are no longer kept (storage.watch_history_bytes): "
         "list the keys again, then watch from the position that comes with this error",
@@ -200,6 +216,9 @@ def _compacted_error(fetch: _PageFetch) -> Compacted:
 
 
 def _encode(changes: list[Change]) -> bytes:
+    """Returns a page of key changes as bytes for another node: the kind, namespace, revision, key, and old and new
+    record of each.
+    """
     parts: list[bytes] = []
     for change in changes:
         key, old, new = change.key, change.old or b"", change.new or b""

@@ -55,8 +55,8 @@ a network.
 
 
 class WatchHub:
-    """Opens, serves and ends all watchers of this node. It runs their work in small steps, within a budget for each
-    event-loop iteration.
+    """Opens, serves and ends all watchers (clients' subscriptions to key changes) of this node. It runs their work in
+    small steps, within a budget for each event-loop iteration.
     """
 
     def __init__(
@@ -94,11 +94,12 @@ class WatchHub:
     def open(
         self, selection: WatchFilter, sink: WatchSink, *, position: str = "", progress_ms: int = 0, held: int = 0
     ) -> Watcher:
-        """Creates and returns a watcher that starts after `position`, or now if that is empty. `sink` is first called
-        in a later event loop iteration.
+        """Subscribes `sink` to the key changes that `selection` matches, and returns the new watcher. It starts after
+        `position`, a resume token from an earlier watch, or now if that is empty. `sink` is first called in a later
+        event loop iteration, and is told its position every `progress_ms` unless that is 0.
 
-        A watcher takes one cursor per shard. `held` is the number of cursors that the same client has already; a client
-        may take four fifths of those that other clients leave free.
+        A watcher takes one of the node's limited cursors for each shard that it covers. `held` is the number of cursors
+        that the same client has already; a client may take four fifths of those that other clients leave free.
 
         Raises: `InvalidRequest` for a bad position; `Overloaded` if too few cursors are free; `Unavailable`.
         """
@@ -178,13 +179,18 @@ class WatchHub:
         watcher.sink.ended(error, position)
 
     def _on_sink_error(self, watcher: Watcher, error: Exception) -> None:
-        """Reports the bug, and ends the watcher as soon as the step that called its sink is over."""
+        """Handles an exception, which is a bug, from the receiver of a watcher's events: reports it, and ends the
+        watcher as soon as the current step of work is over.
+        """
         self._observer.event("replies_lost", reason=f"{type(error).__name__}: {error}")
         self._queue_work(
             self._end_all([watcher], RaftCacheError("a bug in this node has ended the watcher; see its log"))
         )
 
     def _end_all(self, watchers: list[Watcher], error: RaftCacheError) -> Iterator[int]:
+        """Ends each of `watchers` with `error`. It yields the cost of each, so that the caller can spread the work over
+        event-loop iterations.
+        """
         for watcher in watchers:
             self.end(watcher, error)
             yield WATCHER_COST
@@ -206,6 +212,9 @@ class WatchHub:
         raise Unavailable("some slots have no shard in this node's copy of the cluster metadata")
 
     def _feed_of(self, shard: ShardId) -> ShardFeed:
+        """Returns the `ShardFeed` that delivers the shard's key changes to this node's watchers, and creates it for the
+        first watcher.
+        """
         if shard not in self._feeds:
             ranges = self._registry.metadata.shards[shard].ranges
             self._feeds[shard] = ShardFeed(shard, ranges, self._clock, self.histories, self.fetcher, self._wake)
@@ -213,8 +222,8 @@ class WatchHub:
         return self._feeds[shard]
 
     def _read_revision(self, feed: ShardFeed) -> None:
-        """Starts one linearizable read of the shard's revision for all its new cursors, unless such a read is in
-        flight.
+        """Starts one linearizable read of the shard's current revision for all watchers that are about to start on it,
+        unless such a read is in flight. That revision is what "from now on" means for them.
         """
         if feed.confirming or not feed.unconfirmed:
             return
@@ -225,8 +234,9 @@ class WatchHub:
         self._submit([request], CallbackSink(lambda reply: self._queue_work(self._confirm(feed, cursors, reply))))
 
     def _confirm(self, feed: ShardFeed, cursors: list[WatchCursor], reply: Reply) -> Iterator[int]:
-        """Gives new cursors the shard revision in `reply`, and starts each watcher that now has the revisions of all
-        its shards. If the read failed, it ends the watchers. Yields the cost of each step.
+        """Handles the `reply` to the read of a shard's current revision, for which the `cursors` of new watchers have
+        waited. It starts each watcher that now knows the revisions of all its shards, or ends the watchers if the read
+        failed. It yields the cost of each step, so that the caller can limit the work.
         """
         result = reply.result
         for cursor in cursors:
@@ -249,12 +259,18 @@ class WatchHub:
         self._read_revision(feed)
 
     def _create(self, watcher: Watcher) -> None:
+        """Starts a watcher that now knows the current revisions of all its shards: begins to deliver changes to it, and
+        tells its receiver the starting position.
+        """
         for cursor in watcher.cursors:
             self._join(cursor)
         watcher.progress_due_ns = self._clock.monotonic_ns() + watcher.progress_ns
         watcher.sink.created(watcher.position())
 
     def _join(self, cursor: WatchCursor) -> None:
+        """Makes a new or paused watcher receive the changes of the cursor's shard, from the cursor's revision on, and
+        schedules their delivery.
+        """
         feed = self._feeds[cursor.shard]
         feed.joining.append(cursor)
         self._wake(feed)
@@ -262,8 +278,8 @@ class WatchHub:
     # --- Turns and ticks ----------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Delivers newly applied changes to watchers, as far as the budget of one event-loop iteration allows. It then
-        trims the histories.
+        """Delivers newly applied key changes to watchers, as far as the work budget of one event-loop iteration allows.
+        It then drops the oldest kept changes that exceed the memory limit.
         """
         spent, budget = 0, COST_PER_TURN
         while self.histories.grown:
@@ -286,15 +302,18 @@ class WatchHub:
         self.histories.trim()
 
     def tick(self) -> None:
-        """Sends progress marks, and ends the watchers that cannot be served."""
+        """Schedules the periodic check of all watchers, which tells them their current position if they asked for that,
+        and ends those that cannot be served or read too slowly.
+        """
         self.fetcher.tick()
         if self.watchers and not self._checking:
             self._checking = True
             self._queue_work(self._check_watchers())
 
     def _check_watchers(self) -> Iterator[int]:
-        """Ends the watchers that cannot be served any more or read too slowly, and sends the progress marks that are
-        due. Yields the cost of each step.
+        """Ends the watchers that cannot be served any more or read too slowly, and tells the others their current
+        position if their interval for that has passed. It yields the cost of each step, so that the caller can limit
+        the work.
         """
         if self._registry.removed:
             removed = Unavailable("this node was removed from the cluster: resume from the position, on another node")
@@ -326,29 +345,44 @@ class WatchHub:
         self._checking = False
 
     def _has_moved(self, feed: ShardFeed) -> bool:
-        """Returns whether the feed's shard is gone, or owns other slots than when the feed was created."""
+        """Returns whether the watched shard of `feed` is gone, or owns other hash slots than when its first watcher
+        started. Its watchers must then be ended, and resume.
+        """
         listed = self._registry.metadata.shards.get(feed.shard)
         return listed is None or listed.ranges != feed.ranges
 
     def _queue_feed(self, feed: ShardFeed) -> None:
+        """Queues the delivery of one shard's key changes to its watchers, unless it is queued already."""
         if not feed.working:
             feed.working = True
             self._work.append(feed.work(self.end))
 
     def _wake(self, feed: ShardFeed) -> None:
+        """Queues the delivery of one shard's key changes to its watchers, and schedules the event-loop callback that
+        does it.
+        """
         self._queue_feed(feed)
         self._ready_queue.schedule_turn()
 
     def _queue_work(self, work: Iterator[int]) -> None:
+        """Queues a generator of work for watchers, and schedules the event-loop callback that runs it. The generator
+        yields the cost of each step, and may be spread over several iterations.
+        """
         self._work.append(work)
         self._ready_queue.schedule_turn()
 
 
 def _slots_moved_error(shard: ShardId) -> Unavailable:
+    """Returns the error for a watcher whose shard now owns other hash slots. It tells the client to resume from its
+    position.
+    """
     return Unavailable(f"shard {shard} has other slots now: resume from the position", metadata={"shard": str(shard)})
 
 
 def _no_leader_error(shard: ShardId) -> Unavailable:
+    """Returns the error that ends watchers when this node has had no contact with their shard's leader for an election
+    timeout, so that they may be missing changes.
+    """
     return Unavailable(
         f"this node has had no contact with a leader of shard {shard} for an election timeout: resume from the position, on any node",
         metadata={"shard": str(shard)},

@@ -84,7 +84,11 @@ class WatchSink(Protocol):
     def created(self, position: str) -> None:
         """Reports that the watch has started: every change after `position` will be delivered."""
 
-    def changed(self, events: WatchEvents, position: str) -> None: ...
+    def changed(self, events: WatchEvents, position: str) -> None:
+        """Delivers a batch of key changes to the watcher's client. `position` is the token from which the watch can be
+        resumed after them.
+        """
+
     def progressed(self, position: str) -> None:
         """Reports that all changes up to `position` have been delivered."""
 
@@ -146,7 +150,7 @@ class WatchCursor:
         self.cohort: CursorCohort | None = None
 
     def current_revision(self) -> int:
-        """Returns the revision up to which this cursor has been served."""
+        """Returns the revision of the shard up to which this cursor's watcher has been sent all changes."""
         return self.revision if self.cohort is None else max(self.revision, self.cohort.revision)
 
     def after_start(self, events: WatchEvents) -> WatchEvents:
@@ -162,14 +166,18 @@ class WatchCursor:
         return WatchEvents(events.shard, changes)
 
     def leave_cohort(self) -> None:
-        """Takes the cursor out of its cohort, so that it stays at its current revision while the cohort advances."""
+        """Takes the cursor out of its cohort (the watchers of a shard that advance together), so that it stays at its
+        current revision. That is done when its watcher pauses or ends.
+        """
         if self.cohort is not None:
             self.revision = self.current_revision()
             self.cohort.remove(self)
 
 
 class FilterGroup:
-    """The cursors of one cohort that have the same filter, and so get the same events."""
+    """The watchers of one shard that are at the same revision and have the same filter, and so share one list of
+    events. It holds their cursors.
+    """
 
     def __init__(self, selection: WatchFilter) -> None:
         self.selection = selection
@@ -191,7 +199,9 @@ class CursorCohort:
         """
 
     def add(self, cursor: WatchCursor) -> None:
-        """Adds a cursor that has been served up to the cohort's revision."""
+        """Adds a watcher's cursor to this group of cursors that advance together. It must have been served up to the
+        group's revision.
+        """
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
         self._by_prefix.setdefault(prefix, {}).setdefault(selection, FilterGroup(selection)).cursors[cursor] = None
         if len(prefix) not in self._prefix_lengths:
@@ -200,7 +210,9 @@ class CursorCohort:
         self.size += 1
 
     def remove(self, cursor: WatchCursor) -> None:
-        """Removes a cursor from the cohort. `WatchCursor.leave_cohort` also saves the cursor's revision."""
+        """Removes a watcher's cursor from this group of cursors that advance together. `WatchCursor.leave_cohort` also
+        saves the cursor's revision.
+        """
         prefix, selection = cursor.watcher.prefix, cursor.watcher.selection
         groups = self._by_prefix[prefix]
         del groups[selection].cursors[cursor]
@@ -212,12 +224,15 @@ class CursorCohort:
         self.size -= 1
 
     def cursors(self) -> list[WatchCursor]:
-        """Returns all cursors in the cohort."""
+        """Returns the cursors of all watchers in this group, which have been served up to the same revision of one
+        shard.
+        """
         return [cursor for found in self._by_prefix.values() for group in found.values() for cursor in group.cursors]
 
     def group_by_prefix(self, changes: list[Change]) -> list[tuple[list[FilterGroup], list[Change]]]:
-        """Matches the changes after the cohort's revision to the watched key prefixes. For each prefix with changes, it
-        returns the filter groups that watch it and those changes.
+        """Finds the watchers in this group that `changes` may concern, by the key prefixes that they watch. For each
+        prefix with changes after the group's revision, it returns its watchers (grouped by equal filters) and those
+        changes.
         """
         shares: dict[bytes, list[Change]] = {}
         for change in changes:
