@@ -101,8 +101,9 @@ class PutRun:
 
 
 def put_run_of(puts: PutMany, first: SessionStamp) -> PutRun:
-    """Converts a batch of puts into a `PutRun`, whose puts are numbered consecutively from the session stamp
-    `first`.
+    """Returns the batch `puts` as a `PutRun`, in which each put has its own sequence number in the client's session.
+
+    `first` is the session id and sequence number of the first put, and the others follow consecutively.
     """
     return PutRun(puts.keys, puts.values, [], first, True, puts.ttl_ms, puts.namespace)
 
@@ -161,6 +162,9 @@ def encode_batch(
 
 
 def _encode_run(parts: list[bytes], run: PutRun) -> None:
+    """Appends each put of `run` to `parts` as a separately encoded command, with its slot and its own session sequence
+    number.
+    """
     session, sequence, first_unacked = run.stamp.session, run.stamp.sequence, run.stamp.first_unacked
     for key, value, slot in zip(run.keys, run.values, run.slots, strict=True):
         head = _head(_PUT, STAMPED, slot, len(key), len(value))
@@ -241,7 +245,9 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
 
 
 def _start_run(first: Command, key: bytes, value: bytes, slot: Slot) -> PutRun:
-    """Returns a `PutRun` that consists of the put command `first` and a second put of `key`."""
+    """Starts a `PutRun` (adjacent puts of one session, which are applied in bulk) from the decoded put command `first`
+    and the next put, of `key`.
+    """
     put, stamp = first.operation, first.stamp
     assert isinstance(put, Put), type(put)
     assert stamp is not None, "a run begins without a stamp"
@@ -259,7 +265,11 @@ def adds_data(data: bytes) -> bool:
 
 
 def shard_time_of(data: bytes) -> int:
-    """Returns the shard time in milliseconds at which the log entry `data` was proposed. It never raises."""
+    """Returns the shard time (the clock that the shard's log carries) at which the log entry `data` was proposed, in
+    milliseconds.
+
+    It never raises.
+    """
     return int.from_bytes(data[1:9])
 
 
@@ -301,6 +311,11 @@ def decode_operation(data: bytes) -> Operation:
 
 
 def _version_error(what: str, *, found: int, known: int) -> Exception:
+    """Returns the error for data whose format version `found` is not the `known` one: `UnsupportedVersion` if it is
+    newer, and `MalformedBytes` otherwise.
+
+    `what` names the data in the message.
+    """
     return (
         newer_version_error(what, found=found, known=known)
         if found > known

@@ -51,7 +51,9 @@ _COUNT = Struct(">Q")
 
 @dataclass(slots=True)
 class StreamSummary:
-    """The record count, payload size and digest of a logical dump that was loaded."""
+    """The record count, payload size and digest of a logical dump (a shard's records as a portable byte stream) that
+    was loaded.
+    """
 
     record_count: int
     payload_bytes: int
@@ -59,7 +61,8 @@ class StreamSummary:
 
 
 def dump(records: Records, *, tables: bytes | None = None) -> Iterator[bytes]:
-    """Yields the records as a logical dump, piece by piece.
+    """Yields the records piece by piece as a logical dump: a checksummed byte stream that does not depend on the
+    storage engine.
 
     `tables` limits the dump to the tables with these prefix bytes; `b"D"` selects only user keys.
     """
@@ -86,7 +89,10 @@ def dump(records: Records, *, tables: bytes | None = None) -> Iterator[bytes]:
 
 
 def load(chunks: Iterable[bytes], records: Records) -> StreamSummary:
-    """Writes the records of a logical dump into `records`, which should be empty. The `chunks` may have any sizes.
+    """Writes the records of a logical dump (the portable byte stream that `dump` yields) into `records`, which should
+    be empty.
+
+    The `chunks` may have any sizes.
 
     Raises: `Corruption` if the dump is damaged, truncated or too long; `UnsupportedVersion` if a newer release wrote
     it. The caller must then discard `records`.
@@ -136,12 +142,22 @@ def load(chunks: Iterable[bytes], records: Records) -> StreamSummary:
 
 
 def _chunk(parts: list[bytes], digest: "blake2b") -> bytes:
+    """Joins the encoded records in `parts` into one chunk of a dump, and returns it with its length and CRC in front.
+
+    It also adds them to `digest`, the running hash of the whole dump.
+    """
     payload = b"".join(parts)
     digest.update(payload)
     return _CHUNK.pack(len(payload), crc32(payload)) + payload
 
 
 def _records_of(payload: bytes, start: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the `(key, value)` pairs in the `payload` of one chunk of a dump.
+
+    `start` is the chunk's offset, for error messages.
+
+    Raises: `Corruption` if a record is malformed.
+    """
     at = 0
     while at < len(payload):
         value_at = end = len(payload) + 1
@@ -189,9 +205,11 @@ class _ChunkReader:
         return together[:size]
 
     def skip_rest(self) -> None:
+        """Reads and discards all remaining pieces, so that their source gets to verify its own checksum at the end."""
         for _ in self._pieces:
             pass
 
     def expect_end(self) -> None:
+        """Raises `Corruption` if the stream has any bytes left."""
         if self._held or any(self._pieces):
             raise Corruption(f"the stream goes on after its end at offset {self.position}")

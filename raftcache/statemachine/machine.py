@@ -134,7 +134,9 @@ COMMAND_STEP_BYTES: Final = 4 << 20
 
 @dataclass(slots=True, frozen=True)
 class FlushedPosition:
-    """The log position and Raft configuration of the consistent state that the last flush stored."""
+    """The log index, term and Raft configuration as of which the state machine last wrote its complete state to the
+    store.
+    """
 
     index: Index
     term: Term
@@ -149,7 +151,7 @@ class StateMachine:
     """
 
     def __init__(self, records: Records, limits: KvLimits) -> None:
-        """Loads the flushed state in `records`.
+        """Loads a shard's state machine from the store `records`, which `create` or a finished flush must have written.
 
         `limits` only bound the size of read results, and never affect the state.
 
@@ -270,7 +272,10 @@ class StateMachine:
 
     @property
     def clock_ms(self) -> int:
-        """The shard time in milliseconds as of the last applied entry. This clock advances only through the log."""
+        """The shard's own clock in milliseconds, by which keys expire, as of the last applied entry.
+
+        It advances only through the log, so all replicas agree on it.
+        """
         return self._keys.clock_ms
 
     @property
@@ -320,10 +325,12 @@ class StateMachine:
         return len(self._sessions)
 
     def table_hashes(self) -> bytes:
-        """Returns three 8-byte hashes of the state that `state_hash` does not cover, for comparison between replicas.
+        """Returns three 8-byte hashes of the state apart from its keys, for comparison between replicas.
 
         They cover a sample of the sessions, the namespaces, and the owned slots with the Raft configuration. Replicas
         of different releases compare them, so a change needs a new feature level.
+
+        The keys are covered by `state_hash`.
         """
         tables = (
             self._sessions.sample(xxh32_intdigest(self.applied_index.to_bytes(8, "big"))),
@@ -333,9 +340,11 @@ class StateMachine:
         return b"".join([xxh3_64_digest(table) for table in tables])
 
     def sessions_to_close(self, *, opening: int) -> list[int]:
-        """Returns the ids of the sessions that the leader should close to stay within the session limits.
+        """Returns the ids of the client sessions that the leader should close to stay within the shard's limits on
+        sessions and cached replies.
 
-        `opening` is n before the n-th new session of a batch, and 0 for the check of cached reply bytes once per batch.
+        Pass `opening` = n before proposing the n-th new session of a batch, to make space for it. Pass 0 once per
+        batch, to check the bytes of cached replies.
         """
         return self._sessions.to_close(opening=opening)
 
@@ -400,8 +409,8 @@ class StateMachine:
         return self._step(work_bytes_max)
 
     def _step(self, work_bytes_max: int) -> list[Result]:
-        """Runs the current entry until it ends or has done `work_bytes_max` of work, and returns the results that are
-        ready.
+        """Continues to apply the current log entry until it ends or has read and written about `work_bytes_max` of
+        records, and returns the results of the finished commands.
         """
         assert self._steps is not None, f"no entry after {self.applied_index} has begun"
         self._pause_at = self._keys.work_bytes + work_bytes_max
@@ -428,7 +437,8 @@ class StateMachine:
 
         `position` is the first command's position in the entry.
 
-        It yields whenever the work limit is reached, but never after the last command has ended.
+        It yields to let the event loop run whenever the current call of `apply` or `resume` has done enough work, but
+        never after the last command has ended.
         """
         keys = self._keys
         for command in commands:
@@ -466,9 +476,11 @@ class StateMachine:
         keys.pending_work = None
 
     def _execute_once(self, command: Command, stamp: SessionStamp, index: Index, position: int) -> Result:
-        """Executes a command that carries a session stamp.
+        """Executes a command of a client session at most once, and caches its result under the session id and sequence
+        number in `stamp`.
 
-        For a retry it returns the first attempt's cached result instead.
+        For a retry it returns the first attempt's cached result instead. `index` and `position` locate the command in
+        the log.
         """
         admitted = self._sessions.admit(stamp, index, position)
         if not isinstance(admitted, ShardSession):
@@ -482,7 +494,7 @@ class StateMachine:
     def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
         """Applies each put of a `PutMany` as if it were sent alone, and appends their combined result to `results`.
 
-        It yields whenever the work limit is reached.
+        It yields to let the event loop run whenever the current call of `apply` or `resume` has done enough work.
         """
         table, keys, values, namespace = self._keys, puts.keys, puts.values, puts.namespace
         try:
@@ -516,9 +528,12 @@ class StateMachine:
         results.append(PutManyResult(table.revision, len(keys), tuple(refused), failure))
 
     def _put_all(self, puts: PutMany | PutRun, slots: list[Slot], lo: int, hi: int) -> Iterator[None]:
-        """Writes the puts at the positions `[lo, hi)`, which nothing can refuse, and yields whenever the work limit is reached.
+        """Writes the puts at the positions `[lo, hi)` of the batch `puts`, which the caller has checked already.
 
-        A small put may replace a large value, which has to be read and verified. So any put may be the last of a step.
+        `slots` are the slots of the batch's keys.
+
+        It yields to let the event loop run whenever the current call of `apply` or `resume` has done enough work. That
+        may be after any put, because a small put may replace a large value, which has to be read and verified.
         """
         table = self._keys
         while lo < hi:
@@ -532,7 +547,9 @@ class StateMachine:
                 yield from self._finish_command(table.pending_work)
 
     def _apply_run(self, run: PutRun, index: Index, position: int, results: list[Result]) -> Iterator[None]:
-        """Applies a `PutRun` (consecutive puts of one session), and yields whenever the work limit is reached.
+        """Applies a `PutRun` (consecutive puts of one session) in bulk if possible, and otherwise one by one.
+
+        It yields whenever `apply` should pause to let the event loop run.
 
         The results are appended only after the last pause, because they may all belong to one request.
         """
@@ -574,7 +591,7 @@ class StateMachine:
         self._end(index, term)
 
     def apply_configuration(self, index: Index, term: Term, data: bytes) -> None:
-        """Applies a Raft configuration entry by remembering `data`, so that checkpoints include it."""
+        """Applies a Raft configuration entry by remembering `data`, so that snapshots of the state include it."""
         self._begin(index, term)
         self._configuration = StoredConfiguration(index, term, data)
         self._configuration_touched = True
@@ -582,13 +599,16 @@ class StateMachine:
 
     @property
     def changed_locks(self) -> dict[bytes, None]:
-        """The names of the locks whose queues have changed since the caller last cleared this dict."""
+        """The names of the locks whose holder or waiters have changed since the caller last cleared this dict, so that
+        it can wake the requests that wait for them.
+        """
         return self._keys.changed_locks
 
     def subscribe(self, subscriber: ChangeSubscriber) -> None:
-        """Registers `subscriber`, which is called with the changed keys after each later step of apply.
+        """Registers `subscriber`, such as a watch, to be called with the log index and the key changes of each entry
+        that is applied from now on.
 
-        `changes.py` states the guarantees.
+        An expensive entry may be reported in several calls. `changes.py` states the guarantees.
         """
         self._subscribers.append(subscriber)
         if self._keys.changes is None:
@@ -608,12 +628,18 @@ class StateMachine:
 
     @property
     def removed_together(self) -> int:
-        """The most keys removed from one range of a few dozen adjacent keys since the memtable was last frozen."""
+        """The most keys that were deleted from one range of a few dozen adjacent keys since the write buffer last began
+        to be stored.
+
+        It tells an emptied range, whose tombstones slow scans down, from scattered deletions.
+        """
         return self._keys.fingerprints.removed_together
 
     @property
     def storing(self) -> bool:
-        """Whether a memtable write-back or a flush is in progress, so that `store_some` has work to do."""
+        """Whether buffered writes are being moved to the store, after `begin_storing` or `begin_flush`, so that
+        `store_some` has work to do.
+        """
         return bool(self._records.frozen) or self._flushing is not None
 
     def begin_storing(self) -> None:
@@ -664,9 +690,10 @@ class StateMachine:
         self._flushing = self._position(), state
 
     def store_some(self, records_max: int = STORE_RECORDS, bytes_max: int = STORE_BYTES) -> int:
-        """Writes the next records of a write-back or flush to the store, for about 0.5 ms. The caller commits them.
+        """Writes the next few of the records that `begin_storing` or `begin_flush` has scheduled from memory to the
+        store, for about 0.5 ms.
 
-        Returns the bytes of memtable memory that this freed.
+        The caller commits them. Returns the bytes of write buffer that this freed.
         """
         records = self._records
         if records.frozen:
@@ -692,28 +719,35 @@ class StateMachine:
             self.store_some()
 
     def _mark_inconsistent(self) -> None:
-        """Deletes the stored state record before a write-back begins, so that a half-written store can never be
-        loaded.
+        """Deletes the stored `AppliedState` record, which marks the store as consistent, before buffered writes begin
+        to reach the store.
+
+        So a half-written store can never be loaded.
         """
         self._records.stored.delete(STATE_KEY)
         self._keys.fingerprints.forget_removals()
         self.flushed = None
 
     def _position(self) -> FlushedPosition:
+        """Returns the applied index and term and the current Raft configuration, which together describe a flush that
+        begins now.
+        """
         return FlushedPosition(self.applied_index, self.applied_term, self._configuration.data)
 
     # --- Fingerprints -------------------------------------------------------------------------------------------------
 
     @property
     def checks_all_misses(self) -> bool:
-        """Whether all keys have fingerprints, so that every lookup miss is checked for corruption.
+        """Whether a hash of every stored key is in memory, so that each lookup miss is checked against a damaged store
+        that hides keys.
 
-        It is false shortly after a load.
+        It is false after a load, until `extend_fingerprints` has caught up.
         """
         return self._keys.fingerprints.complete
 
     def extend_fingerprints(self) -> None:
-        """Fingerprints the next `FINGERPRINTS_AT_ONCE` stored keys, so that misses of them can be checked.
+        """Adds the next `FINGERPRINTS_AT_ONCE` stored keys to the fingerprints (16-bit key hashes in memory, which
+        reveal keys that a damaged store hides).
 
         It takes about 1 ms.
 
@@ -731,7 +765,9 @@ class StateMachine:
 
     @property
     def hid_early(self) -> bool:
-        """Whether the last `read` hid a key that is expired at the read's `now_ms`, but not yet by the log's clock."""
+        """Whether the last `read` treated a key as expired because of the caller's `now_ms`, although the clock in the
+        applied log has not reached its expiry yet.
+        """
         return self._keys.hid_early
 
     def read(self, operation: Operation, slot: Slot, now_ms: int = 0) -> Result:
@@ -788,6 +824,10 @@ class StateMachine:
     # --- Entries ---
 
     def _begin(self, index: Index, term: Term) -> None:
+        """Starts to apply the log entry `index`, and asserts that it is the next one.
+
+        Until the step ends the state machine counts as halted, so an exception in between blocks all further use.
+        """
         assert not self._halted, f"entry {index} after one past {self.applied_index} was half applied"
         assert not self.mid_entry, f"entry {index} in the middle of the entry after {self.applied_index}"
         assert index == self.applied_index + 1, f"entry {index} after {self.applied_index}"
@@ -797,12 +837,17 @@ class StateMachine:
         self._keys.ahead_ms = 0
 
     def _end(self, index: Index, term: Term) -> None:
+        """Finishes applying a log entry: it advances the applied index and term, and passes the entry's key changes to
+        the subscribers.
+        """
         self.applied_index = index
         self.applied_term = term
         self._end_step(index)
 
     def _end_step(self, index: Index) -> None:
-        """Ends a step of apply, and passes its changes to the subscribers."""
+        """Marks the state machine as usable again after it has applied the entry `index` or paused within it, and
+        passes the key changes so far to the subscribers.
+        """
         self._halted = False
         changes = self._keys.changes
         if changes is not None and changes.keys:
@@ -873,7 +918,9 @@ class StateMachine:
                 raise AssertionError(f"{type(operation).__name__} cannot be executed")
 
     def _evaluate(self, operation: KeyOperation | Transaction | OptimisticCommit) -> Result:
-        """Runs an operation on a `WriteSet`, checks the quota, and commits the writes.
+        """Executes an operation with its writes buffered, and applies them if the namespace's quota allows it.
+
+        Returns the operation's result, or a `Failure` if the namespace is missing or full.
 
         Raises: `InvalidRequest`, `LeaseExpired` or `Fenced`, before anything is written.
         """
@@ -891,6 +938,10 @@ class StateMachine:
         return result
 
     def _set_ownership(self, operation: SetOwnership) -> Result:
+        """Applies a command that replaces the slot ranges which this shard owns.
+
+        Repeating the current assignment succeeds; any other one whose epoch is not newer gives a `Failure`.
+        """
         if operation.epoch == self.epoch and operation.ranges == self.ranges:
             return WriteResult(self._keys.revision)
         if operation.epoch <= self.epoch:
@@ -907,6 +958,9 @@ class StateMachine:
     # --- Refusals ---
 
     def _wrong_shard(self, slot: Slot) -> Failure:
+        """Returns the `Failure` that tells the client that this shard does not own `slot`, and that nothing was
+        changed.
+        """
         return Failure(
             WrongShard.reason,
             f"shard {self.shard} does not own slot {slot} as of epoch {self.epoch}; nothing was changed",
@@ -922,7 +976,11 @@ class StateMachine:
 
 
 def _is_final(operation: Operation, result: Result) -> bool:
-    """Returns whether a session caches this result. If not, the sequence number stays free for another attempt."""
+    """Returns whether `result` is cached in the client's session as the reply to all retries of this write.
+
+    It is not if another attempt with the same sequence number may succeed: after a wrong or unavailable shard, or a
+    conflict of an optimistic commit.
+    """
     if type(result) is Failure:
         return result.reason not in (WrongShard.reason, Unavailable.reason)
     return not (isinstance(operation, OptimisticCommit) and type(result) is WriteResult and not result.succeeded)
@@ -932,6 +990,11 @@ _KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another s
 
 
 def _misrouted_failure(key: bytes, claimed: Slot) -> Failure:
+    """Returns the `Failure` for a request that was labelled with the slot `claimed`, although its `key` hashes to
+    another slot.
+
+    That is a bug of the sender.
+    """
     return Failure(
         InvalidRequest.reason,
         f"the key {describe_key(key)} lies in slot {slot_of(key)}, and was sent as of slot {claimed}: a defect of the sender",

@@ -85,7 +85,11 @@ class LiveStateCheck:
         return count, size
 
     def _check_indexed(self, record_key: bytes, record: bytes) -> None:
-        """Raises `Corruption` if a record with a TTL disagrees with the completed expiry index."""
+        """Raises `Corruption` if a record with a TTL is missing from the in-memory index of keys by expiry, or listed
+        wrongly.
+
+        It checks nothing while that index is still being built.
+        """
         index, expiry_ms = self._table.expiries, expiry_of(record)
         if expiry_ms and index.complete:
             namespace, key = namespace_of(record_key), record_key[DATA_PREFIX_BYTES:]
@@ -94,7 +98,11 @@ class LiveStateCheck:
                 raise damaged_record_error(record_key, record, "disagrees with the expiry index")
 
     def _check_totals(self) -> None:
-        """Raises `Corruption` if the finished pass disagrees with the state hash or with the namespaces' key counts."""
+        """Raises `Corruption` if the checksums of all scanned records do not add up to the state hash, or if the key
+        counts of the namespaces disagree with the shard's or with the expiry index.
+
+        It runs at the end of a pass.
+        """
         table = self._table
         if table.scrub_sum & HASH_MASK != table.hashes.total():
             raise Corruption("the records of the live state have valid checksums, but some are outdated versions")

@@ -58,6 +58,7 @@ class VerificationReport:
 
     @property
     def ok(self) -> bool:
+        """Whether the verification found no problem, so the stored state is intact."""
         return not self.problems
 
     def add(self, problem: str) -> None:

@@ -42,7 +42,9 @@ DiskProgress = tuple[int, int, int]
 
 
 class BootHistoryFile(msgspec.Struct, kw_only=True):
-    """The content of `boots.json`: the boot ids of a data directory's runs, and whether it may still be used."""
+    """The content of `boots.json`: the boot id (a random number drawn at each start) of every run on a data directory,
+    and whether the directory is a stale copy that must not be used.
+    """
 
     saves: int
     """How often the file was written. Of the file and its mirror, the one with the higher count is newer."""
@@ -60,18 +62,25 @@ class BootHistoryFile(msgspec.Struct, kw_only=True):
 
 
 def new_boot_id() -> int:
-    """Returns a random nonzero boot id, which no copy of the data directory will draw again."""
+    """Returns a random nonzero number that identifies one start of a node.
+
+    No copy of the data directory will draw it again, so peers can tell the two apart.
+    """
     return secrets.randbits(62) + 1
 
 
 class BootHistory:
-    """The boot ids of all runs of a node on one data directory, with the disk position at which each run ended.
+    """The boot ids (random numbers drawn at each start) of all runs of a node on one data directory, with the disk
+    position at which each run ended.
 
     The node compares them with what its peers remember, to find out whether the directory is a stale copy.
     """
 
     def __init__(self, disk: Disk, directory: str, draw: Callable[[], int] = new_boot_id, realm: str = "") -> None:
-        """Loads the boot history of `directory`. `draw` generates new boot ids.
+        """Loads the record of the node's earlier runs from its data `directory`.
+
+        `draw` generates the random id of a new run. `realm` is the `node.realm` setting, a name that keeps a staging
+        copy of a cluster apart from the original.
 
         Raises: `IdentityMismatch` if the directory is a known stale copy or from another realm; `Corruption`;
         `OSError`.
@@ -110,7 +119,7 @@ class BootHistory:
         self.disowned = dict.fromkeys(saved.disowned)
 
     def begin(self, log: int, votes: int) -> None:
-        """Draws and durably stores the boot id of this run.
+        """Draws and durably stores the boot id, a random number by which peers recognize this run of the node.
 
         It also records that the previous run ended at the WAL position `log`, after `votes` hard-state saves.
 
@@ -128,7 +137,8 @@ class BootHistory:
         self._save()
 
     def has_reached(self, seen: DiskProgress) -> bool:
-        """Returns whether this data directory has the boot id and disk position that a peer last saw.
+        """Returns whether this data directory contains everything that a peer remembers of it in `seen`: that run of
+        the node (its boot id), up to that WAL position and number of hard-state saves.
 
         If not, it is a stale copy.
         """
@@ -139,7 +149,8 @@ class BootHistory:
         return end is not None and log <= end[0] and votes <= end[1]
 
     def disown(self, boot_id: int) -> None:
-        """Durably records that this boot id belongs to a copy of the directory, and not to this node.
+        """Durably records that the run with this `boot_id` was that of a copy of the data directory, so that a peer
+        which remembers it proves nothing against this node.
 
         Raises: `OSError`.
         """
@@ -156,6 +167,12 @@ class BootHistory:
         self._save(stale_reason=reason)
 
     def _save(self, stale_reason: str = "") -> None:
+        """Durably writes the record of the node's runs to `boots.json` and its mirror.
+
+        A `stale_reason` marks the data directory as a stale copy on which no node may start.
+
+        Raises: `OSError`.
+        """
         self._saves += 1
         saved = BootHistoryFile(
             saves=self._saves,
@@ -169,7 +186,9 @@ class BootHistory:
 
 
 def read_boot_history(disk: Disk, directory: str) -> BootHistoryFile:
-    """Returns the boot history of a data directory without changing it. It is empty if the node never ran.
+    """Returns the record of all runs of a node on the data `directory`, without changing it.
+
+    It is empty if the node never ran.
 
     Raises: `Corruption`, `OSError`.
     """
@@ -177,4 +196,5 @@ def read_boot_history(disk: Disk, directory: str) -> BootHistoryFile:
 
 
 def _newest(intact: list[BootHistoryFile]) -> BootHistoryFile:
+    """Returns the most recently saved of the `intact` copies of `boots.json`, or an empty history if there is none."""
     return max(intact, key=lambda saved: saved.saves, default=BootHistoryFile(saves=0))

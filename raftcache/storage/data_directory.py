@@ -125,7 +125,11 @@ class DataDirectory:
     def __init__(
         self, disk: Disk, path: str, lock: DiskFile, identity: DataDirectoryIdentity, boot_ids: BootHistory
     ) -> None:
-        """Stores the parts of an opened directory. Callers use `DataDirectory.open` instead."""
+        """Wraps a node's data directory at `path`, whose `lock` is held and whose identity and history of runs are
+        loaded.
+
+        Callers use `DataDirectory.open` instead.
+        """
         self.path = path
         self.identity = identity
         self.boot_ids = boot_ids
@@ -148,11 +152,13 @@ class DataDirectory:
         realm: str = "",
         start_over: bool = False,
     ) -> "DataDirectory":
-        """Locks the data directory at `path`, loads or creates its identity, and increments its incarnation.
+        """Locks the data directory at `path`, loads or creates its identity, and increments its incarnation (its count
+        of starts).
 
         The directory is created if its parent exists. `new_node_id` returns a random nonzero 63-bit id, and is called
-        only if there is no identity yet. With `start_over`, a stale copy or a directory with a lost identity is
-        quarantined and becomes a new node, instead of being refused.
+        only if there is no identity yet. With `start_over`, a stale copy or a directory with a lost identity has its
+        files moved aside and becomes a new node, instead of being refused. `new_life` draws the random id of this run,
+        and `realm` is the name that keeps a staging copy of a cluster apart from the original.
 
         Raises:
             DataDirectoryInUse: another process holds the lock. The message has its process id.
@@ -198,7 +204,8 @@ class DataDirectory:
         self._change_identity(replace(self.identity, cluster=cluster, log_created=log_created))
 
     def require_level(self, level: int) -> None:
-        """Durably records that only releases which know the feature `level` may start on this directory.
+        """Durably records that only releases which support the cluster's feature `level` may start on this directory,
+        which prevents an unsafe downgrade.
 
         Raises: `StorageFull`.
         """
@@ -208,7 +215,7 @@ class DataDirectory:
     def open_log(self, config: WalConfig, *, fatal: Callable[[str], NoReturn] = exit_process) -> Wal:
         """Recovers and returns the node's write-ahead log, or creates it at the first start.
 
-        It also draws the new boot id.
+        It also draws the new boot id, by which peers recognize this run.
 
         Raises: `Corruption` if the log was lost or is beyond repair, and the other errors of `Wal.open`.
         """
@@ -228,6 +235,10 @@ class DataDirectory:
         return wal
 
     def _change_identity(self, identity: DataDirectoryIdentity) -> None:
+        """Durably replaces `identity.json` and its mirror by `identity`, and then adopts it.
+
+        Raises: `StorageFull` or `ConfigError` if the write fails.
+        """
         try:
             _save_identity(self.files, self.path, identity)
         except OSError as error:
@@ -237,7 +248,7 @@ class DataDirectory:
     # --- Replicas -----------------------------------------------------------------------------------------------------
 
     def replica_directory(self, replica: ReplicaId) -> str:
-        """Returns the path of the directory with a replica's live state and checkpoints.
+        """Returns the path of the directory with a replica's database and its snapshots on disk.
 
         `StateStore.open` creates it.
         """
@@ -270,8 +281,10 @@ class DataDirectory:
         return self._address_book().incarnations
 
     def peer_progress(self) -> dict[NodeId, DiskProgress]:
-        """Returns the last boot id and durable disk position that each other node reported, as saved in the address
-        book.
+        """Returns how far each other node last reported its disk to be, as saved in `addresses.json`: the id of its
+        run, its synced WAL position and its number of hard-state saves.
+
+        A peer that comes back with less runs on a stale copy of its data.
         """
         return self._address_book().progress
 
@@ -340,6 +353,10 @@ def lock_host(disk: Disk, path: str, process_id: int) -> DiskFile:
 
 
 def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
+    """Locks the directory `path` exclusively, writes `process_id` into its lock file, and returns that open file.
+
+    Raises: `DataDirectoryInUse` if another process holds the lock.
+    """
     lock_path = f"{path}/{LOCK}"
     lock = disk.open(lock_path, create=True)
     if not lock.lock():
@@ -355,9 +372,10 @@ def _take_lock(disk: Disk, path: str, process_id: int) -> DiskFile:
 
 
 def _maybe_quarantine(disk: Disk, path: str) -> str:
-    """Moves the node's files to quarantine if its identity must not be used again.
+    """Moves the node's files aside into `quarantine/` if the data directory is a stale copy or has lost its identity,
+    so that it starts as a new node.
 
-    Returns the reason, or an empty string.
+    It also finishes an interrupted move. Returns the reason, or an empty string if nothing was moved.
     """
     quarantine.sweep(disk, path)
     reason = ""
@@ -384,6 +402,11 @@ def _had_identity(disk: Disk, path: str) -> bool:
 
 
 def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> DataDirectoryIdentity:
+    """Returns the identity for this start of the node: the stored one with its start count raised, or a new one with
+    the id `new_node_id()` if the directory is unused.
+
+    It saves nothing.
+    """
     if _had_identity(disk, path):
         identity = read_identity(disk, path)
         return replace(identity, incarnation=identity.incarnation + 1)
@@ -407,6 +430,9 @@ def _require_unused(disk: Disk, path: str) -> None:
 
 
 def _save_identity(files: SmallFiles, path: str, identity: DataDirectoryIdentity) -> None:
+    """Durably writes the node's `identity` and the data format version to `identity.json` in the directory `path`, and
+    to its mirror.
+    """
     write_mirrored(files, f"{path}/{IDENTITY}", {"format_version": DATA_FORMAT, **asdict(identity)})
 
 

@@ -29,7 +29,10 @@ _RECORD_BYTES = _FIELDS.size + _CRC.size
 
 
 class PeerProgressFile:
-    """The open file in which a node keeps its peers' latest durable log positions. I/O errors are ignored.
+    """The open file in which a node keeps its peers' latest durable log positions, to detect a peer that comes back on
+    a stale copy of its data.
+
+    I/O errors are ignored.
 
     The file's directory entry becomes durable with the next save of the address book, which is in the same directory.
     """
@@ -52,7 +55,11 @@ class PeerProgressFile:
                 self.found[node], self._offsets[node] = (boot_id, log, votes), offset
 
     def write(self, node: NodeId, progress: DiskProgress) -> None:
-        """Writes a peer's boot id and durable disk position to the page cache. `sync` makes them durable."""
+        """Writes how far the peer `node` has reported its disk to be (the id of its run, its synced WAL position and
+        its number of hard-state saves) to the page cache.
+
+        `sync` makes it durable.
+        """
         if self._file is None:
             return
         if node not in self._offsets:

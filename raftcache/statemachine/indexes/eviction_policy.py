@@ -87,9 +87,10 @@ class EvictionPolicy:
     # --- Backfill -----------------------------------------------------------------------------------------------------
 
     def add_found(self, key: bytes, age: int) -> None:
-        """Backfills a stored key that was last written `age` revisions before this policy was created.
+        """Starts to track a key that was stored before this policy was created, and last written `age` revisions
+        (writes of the shard) before that.
 
-        Older keys are evicted first.
+        Such keys are evicted before all keys seen in use, the oldest first.
         """
         self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
 
@@ -101,13 +102,19 @@ class EvictionPolicy:
         return 0
 
     def add_copied(self, key: bytes, score: int) -> None:
-        """Backfills the next key of another replica's eviction order, with the one-byte score that this replica sent
-        for it.
+        """Starts to track the next key of an eviction order that another replica has sent, so that a new policy need
+        not start cold.
+
+        `score` is the byte of frequency data that came with the key; LRU ignores it.
         """
         self._backfill(key, COPIED)
 
     def _backfill(self, key: bytes, queue: int) -> None:
-        """Adds `key` to `queue` as a backfilled key, unless the policy tracks it already."""
+        """Adds a key that is older than this policy to the eviction queue number `queue`, and counts it in
+        `backfilled`.
+
+        It does nothing if the policy tracks the key already.
+        """
         if self.queues.handle_of(key) == NO_HANDLE:
             self.queues.add(key, queue)
             self.backfilled += 1
@@ -128,6 +135,11 @@ class TinyLfuPolicy(EvictionPolicy):
         """The most keys in all queues together, without the window."""
 
     def resize(self, capacity: int, *, held: int) -> None:
+        """Sizes the admission window, the main queues and the frequency sketch for a namespace that has space for
+        `capacity` keys and now holds `held`.
+
+        Keys that cannot be evicted, because they have a lease, reduce the capacity.
+        """
         leased = max(0, held - self.queues.count) if self.complete else 0
         capacity = max(1, min(capacity - leased, CAPACITY_MAX))
         self._window_max = max(1, capacity * WINDOW_PERCENT // 100)
@@ -135,12 +147,20 @@ class TinyLfuPolicy(EvictionPolicy):
         self._frequencies.resize(min(capacity, SKETCH_AHEAD * max(128, held)))
 
     def on_write(self, key: bytes) -> None:
+        """Counts a use of `key`.
+
+        A new key enters the admission window, where it must prove frequent enough to stay in the cache.
+        """
         if not self.on_read(key):
             self._frequencies.record_use(key)
             self.queues.add(key, WINDOW)
             self._balance()
 
     def on_read(self, key: bytes) -> bool:
+        """Counts a use of `key` if the policy tracks it, and returns whether it does.
+
+        The key becomes the newest of the protected queue, or of the admission window if it is still there.
+        """
         queues = self.queues
         handle = queues.handle_of(key)
         if handle != NO_HANDLE:
@@ -150,13 +170,17 @@ class TinyLfuPolicy(EvictionPolicy):
         return handle != NO_HANDLE
 
     def discard(self, key: bytes) -> None:
+        """Stops tracking a key that was removed or must not be evicted, which may let a key from the admission window
+        take its place.
+        """
         self.queues.discard(key)
         self._balance()
 
     def _balance(self) -> None:
-        """Moves at most one key out of the window and one out of the protected queue, if they are too long.
+        """Keeps W-TinyLFU's admission window and protected queue within their sizes, by moving at most one key from
+        each to the probation queue (`USED`).
 
-        A key that won against a victim leaves the window once that victim is removed.
+        A key that is more frequent than an eviction victim leaves the window only once that victim is removed.
         """
         queues = self.queues
         waiting = queues.lengths[WINDOW]
@@ -166,6 +190,11 @@ class TinyLfuPolicy(EvictionPolicy):
             queues.move(queues.oldest(PROTECTED), USED)
 
     def victims(self, most: int) -> list[bytes]:
+        """Returns the next `most` keys to evict, in order, without removing them.
+
+        Each key that overflows the admission window is compared with the next key of the main queues, and the less
+        frequently used one is chosen.
+        """
         queues, frequencies = self.queues, self._frequencies
         residents = queues.first(most, lo=0, hi=WINDOW)
         window = queues.first(most, lo=WINDOW, hi=WINDOW + 1)
@@ -185,9 +214,16 @@ class TinyLfuPolicy(EvictionPolicy):
         return (losers + residents[len(winners) :] + winners + window[candidates:])[:most]
 
     def score(self, key: bytes) -> int:
+        """Returns one byte with the estimated use count of a tracked key and whether it is in the protected queue, for
+        copying the eviction order to another replica.
+        """
         protected = self.queues.queue_of(self.queues.handle_of(key)) == PROTECTED
         return self._frequencies.estimate(key) | (_IS_PROTECTED if protected else 0)
 
     def add_copied(self, key: bytes, score: int) -> None:
+        """Starts to track the next key of an eviction order that another replica has sent.
+
+        It takes the key's use count, and whether it is protected, from the byte `score`.
+        """
         self._frequencies.add(key, max(0, (score & COUNT_MAX) - self._frequencies.estimate(key)))
         self._backfill(key, PROTECTED if score & _IS_PROTECTED else COPIED)

@@ -102,7 +102,10 @@ class ExpiryIndex:
     """
 
     def __init__(self, records: Records, namespaces: list[int]) -> None:
-        """Creates an empty index. `extend` then reads the records of `namespaces`, in that order, to fill it."""
+        """Creates an empty in-memory index of the keys with a TTL.
+
+        Calls of `extend` then fill it from the stored `records` of `namespaces`, in that order.
+        """
         self._records = records
         self._orders: dict[int, ScoredKeySet] = {}
         self._unindexed = [(namespace, data_prefix(namespace)) for namespace in namespaces]
@@ -147,7 +150,12 @@ class ExpiryIndex:
         return not self._unindexed
 
     def extend(self) -> None:
-        """Reads the next few stored records into the incomplete index. Raises: `Corruption`."""
+        """Adds the keys with a TTL among the next few stored records to the index.
+
+        After a state is loaded, call it until `complete` is true.
+
+        Raises: `Corruption`.
+        """
         namespace, begin = self._unindexed[0]
         order, size = self.of(namespace), 0
         for count, (record_key, record) in enumerate(self._records.scan(begin, data_prefix(namespace + 1))):

@@ -77,16 +77,21 @@ class Fingerprints:
         """
 
     def __len__(self) -> int:
-        """Returns the number of fingerprinted keys. It takes time linear in the number of blocks."""
+        """Returns the number of keys whose hash is in this set. It takes time linear in the number of blocks."""
         return sum(map(len, self._prints))
 
     @property
     def complete(self) -> bool:
-        """Whether every stored key has a fingerprint. It is false while `extend` is still catching up after a load."""
+        """Whether the hash of every stored key is in this set, so that every lookup miss can be checked.
+
+        It is false while `extend` is still catching up after the state was loaded.
+        """
         return self._end == KEYS_END
 
     def extend(self, keys_max: int) -> None:
-        """Fingerprints up to `keys_max` more of the keys that were stored before the load."""
+        """Reads up to `keys_max` more of the keys that were stored before the state was loaded, and adds their
+        fingerprints (16-bit hashes), so that lookup misses among them can be checked.
+        """
         assert not self.complete, "all keys are covered"
         keys = self._records.keys(self._end, KEYS_END, keys_max)
         begin, self._end = self._end, keys[-1] + b"\0" if len(keys) == keys_max else KEYS_END
@@ -95,7 +100,11 @@ class Fingerprints:
         self._prints += prints
 
     def check_absent(self, key: bytes) -> None:
-        """Confirms a lookup miss of `key`. Raises: `Corruption` if the key was written and the store hides it."""
+        """Confirms that `key`, which a lookup did not find, really is absent, by consulting the in-memory hashes of all
+        written keys.
+
+        Raises: `Corruption` if the key was written and the damaged store hides it.
+        """
         if key < self._end:
             at = bisect_right(self._starts, key) - 1
             if chr(_digest(key) & 0xFFFF) in self._prints[at] and key in self._read_block(at):
@@ -121,7 +130,8 @@ class Fingerprints:
             _compare(_between(found, *inner), "".join(self._prints[first + 1 : last]))
 
     def add(self, key: bytes) -> None:
-        """Adds the fingerprint of a key that is about to be created.
+        """Adds the fingerprint (a 16-bit hash) of a key that is about to be created, so that it is noticed if the store
+        ever loses the key.
 
         Raises: `Corruption` if the key already exists and the store hid it from the lookup.
         """
@@ -139,7 +149,9 @@ class Fingerprints:
         self._prints[at] += fingerprint
 
     def remove(self, key: bytes) -> None:
-        """Removes the fingerprint of an existing key that is being deleted."""
+        """Removes the fingerprint (the 16-bit hash that says the key exists) of a key that is being deleted, and merges
+        blocks of fingerprints that have become small.
+        """
         if key >= self._end:
             self._count_removed(KEYS_END, 1)
             return
@@ -154,17 +166,23 @@ class Fingerprints:
                     return
 
     def forget_removals(self) -> None:
-        """Resets the counts of removed keys, including `removed_together`, to zero."""
+        """Resets the counts of keys removed from each range of adjacent keys, and their maximum `removed_together`.
+
+        It is called when the buffered deletions begin to be written to the store.
+        """
         self._removed, self.removed_together = {}, 0
 
     def _count_removed(self, start: bytes, count: int) -> None:
+        """Adds `count` to the keys removed from the block of adjacent keys that begins at `start`, and updates
+        `removed_together`, the highest count of any block.
+        """
         total = self._removed[start] = self._removed.get(start, 0) + count
         self.removed_together = max(self.removed_together, total)
 
     def pick_random(self, lo: bytes, hi: bytes, draw: int) -> bytes:
-        """Returns a nearly uniformly chosen fingerprinted key in `[lo, hi)`, or `lo` if it finds none.
+        """Returns a nearly uniformly chosen stored key in `[lo, hi)`, or `lo` if it finds none.
 
-        `draw` is a large random number.
+        It chooses only among the keys that this set covers so far, by the large random number `draw`.
 
         Raises: `Corruption`.
         """
@@ -182,9 +200,9 @@ class Fingerprints:
         return lo
 
     def _read_block(self, at: int) -> list[bytes]:
-        """Reads the keys of block `at` from the store.
+        """Reads and returns the stored keys of block number `at`, which is a range of a few dozen adjacent keys.
 
-        Raises: `Corruption` if they do not match the block's fingerprints.
+        Raises: `Corruption` if they do not match the hashes that were kept in memory for that range.
         """
         prints = self._prints[at]
         # Read at most one key too many, because a damaged tree may contain a cycle.
@@ -193,31 +211,45 @@ class Fingerprints:
         return keys
 
     def _end_of(self, at: int) -> bytes:
+        """Returns the exclusive upper bound of the key range that block number `at` covers."""
         return self._starts[at + 1] if at + 1 < len(self._starts) else self._end
 
 
 def _prints(keys: list[bytes]) -> str:
-    """Returns the fingerprints of `keys` as a string with one character for each."""
+    """Returns the fingerprints (16-bit hashes) of `keys`, as a string with one character for each key."""
     return "".join([chr(_digest(key) & 0xFFFF) for key in keys])
 
 
 def _blocks(start: bytes, keys: list[bytes]) -> tuple[list[bytes], list[str]]:
-    """Cuts sorted `keys` into at least one block, and returns each block's first key and its fingerprints."""
+    """Cuts the sorted `keys` into blocks of `BLOCK_KEYS`, at least one.
+
+    Returns the lower bound of each block, which is `start` for the first, and each block's 16-bit key hashes as a
+    string.
+    """
     starts = [start, *keys[BLOCK_KEYS::BLOCK_KEYS]]
     return starts, [_prints(keys[at * BLOCK_KEYS : (at + 1) * BLOCK_KEYS]) for at in range(len(starts))]
 
 
 def _between(keys: list[bytes], lo: bytes, hi: bytes) -> list[bytes]:
+    """Returns those of the sorted `keys` that lie in `[lo, hi)`."""
     return keys[bisect_left(keys, lo) : bisect_left(keys, hi)]
 
 
 def _compare(keys: list[bytes], prints: str) -> None:
-    """Raises `Corruption` unless `keys` match the fingerprints in count and sum. Fingerprints have no order."""
+    """Raises `Corruption` unless the `keys` that were read from the store match `prints`, the 16-bit hashes of the keys
+    that were written.
+
+    Only count and sum are compared, because the hashes have no order.
+    """
     if len(keys) != len(prints) or (sum(map(_digest, keys)) - sum(map(ord, prints))) & 0xFFFF:
         raise _hidden_keys_error(f"{len(keys)} are found where {len(prints)} were written, or they are others")
 
 
 def _hidden_keys_error(how: str) -> Corruption:
+    """Returns the `Corruption` error for a damaged store that does not find keys which were written to it.
+
+    `how` describes the symptom.
+    """
     return Corruption(
         f"the live state hides keys: {how}; this replica stops, discards its live state and rebuilds it from checkpoint "
         "and log, or from its peers"

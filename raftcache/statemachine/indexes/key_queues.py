@@ -101,6 +101,7 @@ class KeyQueues:
                 handle = newer[handle]
 
     def _link(self, handle: int, queue: int) -> None:
+        """Inserts the key with this handle (array index) at the newest end of the linked list of `queue`."""
         newest = self._older[queue]
         self._older[handle] = newest
         self._newer[handle] = self._queues[handle] = queue
@@ -108,6 +109,7 @@ class KeyQueues:
         self.lengths[queue] += 1
 
     def _unlink(self, handle: int) -> None:
+        """Takes the key with this handle (array index) out of its queue's linked list. The handle stays allocated."""
         older, newer = self._older[handle], self._newer[handle]
         self._newer[older] = newer
         self._older[newer] = older

@@ -81,7 +81,7 @@ class SortedKeyRuns:
         return key
 
     def _end_run(self) -> None:
-        """Sorts the newly added keys into a run, and merges it with earlier runs that are no longer."""
+        """Sorts the newly added keys into a run, and merges it with earlier runs that are not longer than it."""
         run, self._new = self._new, []
         run.sort()
         while self._runs and len(self._runs[-1]) <= len(run) <= RUN_KEYS_MAX // 2:
@@ -92,9 +92,10 @@ class SortedKeyRuns:
 
 
 class Memtable:
-    """A write buffer that implements `Records` on top of another `Records` store.
+    """A write buffer in memory in front of an ordered key-value store, with the same interface (`Records`).
 
-    Writes go to an active table in memory. `freeze` and `write_back` later move them to the store in key order.
+    Writes go to the *active* table. `freeze` sets that aside as the *frozen* table, which `write_back` then moves to
+    the store in key order.
     """
 
     def __init__(self, stored: Records) -> None:
@@ -119,10 +120,11 @@ class Memtable:
         return record if record is not None else self.get_below_active(key)
 
     def get_below_active(self, key: bytes) -> bytes | None:
-        """Returns the record of a key for which the active table has no record: from the frozen table, or else from the
-        store.
+        """Returns the record of `key`, or None, for a caller that has found none in the active table (the newest
+        buffered writes).
 
-        It returns None if the active table has a tombstone for the key.
+        It looks in the frozen table (older buffered writes) and then in the store, unless the active table has a
+        tombstone for the key.
         """
         if key in self.active:
             return None
@@ -131,7 +133,7 @@ class Memtable:
         return self.stored.get(key)
 
     def prefetch(self, keys: list[bytes]) -> None:
-        """Loads the active table's records of `keys` into the CPU cache. It changes nothing.
+        """Loads the recently buffered records of `keys` into the CPU cache. It changes nothing.
 
         A lookup is four cache misses in a row. In loops as short as these, the CPU overlaps the misses of several keys.
         """
@@ -140,6 +142,10 @@ class Memtable:
                 _ = record[-1]
 
     def put(self, key: bytes, value: bytes) -> None:
+        """Buffers a write of `value` under `key` in memory.
+
+        Reads see it at once, and it reaches the store with a later `write_back`.
+        """
         self.set(key, value)
 
     def delete(self, key: bytes) -> bool:
@@ -150,7 +156,10 @@ class Memtable:
         return found
 
     def set(self, key: bytes, record: bytes | None) -> None:
-        """Writes `record` under `key` into the active table. None writes a tombstone."""
+        """Buffers a write of `record` under `key` in memory.
+
+        None writes a tombstone, which hides the stored record and later deletes it.
+        """
         old = self.active.get(key)
         if old is not None:
             self.active_bytes -= len(old)
@@ -208,11 +217,11 @@ class Memtable:
         return found[:most]
 
     def _recent(self, key: bytes) -> bytes | None:
-        """Returns the record of a key that is in the active or the frozen table, or None for a tombstone."""
+        """Returns the newest record of a key that is known to be buffered in memory, or None if that is a tombstone."""
         return self.active[key] if key in self.active else self.frozen[key]
 
     def _recent_keys(self, lo: bytes, hi: bytes | None) -> Iterator[bytes]:
-        """Yields the keys of the active and frozen tables in `[lo, hi)`, ascending.
+        """Yields the keys in `[lo, hi)` that are buffered in memory, ascending and including tombstones.
 
         It starts with a small batch, as most scans end early.
         """
@@ -225,6 +234,9 @@ class Memtable:
             most = min(2 * most, RUN_KEYS)
 
     def _first_recent(self, lo: bytes, hi: bytes | None, most: int) -> list[bytes]:
+        """Returns the first `most` keys in `[lo, hi)` that are buffered in memory, ascending and including
+        tombstones.
+        """
         keys = self._active_order.first(lo, hi, most)
         if self.frozen:
             older = self._frozen_order.first(lo, hi, most)
@@ -235,20 +247,22 @@ class Memtable:
 
     @property
     def bytes(self) -> int:
-        """The approximate memory of the active and the frozen table together, in bytes."""
+        """The approximate memory in bytes of all buffered writes that have not reached the store yet."""
         return self.active_bytes + self.frozen_bytes
 
     def freeze(self) -> None:
-        """Turns the active table into the frozen one, for `write_back`.
+        """Sets the buffered writes aside (freezes them) for `write_back` to move to the store, and starts an empty
+        table for new writes.
 
-        The previous frozen table must be fully written back.
+        The writes that were frozen before must all be written back.
         """
         assert not self.frozen, f"{len(self.frozen)} records of the frozen table are not stored yet"
         self.frozen, self.frozen_bytes, self._frozen_order = self.active, self.active_bytes, self._active_order
         self.active, self.active_bytes, self.removed, self._active_order = {}, 0, 0, SortedKeyRuns()
 
     def write_back(self, records_max: int, bytes_max: int) -> int:
-        """Moves the next frozen records to the store in key order, and returns the bytes of memory that this freed.
+        """Moves the next of the buffered records that `freeze` has set aside to the store in key order, and returns the
+        bytes of memory that this freed.
 
         It stops after `records_max` records, or with the record that reaches `bytes_max`.
         """

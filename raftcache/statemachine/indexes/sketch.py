@@ -81,7 +81,10 @@ class CountMinSketch:
         return estimate
 
     def _page(self, number: int) -> bytearray:
-        """Returns a page of counters, after applying the halvings that it has missed."""
+        """Returns the page (a fixed-size array) of use counters with this number, brought up to date.
+
+        Counters age by periodic halving, which is applied to a page only when it is next used.
+        """
         owed = self._halvings - self._page_halvings[number]
         if owed:
             self._pages[number] = self._pages[number].translate(_HALVED[min(owed, len(_HALVED) - 1)])

@@ -74,7 +74,7 @@ def table_end(table: bytes) -> bytes:
 
 
 def data_prefix(namespace: int) -> bytes:
-    """Returns the prefix of all record keys of `namespace`."""
+    """Returns the bytes that are put in front of each key of `namespace` to form its key in the store."""
     return TABLE_DATA + _NAMESPACE.pack(namespace)
 
 
@@ -95,6 +95,7 @@ def digest_of(record_key: bytes, body: bytes) -> bytes:
 
 
 def _digest_in_place(record_key: bytes, body: memoryview) -> bytes:
+    """Returns the 8-byte checksum of a large record's key and body, without copying them into one buffer first."""
     digest = xxh3_64(record_key, len(record_key))
     digest.update(body)
     return digest.digest()
@@ -121,9 +122,9 @@ def unseal(record_key: bytes, record: bytes) -> bytes:
 
 
 def hash_of(record: bytes) -> int:
-    """Returns the checksum at the end of a sealed record, as the integer that it adds to the state hash.
+    """Returns the checksum at the end of a stored record as an integer, without verifying it.
 
-    It does not verify it.
+    The state hash, which replicas compare, is the sum of these integers.
     """
     return int.from_bytes(record[-HASH_BYTES:], "big")
 
@@ -183,7 +184,10 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
 
 
 def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
-    """Returns the record flags for `lifetime`, and its bytes, which go between the record's head and its value."""
+    """Encodes a key's expiry, sliding TTL and lease for its stored record.
+
+    Returns the flags for the record's head, and the bytes that go between head and value.
+    """
     if lifetime.sliding_ms:
         flags = HAS_LIFETIME | SLIDING
         return flags, _LIFETIMES[flags].pack(lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms)
@@ -203,5 +207,7 @@ def lease_of(record: bytes) -> int:
 
 
 def namespace_of(record_key: bytes) -> int:
-    """Returns the namespace number in the record key of a user key."""
+    """Returns the namespace number from a key as the store holds it, which is a table byte, the namespace and the
+    user's key.
+    """
     return int.from_bytes(record_key[1:DATA_PREFIX_BYTES])

@@ -61,7 +61,9 @@ LeasedKey = tuple[int, bytes]
 
 @dataclass(slots=True)
 class LeaseTerms:
-    """The parameters that a lease was granted with: its TTL and, for a lock claim, the lock's name and value."""
+    """The parameters that a lease was granted with: its TTL and, if the lease holds or waits for a lock, the lock's
+    name and value.
+    """
 
     ttl_ms: int
     lock: bytes = b""
@@ -70,10 +72,12 @@ class LeaseTerms:
     """The value that observers of the lock see while this lease holds it."""
 
     def encode(self) -> bytes:
+        """Returns the lease's TTL, lock name and lock value as the bytes that its stored record holds."""
         return _LEASE.pack(self.ttl_ms, len(self.lock)) + self.lock + self.value
 
     @staticmethod
     def decode(data: bytes) -> "LeaseTerms":
+        """Parses a lease's TTL, lock name and lock value from the value of its stored record."""
         ttl_ms, size = _LEASE.unpack_from(data)
         return LeaseTerms(ttl_ms, data[_LEASE.size : _LEASE.size + size], data[_LEASE.size + size :])
 
@@ -85,7 +89,9 @@ def slot_of_lease(lease: int) -> Slot:
 
 
 def token_of(lease: int) -> int:
-    """Returns the fencing token of a lease, which is the revision that granted it."""
+    """Returns the fencing token of a lease, which is the shard's revision (its counter of writes) at the time of the
+    grant.
+    """
     return lease // SLOT_COUNT
 
 
@@ -119,7 +125,10 @@ def tag_of(slot: int) -> bytes:
 
 
 def key_of(lease: int) -> bytes:
-    """Returns the key under which a lease's terms and its key list are stored. The key hashes to the lease's slot."""
+    """Returns the key under which a lease's parameters (TTL and lock) and the list of its attached keys are stored.
+
+    The key hashes to the lease's slot.
+    """
     return tag_of(lease % SLOT_COUNT) + lease.to_bytes(8, "big")
 
 
@@ -146,12 +155,12 @@ def without_member(listed: bytes, member: LeasedKey) -> bytes:
 
 
 def encode_claims(leases: list[int]) -> bytes:
-    """Encodes a lock's queue, which is the ids of the leases that claim it."""
+    """Encodes a lock's queue for storage: the ids of the leases that hold or wait for the lock, oldest first."""
     return pack(f">{len(leases)}Q", *leases)
 
 
 def decode_claims(data: bytes) -> list[int]:
-    """Decodes a lock's queue into the ids of the leases that claim it, oldest first."""
+    """Decodes a lock's stored queue into the ids of the leases that hold or wait for the lock, oldest first."""
     return list(unpack(f">{len(data) // 8}Q", data))
 
 

@@ -101,6 +101,9 @@ class KvLimits:
     """
 
     def __post_init__(self) -> None:
+        """Raises `ConfigError` if a limit is out of range, or if one session may cache more reply bytes than all
+        sessions together.
+        """
         ceilings = {
             "key_bytes_max": KEY_BYTES_CEILING,
             "value_bytes_max": VALUE_BYTES_CEILING,

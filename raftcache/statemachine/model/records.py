@@ -15,10 +15,21 @@ from typing import Protocol
 class Records(Protocol):
     """An ordered key-value store of bytes, in which a state machine keeps its state."""
 
-    def get(self, key: bytes) -> bytes | None: ...
-    def put(self, key: bytes, value: bytes) -> None: ...
-    def delete(self, key: bytes) -> bool: ...
-    def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]: ...
+    def get(self, key: bytes) -> bytes | None:
+        """Returns the value stored under `key`, or None if there is none."""
+
+    def put(self, key: bytes, value: bytes) -> None:
+        """Writes `value` under `key`, replacing any old value. Reads see it at once, but it is not durable yet."""
+
+    def delete(self, key: bytes) -> bool:
+        """Removes `key`, and returns whether it existed."""
+
+    def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yields `(key, value)` for the keys in `[lo, hi)`, ascending; a `hi` of None means no upper bound.
+
+        Nobody may write during the iteration.
+        """
+
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
         """Returns the first `most` keys in `[lo, hi)`, without reading their values."""
         ...

@@ -29,8 +29,8 @@ LOADING_REVISIONS: Final = 1 << 24
 
 
 def first_revision(*, saved: int, saved_ms: int, now_ms: int) -> int:
-    """Returns the revision at which a restored cluster starts, which is above any that the old cluster can have
-    reached.
+    """Returns the revision (the shards' counter of writes) at which a restored cluster starts, which is above any that
+    the old cluster can have reached.
 
     `saved` is the backup's highest revision. `saved_ms` and `now_ms` are the wall-clock times of backup and restore.
 

@@ -142,6 +142,10 @@ def decode_outcome(data: bytes) -> Result | RaftCacheError:
 
 
 def _encode(parts: list[bytes], result: Result, *, version: int) -> None:
+    """Appends the binary form of an operation's `result` to `parts`.
+
+    `version` is the format version to write, or 0 for a result nested in a transaction's.
+    """
     match result:
         case WriteResult():
             flags = (_SUCCEEDED if result.succeeded else 0) | (_DELETED if result.deleted else 0)
@@ -196,6 +200,7 @@ def _encode(parts: list[bytes], result: Result, *, version: int) -> None:
 
 
 def _encode_entry(parts: list[bytes], entry: KeyEntry) -> None:
+    """Appends the binary form of a key with its value, version, revisions and any TTL or lease to `parts`."""
     flags = _LIFETIME if entry.lease or entry.expiry_ms else 0
     parts.append(
         _ENTRY.pack(flags, len(entry.key), len(entry.value), entry.version, entry.create_revision, entry.mod_revision)
@@ -206,6 +211,7 @@ def _encode_entry(parts: list[bytes], entry: KeyEntry) -> None:
 
 
 def _encode_text(parts: list[bytes], text: str) -> None:
+    """Appends `text` to `parts` as UTF-8 with its length in front, truncated to `TEXT_BYTES_MAX` bytes."""
     data = text.encode("utf-8", "backslashreplace")
     if len(data) > TEXT_BYTES_MAX:
         # Cut between characters, or the other side could not decode it.
@@ -217,6 +223,12 @@ def _encode_text(parts: list[bytes], text: str) -> None:
 
 
 def _decode(data: bytes, at: int, *, version: int) -> tuple[Result, int]:
+    """Decodes the operation result at offset `at` of `data`, and returns it with the offset of its end.
+
+    `version` is the format version that it must have, or 0 for a result nested in a transaction's.
+
+    Raises: `MalformedBytes`, `struct.error`.
+    """
     found, tag, flags, number = _RESULT.unpack_from(data, at)
     at += _RESULT.size
     if found != version or tag not in _FLAGS or flags & ~_FLAGS[tag]:
@@ -276,12 +288,18 @@ def _decode(data: bytes, at: int, *, version: int) -> tuple[Result, int]:
 
 
 def _decode_failure(data: bytes, at: int) -> tuple[Failure, int]:
+    """Decodes the reason and message of a refused command at offset `at`, and returns the `Failure` with the offset of
+    its end.
+    """
     reason, at = _decode_text(data, at)
     message, at = _decode_text(data, at)
     return Failure(reason, message), at
 
 
 def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:
+    """Decodes a key with its value, version, revisions and any TTL or lease at offset `at`, and returns it with the
+    offset of its end.
+    """
     flags, key_bytes, value_bytes, version, create_revision, mod_revision = _ENTRY.unpack_from(data, at)
     at += _ENTRY.size
     lease = expiry_ms = sliding_ms = ttl_ms = 0
@@ -307,12 +325,16 @@ def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:
 
 
 def _decode_lease(data: bytes, at: int, revision: Revision) -> tuple[Result, int]:
+    """Decodes a lease's id, TTLs and keys at offset `at`, and returns them as a `LeaseResult` of this `revision`, with
+    the offset of their end.
+    """
     lease, granted_ms, left_ms, count = _LEASED.unpack_from(data, at)
     keys, at = read_column(data, at + _LEASED.size, count)
     return LeaseResult(revision, lease, granted_ms, left_ms, keys), at
 
 
 def _decode_text(data: bytes, at: int) -> tuple[str, int]:
+    """Decodes the length-prefixed UTF-8 string at offset `at`, and returns it with the offset of its end."""
     (length,) = _TEXT.unpack_from(data, at)
     at += _TEXT.size
     try:
@@ -322,6 +344,9 @@ def _decode_text(data: bytes, at: int) -> tuple[str, int]:
 
 
 def _decode_error(data: bytes) -> tuple[RaftCacheError, int]:
+    """Decodes an error that another node sent in place of a result, and returns it as an exception, with the offset of
+    its end.
+    """
     _, _, flags, number = _RESULT.unpack_from(data)
     if flags & ~_DEFINITE or number:
         raise MalformedBytes(f"error with flags {flags:#x} and number {number}")

@@ -131,9 +131,10 @@ class LeaseResult:
 
 @dataclass(slots=True)
 class LockResult:
-    """The state of a lock. `claim` is the caller's lease id and `holder` is the holder's; 0 means none.
+    """The result of a lock operation: who holds the lock, and whether the caller is in its queue.
 
-    `waiting` counts the claims behind the holder, and `value` is the holder's value.
+    `holder` is the holder's lease id, and `value` the value that the holder has set. `claim` is the lease id with which
+    the caller holds or waits for the lock. An id of 0 means none. `waiting` counts the leases queued behind the holder.
     """
 
     revision: Revision

@@ -58,12 +58,16 @@ FOREVER: Final = Lifetime()
 
 
 def lifetime_after_use(entry: KeyEntry, now_ms: int) -> Lifetime:
-    """Returns the lifetime of `entry` after a use at `now_ms`: a sliding TTL restarts, and a fixed one is unchanged."""
+    """Returns the expiry and lease that the key `entry` has after a use at `now_ms`: a sliding TTL (one that reads
+    extend) restarts, and a fixed one is unchanged.
+    """
     return Lifetime(now_ms + entry.sliding_ms if entry.sliding_ms else entry.expiry_ms, entry.sliding_ms, entry.lease)
 
 
 def needs_renewal(entry: KeyEntry) -> bool:
-    """Returns whether so little of the entry's sliding TTL is left that the read which found it must renew it."""
+    """Returns whether so little of the entry's sliding TTL (one that reads extend) is left that the read which found it
+    must renew it.
+    """
     return entry.ttl_ms * 100 < entry.sliding_ms * RENEW_BELOW_PERCENT
 
 

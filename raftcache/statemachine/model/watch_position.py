@@ -46,7 +46,7 @@ class WatchPosition:
     """
 
     def encode(self) -> str:
-        """Returns the position as the URL-safe base64 token that clients keep."""
+        """Returns how far the watcher has read as a URL-safe base64 token, with which a client can resume its watch."""
         spans = b"".join([_SPAN.pack(lo, hi, revision) for lo, hi, revision in self.spans])
         return base64.urlsafe_b64encode(_HEAD.pack(_VERSION, self.cluster, self.namespace) + spans).decode()
 
@@ -69,7 +69,8 @@ class WatchPosition:
         return WatchPosition(cluster, spans, namespace)
 
     def within(self, ranges: SlotRanges) -> list[RevisionSpan]:
-        """Returns the position's spans, clipped to the slot `ranges`.
+        """Returns how far the watcher has read in the slot `ranges` of one shard, as `(lo, hi, revision)`: it has seen
+        all changes in the slots `[lo, hi)` up to that revision.
 
         Raises: `InvalidRequest` if they do not cover all these slots, or are too fragmented.
         """
@@ -86,7 +87,7 @@ class WatchPosition:
         return cut
 
     def advance(self, slot: int, revision: int) -> None:
-        """Sets the last seen revision of the span that contains `slot`."""
+        """Records that the watcher has seen all changes up to `revision` in the slot range that contains `slot`."""
         self.spans = [(lo, hi, revision if lo <= slot < hi else seen) for lo, hi, seen in self.spans]
 
 

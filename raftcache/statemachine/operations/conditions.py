@@ -96,7 +96,7 @@ class Condition:
     def holds(self, state: WriteSet) -> bool:
         """Returns whether the condition is true of the keys in `state`.
 
-        Raises: `Fenced` if a guard's token is outdated.
+        Raises: `Fenced` if the condition checks a fencing token, and that is outdated.
         """
         entry, compare = state.get(self.key), _OPERATORS[self.comparison]
         match self.kind:
@@ -149,9 +149,13 @@ class ConditionalWrite(KeyOperation):
     return_previous: bool
 
     def has_conditions(self) -> bool:
+        """Returns whether this write depends on any conditions. Such a write cannot be part of a transaction."""
         return bool(self.conditions)
 
     def reads(self) -> bool:
+        """Returns whether the write's result may contain the key's stored entry, because it asks for the previous one
+        or has a condition that may fail.
+        """
         # A condition that does not hold returns the entry, too.
         return self.return_previous or bool(self.conditions)
 

@@ -50,7 +50,10 @@ TTL: Final = TTL_MS | _TTL_KIND
 
 
 class FieldWriter:
-    """Encodes operations by appending their bytes to the list `parts`, with the given slot and session stamp."""
+    """Encodes operations for the log or for another node, by appending their bytes to the list `parts`.
+
+    Each is labelled with the given slot and, if there is a `stamp`, with its client's session id and sequence number.
+    """
 
     def __init__(self, parts: list[bytes], slot: Slot = SHARD_WIDE, stamp: SessionStamp | None = None) -> None:
         self.parts = parts
@@ -74,7 +77,10 @@ class FieldWriter:
         ttl_kind: TtlKind = TtlKind.FIXED,
         lease: int = 0,
     ) -> None:
-        """Appends one operation with these fields. A field that has its default value takes no bytes.
+        """Appends the binary form of one operation to `parts`.
+
+        `flags` and `body` are specific to its type, and `conditions` are already encoded. A field that has its default
+        value takes no bytes.
 
         Raises: `struct.error` if a number does not fit its field.
         """
@@ -132,7 +138,10 @@ class FieldReader:
             raise MalformedBytes(f"operation before {self.at}: tag {self.tag} has the fields {self.present:#x}")
 
     def ttl_kind(self) -> TtlKind:
-        """Returns the `TtlKind` that the operation's flags hold. Raises: `MalformedBytes` if it is unknown."""
+        """Returns how the encoded operation's TTL is meant (fixed, sliding, absolute and so on), as its flags say.
+
+        Raises: `MalformedBytes` if the kind is unknown.
+        """
         number = (self.present & _TTL_KIND) >> _TTL_KIND_SHIFT
         if number >= len(_TTL_KINDS):
             raise MalformedBytes(f"operation before {self.at}: unknown kind of TTL {number}")

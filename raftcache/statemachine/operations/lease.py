@@ -64,16 +64,24 @@ class _LeaseIdOperation(LeaseOperation):
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: renewing, revoking or reading a lease adds no data, so it is accepted even when the disk or
+        the shard is full.
+        """
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the lease id, and returns the slot that is encoded in it. Raises: `InvalidRequest`."""
         return slot_of_lease(self.lease)
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one range that covers all keys, because any key of the slot may be attached to the lease."""
         # Any key of the slot may have the lease.
         return (KeyAccess(b"", None, not self.writes(), self.writes()),)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the lease id, which is the operation's only argument, to `writer`, for the Raft log or for another
+        node.
+        """
         writer.write(lease=self.lease)
 
 
@@ -85,6 +93,10 @@ class GrantLease(LeaseOperation):
     ttl_ms: int
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the new lease's TTL and the key that decides its slot, and returns that slot.
+
+        Raises: `InvalidRequest`.
+        """
         check_key(self.key, limits)
         if not 0 < self.ttl_ms <= TTL_MS_MAX:
             raise InvalidRequest(
@@ -94,21 +106,28 @@ class GrantLease(LeaseOperation):
         return slot_of(self.key)
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one written key range, that of the key which decides the new lease's slot."""
         return (KeyAccess(self.key, self.key + b"\0", reads=False, writes=True),)
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its key and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key)
 
     def execute(self, table: KeyTable) -> Result:
+        """Creates the lease in the shard's `table` at a new revision, and returns its id and TTL in a `LeaseResult`."""
         table.next_revision()
         lease = leases.grant(table, slot_of(self.key), LeaseTerms(self.ttl_ms))
         return LeaseResult(table.revision, lease, self.ttl_ms, self.ttl_ms, [])
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the new lease's TTL and the key that decides its slot to `writer`, for the Raft log or for another
+        node.
+        """
         writer.write(self.key, ttl_ms=self.ttl_ms)
 
     @staticmethod
     def decode(reader: FieldReader) -> "GrantLease":
+        """Reads an encoded request for a new lease from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         _allow(reader, STAMPED | TTL_MS | KEY)
         return GrantLease(reader.key_and_value()[0], reader.ttl_ms)
 
@@ -120,19 +139,25 @@ class KeepAlive(_LeaseIdOperation):
     lease: int
 
     def execute(self, table: KeyTable) -> Result:
+        """Restarts the lease's TTL from the shard's current time, and returns a `LeaseResult`.
+
+        Raises: `LeaseExpired` if the lease is no longer alive.
+        """
         terms, _ = leases.require_alive(table, self.lease)
         table.set_lifetime(key_of(self.lease), LEASES, Lifetime(table.clock_ms + terms.ttl_ms))
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, terms.ttl_ms, [])
 
     @staticmethod
     def decode(reader: FieldReader) -> "KeepAlive":
+        """Reads an encoded request to restart a lease's TTL from `reader`. Raises: `MalformedBytes`."""
         _allow(reader, STAMPED | LEASE)
         return KeepAlive(reader.lease)
 
 
 @dataclass(slots=True)
 class RevokeLease(_LeaseIdOperation):
-    """An operation that ends a lease, deletes its keys and drops its lock claim, all at one revision.
+    """An operation that ends a lease, deletes its keys and gives up any lock that it holds or waits for, all at one
+    revision.
 
     Result: a `WriteResult`, whose `deleted` says whether the lease was alive.
     """
@@ -140,6 +165,10 @@ class RevokeLease(_LeaseIdOperation):
     lease: int
 
     def execute(self, table: KeyTable) -> Result:
+        """Ends the lease if it is alive, and returns a `WriteResult` whose `deleted` says whether it was.
+
+        The removal of the lease and its keys is left in `table.pending_work`, which the state machine runs next.
+        """
         lived = table.is_lease_alive(self.lease)
         if lived:
             table.next_revision()
@@ -148,6 +177,7 @@ class RevokeLease(_LeaseIdOperation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "RevokeLease":
+        """Reads an encoded request to revoke a lease from `reader`. Raises: `MalformedBytes`."""
         _allow(reader, STAMPED | LEASE)
         return RevokeLease(reader.lease)
 
@@ -163,9 +193,13 @@ class GetLease(_LeaseIdOperation):
 
     @staticmethod
     def writes() -> bool:
+        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     def execute(self, table: KeyTable) -> Result:
+        """Returns the lease's granted and remaining TTL and its unexpired keys in a `LeaseResult`, whose id is 0 if the
+        lease is gone.
+        """
         if not table.is_lease_alive(self.lease):
             return LeaseResult(table.revision, 0, 0, 0, [])
         terms, left_ms = leases.require_alive(table, self.lease)
@@ -178,15 +212,18 @@ class GetLease(_LeaseIdOperation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "GetLease":
+        """Reads an encoded request for a lease's remaining time and keys from `reader`. Raises: `MalformedBytes`."""
         _allow(reader, LEASE)
         return GetLease(reader.lease)
 
 
 @dataclass(slots=True)
 class Lock(LeaseOperation):
-    """An operation that queues for the lock `name` by granting a new lease, behind all earlier claims.
+    """An operation that acquires the lock `name` or queues for it.
 
-    With `if_free` it makes no claim if the lock is held. Result: a `LockResult`.
+    It grants a new lease, which holds the lock once all earlier leases in the queue have ended.
+
+    With `if_free` it does not queue if the lock is held. Result: a `LockResult`.
     """
 
     name: bytes
@@ -195,6 +232,10 @@ class Lock(LeaseOperation):
     if_free: bool = False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the lock's name and the TTL and value of the caller's lease, and returns the slot of the name.
+
+        Raises: `InvalidRequest`.
+        """
         if len(self.value) > LOCK_VALUE_BYTES_MAX:
             raise ValueTooLarge(
                 f"the value of a lock has at most {LOCK_VALUE_BYTES_MAX} bytes, and this one has {len(self.value)}",
@@ -203,15 +244,24 @@ class Lock(LeaseOperation):
         return GrantLease(self.name, self.ttl_ms).check(limits)
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one key range that is read and written: that of the lock's name."""
         return (KeyAccess(self.name, self.name + b"\0", reads=True, writes=True),)
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: the lock's name, its value and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.name) + len(self.value)
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
+        """Returns the most bytes of values that the result can hold, which is the largest value that a lock's holder
+        may set.
+        """
         return LOCK_VALUE_BYTES_MAX
 
     def execute(self, table: KeyTable) -> Result:
+        """Grants a new lease, puts it at the end of the lock's queue, and returns the lock's state in a `LockResult`.
+
+        It grants nothing if the queue is full, or if `if_free` is set and the lock is held.
+        """
         full = len(table.lock_claims(self.name)) >= LOCK_CLAIMS_MAX
         if full or (self.if_free and leases.queue(table, self.name)):
             return _lock_result(table, self.name, 0)
@@ -220,10 +270,14 @@ class Lock(LeaseOperation):
         return _lock_result(table, self.name, lease)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the lock's name, the TTL and value of the caller's lease, and `if_free` to `writer`, for the Raft log
+        or for another node.
+        """
         writer.write(self.name, self.value, flags=_IF_FREE if self.if_free else 0, ttl_ms=self.ttl_ms)
 
     @staticmethod
     def decode(reader: FieldReader) -> "Lock":
+        """Reads an encoded request to acquire a lock from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         _allow(reader, STAMPED | TTL_MS | KEY | VALUE | _IF_FREE)
         name, value = reader.key_and_value()
         return Lock(name, reader.ttl_ms, value, bool(reader.present & _IF_FREE))
@@ -231,10 +285,13 @@ class Lock(LeaseOperation):
 
 @dataclass(slots=True)
 class ObserveLock(LeaseOperation):
-    """An operation that reads who holds a lock, and whether `lease` still claims it. Result: a `LockResult`.
+    """An operation that reads who holds a lock, and whether `lease` still holds it or waits for it.
+
+    Result: a `LockResult`.
 
     The node that receives the request delays it for up to `wait_ms`: while `lease` is queued, or, without a lease,
-    while the holder has `known_token`. Those two fields are not encoded, so the leader responds at once.
+    while the holder has the fencing token `known_token`. Those two fields are not encoded, so the leader responds at
+    once.
     """
 
     name: bytes
@@ -248,31 +305,49 @@ class ObserveLock(LeaseOperation):
 
     @staticmethod
     def writes() -> bool:
+        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the lock's name, checks that any given lease lies in the same slot, and returns that slot.
+
+        Raises: `InvalidRequest`.
+        """
         check_key(self.name, limits)
         check_lease(self.lease, self.name)
         return slot_of(self.name)
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one key range that is only read: that of the lock's name."""
         return (KeyAccess(self.name, self.name + b"\0", reads=True, writes=False),)
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: the lock's name and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.name)
 
     def execute(self, table: KeyTable) -> Result:
+        """Returns a `LockResult` that says who holds the lock, how many wait, and whether the caller's lease is among
+        them.
+
+        It never waits.
+        """
         return _lock_result(table, self.name, self.lease)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the lock's name and the caller's lease to `writer`, for another node.
+
+        `wait_ms` and `known_token` are left out, because only the node that received the request waits.
+        """
         writer.write(self.name, lease=self.lease)
 
     @staticmethod
     def decode(reader: FieldReader) -> "ObserveLock":
+        """Reads an encoded request for a lock's holder from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         _allow(reader, LEASE | KEY)
         return ObserveLock(reader.key_and_value()[0], reader.lease)
 

@@ -64,7 +64,9 @@ class Operation:
         return True
 
     def feature_level(self) -> int:
-        """The feature level that the cluster must have before a client may use this operation."""
+        """Returns the feature level (the cluster-wide version that rises after an upgrade) that the cluster must have
+        before a client may use this operation.
+        """
         return BASE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
@@ -143,6 +145,12 @@ class KeyOperation(Operation):
         return True
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the operation's key and namespace, and returns the key's slot.
+
+        Subclasses with further arguments override it.
+
+        Raises: `InvalidRequest`.
+        """
         return self.check_key(limits, internal=internal)
 
     def check_key(self, limits: KvLimits, *, internal: bool) -> Slot:
@@ -158,15 +166,21 @@ class KeyOperation(Operation):
         return SHARD_WIDE if self.namespace == SYSTEM_NAMESPACE else slot_of(self.key)
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one key range that covers just the operation's key, and says whether it is read, written or both."""
         return (KeyAccess(self.key, self.key + b"\0", self.reads(), self.writes()),)
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its key and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key)
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
+        """Returns the most bytes of values that the result can hold: `value_bytes_max` if the operation reads its key,
+        and 0 otherwise.
+        """
         return value_bytes_max if self.reads() else 0
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the operation's key and namespace to `writer`. Subclasses with further arguments override it."""
         writer.write(self.key, namespace=self.namespace)
 
 
@@ -187,7 +201,9 @@ def register_operations(kinds: dict[int, type[Operation]]) -> None:
 
 @dataclass(slots=True)
 class Command:
-    """One write operation in the Raft log, with its slot and, if it belongs to a client session, its stamp."""
+    """One write operation in the Raft log, with its slot and, if it belongs to a client session, its `stamp` (session
+    id and sequence number), by which retries are recognized.
+    """
 
     operation: Operation
     slot: Slot

@@ -41,6 +41,8 @@ def version_tag_of(entry: KeyEntry | None) -> bytes:
     renewed.
 
     `entry` is None for an absent key.
+
+    An optimistic transaction compares these tags to detect a conflict, as Redis' WATCH does.
     """
     if entry is None:
         return _VERSION_TAG.pack(0, 0)
@@ -64,6 +66,12 @@ class OptimisticCommit(Operation):
     namespace: int = DEFAULT_NAMESPACE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the commit's size and keys, and returns its slot.
+
+        All keys must lie in that slot, and each may be changed only once and without conditions.
+
+        Raises: `InvalidRequest`.
+        """
         size, bytes_max = self.request_bytes(), limits.transaction_bytes_max
         if size > bytes_max:
             raise BatchTooLarge(
@@ -83,16 +91,23 @@ class OptimisticCommit(Operation):
         return self.slot
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns the key ranges of the keys that the transaction has read, followed by those of its changes."""
         accesses = [KeyAccess(key, key + b"\0", reads=True, writes=False) for key, _ in self.seen]
         for change in self.changes:
             accesses += change.accesses()
         return accesses
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: the keys that were read, the changes, and the
+        prepared reply to the client.
+        """
         size = sum([CONDITION_OVERHEAD_BYTES + len(key) for key, _ in self.seen])
         return REQUEST_OVERHEAD_BYTES + size + len(self.reply) + sum([each.request_bytes() for each in self.changes])
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
+        """Returns the bytes of values in the result, which are those of the prepared reply to the client that the
+        commit carries.
+        """
         return len(self.reply)
 
     def evaluate(self, state: WriteSet) -> WriteResult:
@@ -107,6 +122,9 @@ class OptimisticCommit(Operation):
         return WriteResult(state.revision, True, KeyEntry(b"", self.reply, 0, Revision(0), Revision(0)))
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the slot, the prepared reply, the keys that were read with their version tags, and the changes to
+        `writer`, for the Raft log or for another node.
+        """
         body = [_HEAD.pack(self.slot, len(self.seen), len(self.changes), len(self.reply)), self.reply]
         body += [_KEY_BYTES.pack(len(key)) + key + tag for key, tag in self.seen]
         writer.write(body=body, namespace=self.namespace)
@@ -116,6 +134,10 @@ class OptimisticCommit(Operation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "OptimisticCommit":
+        """Reads the encoded commit of an optimistic transaction, such as a Redis MULTI, from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         reader.allow(STAMPED | EXTENDED)
         slot, seen_count, change_count, reply_bytes = reader.unpack(_HEAD)
         commit = OptimisticCommit(Slot(slot), [], [], reader.take(reply_bytes), reader.namespace)
@@ -143,9 +165,14 @@ class DeleteOnlyCommit(OptimisticCommit):
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: this commit writes no values, so it is accepted even when the disk or the shard is full."""
         return False
 
     @staticmethod
     def decode(reader: FieldReader) -> OptimisticCommit:
+        """Reads the encoded commit of an optimistic transaction that writes no values from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         commit = OptimisticCommit.decode(reader)
         return DeleteOnlyCommit(commit.slot, commit.seen, commit.changes, commit.reply, commit.namespace)

@@ -55,9 +55,17 @@ class Transaction(Operation):
     namespace: int = DEFAULT_NAMESPACE
 
     def feature_level(self) -> int:
+        """Returns the highest feature level (the cluster-wide version that rises after an upgrade) that any operation
+        in either branch needs.
+        """
         return max([operation.feature_level() for operation in self.then + self.otherwise], default=BASE)
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the conditions, both branches and the total size against `limits`, and returns the slot in which
+        all keys lie.
+
+        Raises: `InvalidRequest`, such as `CrossSlot` or `BatchTooLarge`.
+        """
         items_max = limits.transaction_operations_max
         for name, count in (
             ("conditions", len(self.conditions)),
@@ -99,7 +107,8 @@ class Transaction(Operation):
     ) -> int:
         """Validates the operations of one branch, and returns the bytes of their keys and values.
 
-        It also records one key for each slot that the branch uses, in the dict that it is given.
+        It also records one key for each slot that the branch uses, in `registry`, so that the caller can refuse a
+        transaction that spans slots.
         """
         size = 0
         written: dict[bytes, None] = {}
@@ -128,18 +137,27 @@ class Transaction(Operation):
         return size
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns the key ranges that the conditions read, followed by those that the operations of both branches read
+        or write.
+        """
         accesses = [KeyAccess(each.key, each.key + b"\0", reads=True, writes=False) for each in self.conditions]
         for operation in self.then + self.otherwise:
             accesses += operation.accesses()
         return accesses
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its conditions and the operations of both
+        branches.
+        """
         size = REQUEST_OVERHEAD_BYTES + conditions_bytes(self.conditions)
         for operation in self.then + self.otherwise:
             size += operation.request_bytes()
         return size
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
+        """Returns the most bytes of values that either branch can return, given that no value exceeds
+        `value_bytes_max`.
+        """
         branches = (self.then, self.otherwise)
         size = max(sum([operation.reply_bytes_max(value_bytes_max) for operation in branch]) for branch in branches)
         return min(size, TRANSACTION_REPLY_BYTES_CEILING)
@@ -166,6 +184,9 @@ class Transaction(Operation):
         return TransactionResult(state.revision_after, succeeded, list(results))
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the conditions and the operations of both branches to `writer`, for the Raft log or for another
+        node.
+        """
         counts = _COUNTS.pack(len(self.then), len(self.otherwise))
         conditions = encode_conditions(self.conditions)
         writer.write(body=(counts,), conditions=conditions, namespace=self.namespace)
@@ -175,6 +196,10 @@ class Transaction(Operation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Transaction":
+        """Reads an encoded transaction with its conditions and both branches from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         reader.allow(STAMPED | EXTENDED | CONDITIONED)
         conditions = read_conditions(reader)
         then_count, otherwise_count = reader.unpack(_COUNTS)
@@ -192,6 +217,7 @@ class Transaction(Operation):
 
 
 def _cross_slot(one: tuple[Slot, bytes], other: tuple[Slot, bytes]) -> CrossSlot:
+    """Returns the error for a transaction whose keys lie in different slots, given two of them as `(slot, key)`."""
     (slot, key), (other_slot, other_key) = one, other
     return CrossSlot(
         f"the transaction's keys {describe_key(key)} (slot {slot}) and {describe_key(other_key)} (slot {other_slot}) lie in two slots, "

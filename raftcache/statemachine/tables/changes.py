@@ -67,7 +67,8 @@ class Change:
 
 
 class ChangeList:
-    """The key changes of one step of apply, stored as one list for each field of `Change`.
+    """The key changes that applying one log entry (or a part of an expensive one) has made, stored as one list for each
+    field of `Change`.
 
     Every put adds a change, so this layout avoids an object per change for the garbage collector to track. Read the
     lists directly where speed matters, and iterate otherwise.
@@ -113,6 +114,7 @@ class ChangeList:
         return len(self.keys)
 
     def __getitem__(self, at: int) -> Change:
+        """Returns the key change at position `at` as a new `Change` object."""
         return Change(
             self.kinds[at], self.namespaces[at], self.keys[at], self.revisions[at], self.olds[at], self.news[at]
         )

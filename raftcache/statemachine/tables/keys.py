@@ -176,7 +176,8 @@ class KeyTable:
         self.has_foreign_keys = any(not owned[slot] for slot in self.hashes.counts())
 
     def forget_unused(self) -> None:
-        """Frees the memory of idle slot indexes and of purged namespaces.
+        """Frees the memory of the indexes for Redis' SCAN that nobody has used for a while, and of dropped namespaces
+        that have no keys left.
 
         Call it once per tick. It changes no replicated state.
         """
@@ -241,6 +242,8 @@ class KeyTable:
     def limit_by_record_bytes(self, keys: list[bytes], namespace: int) -> list[bytes]:
         """Returns the leading `keys`, without duplicates, up to and including the one at which their stored records
         reach `MAINTENANCE_RECORD_BYTES_MAX` bytes.
+
+        That bounds the work of one command that expires, renews or purges keys.
         """
         prefix, size = data_prefix(namespace), 0
         first: list[bytes] = []
@@ -252,8 +255,9 @@ class KeyTable:
         return first
 
     def fixed_lifetime(self, ttl_ms: int, namespace: int) -> Lifetime:
-        """Returns the lifetime of a key that is written now with a fixed TTL. A `ttl_ms` of 0 means the namespace's
-        default TTL.
+        """Returns the expiry, as a `Lifetime`, of a key that is written now with a fixed TTL.
+
+        A `ttl_ms` of 0 means the namespace's default TTL.
         """
         if not ttl_ms and (share := self.namespaces.shares.get(namespace)) is not None:
             ttl_ms = share.namespace.default_ttl_ms
@@ -312,7 +316,8 @@ class KeyTable:
                 self.hits.setdefault(namespace, []).append(entry.key)
 
     def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision) -> None:
-        """Evicts `keys` in order, at one revision, until the namespace fits into this shard's quota share.
+        """Evicts `keys` in order, at one revision, until the namespace fits into this shard's quota share (its part of
+        the namespace's cluster-wide limit).
 
         It skips a key that was written after the revision `chosen_at`, has a lease, or has no TTL under the TTL policy.
         It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
@@ -442,7 +447,9 @@ class KeyTable:
         self._expired_leases.clear()
 
     def next_revision(self) -> None:
-        """Increments the shard's revision, so that later calls of `put_record` and `discard` use the new one."""
+        """Increments the shard's revision (its counter of writes), so that later calls of `put_record` and `discard`
+        use the new one.
+        """
         self.revision = Revision(self.revision + 1)
 
     def put_record(
@@ -462,7 +469,7 @@ class KeyTable:
         )
 
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
-        """Removes a stored key at the current revision. `kind` tells subscribers why.
+        """Removes a stored key at the current revision. `kind` tells watches why: deleted, expired or evicted.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -484,7 +491,7 @@ class KeyTable:
             self._replace(kind, namespace, key, record_key, slot_of(key), self._verified_record(record_key), None)
 
     def set_lifetime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
-        """Gives a stored key another TTL or lease, without taking a revision.
+        """Gives a stored key another TTL or lease, without changing its value and version or the shard's revision.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -604,7 +611,8 @@ class KeyTable:
         return NO_MEMBERS if entry is None else entry.value
 
     def end_lease(self, lease: int, kind: ChangeKind) -> Iterator[None]:
-        """Removes a stored lease, its lock claim and its keys at the current revision, and yields after each key.
+        """Removes a stored lease, its place in a lock's queue and its keys at the current revision, and yields after
+        each key.
 
         The lease goes first. So from the first yield on, readers miss all of its keys.
         """
@@ -623,12 +631,19 @@ class KeyTable:
             yield
 
     def lock_claims(self, name: bytes) -> list[int]:
-        """Returns the ids of all stored leases that claim the lock `name`, oldest first. Some may have expired."""
+        """Returns the ids of all stored leases that hold or wait for the lock `name`, oldest first.
+
+        Some may have expired.
+        """
         entry = self.stored(name, LOCKS)
         return [] if entry is None else decode_claims(entry.value)
 
     def set_lock_claims(self, name: bytes, leases: list[int]) -> None:
-        """Stores the queue of the lock `name`, or deletes it if it is empty, and marks the lock as changed."""
+        """Stores `leases` as the queue of the lock `name` (its holder and waiters, oldest first), or deletes the queue
+        if it is empty.
+
+        It also notes the lock in `changed_locks`.
+        """
         if leases:
             self.put_record(name, LOCKS, encode_claims(leases))
         else:

@@ -40,7 +40,7 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 
 def require_alive(table: KeyTable, lease: int) -> tuple[LeaseTerms, int]:
-    """Returns the terms of a live lease and its remaining time in milliseconds.
+    """Returns the parameters (TTL and lock) of a live lease and its remaining time in milliseconds.
 
     Raises: `LeaseExpired` if it is not alive.
     """
@@ -51,7 +51,7 @@ def require_alive(table: KeyTable, lease: int) -> tuple[LeaseTerms, int]:
 
 
 def grant(table: KeyTable, slot: Slot, terms: LeaseTerms) -> int:
-    """Creates a lease in `slot`, queues it for its lock if it claims one, and returns its id.
+    """Creates a lease in `slot`, queues it for the lock that `terms` names if there is one, and returns its id.
 
     The caller must have taken a new revision, which becomes part of the id.
     """
@@ -63,9 +63,10 @@ def grant(table: KeyTable, slot: Slot, terms: LeaseTerms) -> int:
 
 
 def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
-    """Ends the expired leases with these keys, at a revision each, and yields after each key that it removes.
+    """Ends the expired leases that are stored under `keys`, each at a new revision, and yields after each attached key
+    that it removes.
 
-    It begins no further lease after `LEASE_KEYS_MAX` members; the leader asks again.
+    It begins no further lease once it has removed `LEASE_KEYS_MAX` keys; the leader proposes the rest again.
     """
     removed = 0
     for key in keys:
@@ -90,7 +91,9 @@ def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> Non
 
 
 def queue(table: KeyTable, name: bytes) -> list[int]:
-    """Returns the lease ids of the lock's holder and of all later claims, or an empty list if the lock is free."""
+    """Returns the lease ids of the lock's holder and of everybody queued behind it, or an empty list if the lock is
+    free.
+    """
     found = table.lock_claims(name)
     for position, lease in enumerate(found):
         if table.is_lease_alive(lease):
@@ -115,7 +118,7 @@ def check_fence(table: KeyTable, slot: Slot, name: bytes, token: int) -> bytes:
 
 
 def raise_fence(table: KeyTable, key: bytes, token: int) -> None:
-    """Stores `token` in the fence record under `key`, so that writes with lower fencing tokens are refused from now
-    on.
+    """Stores `token` in the record under `key` that holds a slot's highest fencing token for a lock, so that writes
+    with lower fencing tokens are refused from now on.
     """
     table.put_record(key, FENCES, token.to_bytes(8, "big"), Lifetime(table.clock_ms + FENCE_TTL_MS))

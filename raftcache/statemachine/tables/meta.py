@@ -56,7 +56,8 @@ _USAGE = Struct(">IQQQ")
 
 @dataclass(slots=True, kw_only=True)
 class AppliedState:
-    """The stored record that describes a flushed state: its applied index and term, revision, clock, counts and hashes.
+    """The stored record that describes a shard's state as last written to the store: its applied index and term,
+    revision, clock, counts and hashes.
 
     It is deleted before a write-back and written last in a flush, so its presence marks the store as consistent.
     """
@@ -77,6 +78,9 @@ class AppliedState:
     """The sum modulo 2^128 of the hashes of all session records. It is meaningless unless `complete` is set."""
 
     def store(self, records: Records) -> None:
+        """Writes the applied log position, counts and hashes to `records`, which marks the stored state as
+        consistent.
+        """
         body = _STATE.pack(
             META_VERSION,
             self.complete,
@@ -94,6 +98,10 @@ class AppliedState:
 
     @staticmethod
     def load(records: Records) -> "AppliedState":
+        """Reads the applied log position, counts and hashes of the state in `records`.
+
+        Raises: `Corruption` if the record is missing or damaged, `UnsupportedVersion`.
+        """
         body = load_body(records, STATE_KEY)
         try:
             _, complete, index, term, revision, clock_ms, count, digest, number, sessions, session_digest = (
@@ -124,12 +132,17 @@ class SlotOwnership:
     ranges: tuple[tuple[Slot, Slot], ...]
 
     def store(self, records: Records) -> None:
+        """Writes the shard's id, its slot ranges and their epoch to `records`, as one checksummed record."""
         parts = [_OWNERSHIP.pack(META_VERSION, self.shard, self.epoch, len(self.ranges))]
         parts += [_RANGE.pack(lo, hi) for lo, hi in self.ranges]
         records.put(OWNERSHIP_KEY, seal(OWNERSHIP_KEY, b"".join(parts)))
 
     @staticmethod
     def load(records: Records) -> "SlotOwnership":
+        """Reads the shard's id, its slot ranges and their epoch from `records`.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         body = load_body(records, OWNERSHIP_KEY)
         try:
             _, shard, epoch, count = _OWNERSHIP.unpack_from(body)
@@ -150,11 +163,16 @@ class StoredConfiguration:
     data: bytes
 
     def store(self, records: Records) -> None:
+        """Writes the Raft configuration, with the index and term of its log entry, to `records`."""
         body = _CONFIGURATION.pack(META_VERSION, self.index, self.term) + self.data
         records.put(CONFIGURATION_KEY, seal(CONFIGURATION_KEY, body))
 
     @staticmethod
     def load(records: Records) -> "StoredConfiguration":
+        """Reads the last applied Raft configuration, with its index and term, from `records`.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         body = load_body(records, CONFIGURATION_KEY)
         try:
             _, index, term = _CONFIGURATION.unpack_from(body)
@@ -177,6 +195,9 @@ class SessionLimits:
 
     @staticmethod
     def of(limits: KvLimits) -> "SessionLimits":
+        """Returns those of a node's configured `limits` that concern client sessions, for storing them in a new
+        shard.
+        """
         return SessionLimits(
             window=limits.session_window,
             reply_bytes_max=limits.session_reply_bytes_max,
@@ -185,6 +206,7 @@ class SessionLimits:
         )
 
     def store(self, records: Records) -> None:
+        """Writes the shard's limits on client sessions and their cached replies to `records`."""
         body = _SESSIONS.pack(
             META_VERSION, self.window, self.reply_bytes_max, self.reply_bytes_total_max, self.sessions_max
         )
@@ -192,6 +214,10 @@ class SessionLimits:
 
     @staticmethod
     def load(records: Records) -> "SessionLimits":
+        """Reads the limits on client sessions that were fixed when the shard was created from `records`.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         body = load_body(records, SESSIONS_KEY)
         try:
             _, window, reply_bytes_max, reply_bytes_total_max, sessions_max = _SESSIONS.unpack(body)
@@ -232,6 +258,9 @@ class ShardUsage:
     """The keys and bytes of each namespace, by namespace number."""
 
     def encode(self) -> bytes:
+        """Returns the shard's wall-clock time and the key and byte counts of each non-empty namespace as bytes, in
+        namespace order.
+        """
         parts = [_USAGE_HEAD.pack(META_VERSION, self.time_of_day_ms)]
         for namespace, used in sorted(self.usage.items()):
             if used.keys:
@@ -239,10 +268,15 @@ class ShardUsage:
         return b"".join(parts)
 
     def store(self, records: Records) -> None:
+        """Writes the shard's wall-clock time and each namespace's key and byte counts to `records`."""
         records.put(USAGE_KEY, seal(USAGE_KEY, self.encode()))
 
     @staticmethod
     def load(records: Records) -> "ShardUsage":
+        """Reads the shard's wall-clock time and each namespace's key and byte counts from `records`.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         body = load_body(records, USAGE_KEY)
         try:
             usage = {row[0]: NamespaceUsage(*row[1:]) for row in _USAGE.iter_unpack(body[_USAGE_HEAD.size :])}

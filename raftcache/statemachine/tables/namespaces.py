@@ -64,6 +64,7 @@ class Namespace:
     """The TTL of a key whose write names none, or 0 if such keys never expire."""
 
     def is_limited(self) -> bool:
+        """Returns whether the namespace has a quota on its bytes or on its number of keys."""
         return min(self.bytes_max, self.keys_max) < UNLIMITED
 
 
@@ -98,7 +99,10 @@ class QuotaAllocation:
     """The shard's quota share of each namespace, starting with the default namespace."""
 
     def encode(self) -> bytes:
-        """Returns the allocation in its binary format. Raises: `struct.error` if a number does not fit its field."""
+        """Returns the namespaces and the shard's part of their quotas as bytes, for the log and the store.
+
+        Raises: `struct.error` if a number does not fit its field.
+        """
         parts = [_ALLOCATION.pack(*self.stamp, self.epoch, self.next_number, len(self.shares))]
         for share in self.shares:
             of, name = share.namespace, share.namespace.name.encode("ascii")
@@ -111,7 +115,8 @@ FIRST_ALLOCATION: Final = QuotaAllocation((0, 0), 0, FIRST_NAMED_NAMESPACE, (Quo
 
 
 def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
-    """Decodes a `QuotaAllocation` at offset `at`, and returns it with the offset of its end.
+    """Decodes a list of namespaces with one shard's part of their quotas at offset `at`, and returns it with the offset
+    of its end.
 
     Raises: `MalformedBytes`, `struct.error`.
     """
@@ -153,8 +158,8 @@ class NamespaceStats:
     """
 
     def record_demand(self, *, size: int, keys: int, now_ms: int) -> None:
-        """Records that a write needed `size` bytes and `keys` keys of quota, so that the controller can raise this
-        shard's share.
+        """Records that a write needed `size` bytes and `keys` keys of quota, so that the cluster's controller can give
+        this shard a larger part of the namespace's quota.
         """
         self.wanted_bytes, self.wanted_keys, self.wanted_ms = max(0, size), max(0, keys), now_ms
 
@@ -166,7 +171,11 @@ class NamespaceTable:
     """
 
     def __init__(self, usage: dict[int, NamespaceUsage]) -> None:
-        """Starts with only the default namespace. `usage` is shared with the `KeyTable`, which keeps it up to date."""
+        """Creates a shard's table of namespaces, with only the default one in it.
+
+        `usage` has the key and byte counts by namespace number, and is shared with the `KeyTable`, which keeps it up to
+        date.
+        """
         self._usage = usage
         self.allocation = FIRST_ALLOCATION
         self.shares: dict[int, QuotaShare] = {}
@@ -209,7 +218,8 @@ class NamespaceTable:
         return self._usage.get(number) or NamespaceUsage()
 
     def excess(self, number: int) -> tuple[int, int]:
-        """Returns the bytes and the keys that an existing namespace holds beyond this shard's quota share.
+        """Returns the bytes and the keys that an existing namespace holds beyond this shard's quota share (its part of
+        the namespace's cluster-wide limit).
 
         Negative values are free quota.
         """
@@ -252,8 +262,9 @@ class NamespaceTable:
     def admit(self, number: int, *, added_bytes: int, added_keys: int) -> bool:
         """Returns whether a write may add this many bytes and keys to an existing namespace.
 
-        A namespace that evicts admits writes beyond its share. A write that fits clears the recorded demand that it
-        covers.
+        A namespace with an eviction policy admits writes beyond this shard's part of its quota, as long as there is
+        something to evict. A write that fits also withdraws the shard's request for more quota, if it is at least as
+        large as that request.
         """
         namespace, stats = self.shares[number].namespace, self.stats[number]
         excess_bytes, excess_keys = self.excess(number)
@@ -297,8 +308,8 @@ class NamespaceTable:
     # --- `M namespaces` -----------------------------------------------------------------------------------------------
 
     def store(self, records: Records) -> None:
-        """Writes the namespaces' settings, shares and removal counters to `records`, unless all still have the values
-        of a new shard.
+        """Writes the namespaces' settings, quota shares and counts of evicted and expired keys to `records`, unless all
+        still have the values of a new shard.
         """
         counted = [(number, of) for number, of in self.stats.items() if of.evictions or of.expirations or of.exhausted]
         if counted or self.allocation != FIRST_ALLOCATION:

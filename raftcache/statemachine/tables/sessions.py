@@ -157,7 +157,9 @@ class ShardSession:
     """
 
     def unfold_runs(self) -> None:
-        """Expands the ranges of replies in `runs` into single entries of `replies`."""
+        """Converts the cached replies of batched puts, which `runs` keeps compactly as ranges, into one entry of
+        `replies` for each sequence number.
+        """
         for run in self.runs:
             for sequence in range(run.lo, run.hi):
                 self.replies[sequence] = sequence + run.offset
@@ -205,7 +207,10 @@ class SessionTable:
         return self._reply_bytes
 
     def flushed_hash(self) -> int:
-        """Returns the sum modulo 2^128 of the hashes of the stored session records."""
+        """Returns the sum modulo 2^128 of the hashes of the stored session records.
+
+        It is stored with the state, so that a lost or outdated session record is noticed.
+        """
         return self._hash & HASH_MASK
 
     def sample(self, draw: int) -> bytes:
@@ -279,7 +284,9 @@ class SessionTable:
         return True
 
     def admit(self, stamp: SessionStamp, index: Index, position: int) -> ShardSession | Result:
-        """Decides whether the command with this session stamp is executed. `index` and `position` locate it in the log.
+        """Decides whether the command with this `stamp` (session id and sequence number) is executed.
+
+        `index` and `position` locate it in the log.
 
         Returns the session if the command is new; the caller executes it and calls `cache_reply`. Otherwise it returns
         the result to send: the cached reply of a retry, or a `Failure`.
@@ -328,7 +335,8 @@ class SessionTable:
             self._evict_for_bytes(session)
 
     def admit_run(self, stamp: SessionStamp, count: int, index: Index, position: int) -> ShardSession | None:
-        """Admits `count` consecutive sequence numbers from `stamp` on, and returns their session.
+        """Checks at once that `count` puts, numbered consecutively from the session id and sequence number in `stamp`,
+        are new and may be executed, and returns their client session.
 
         It returns None if any of them is a retry or would be refused. The caller must then admit them one by one.
         """
@@ -365,6 +373,9 @@ class SessionTable:
         self._reply_bytes += count * PLAIN_REPLY_BYTES
 
     def _unknown(self, session_id: int) -> Failure:
+        """Returns the `SESSION_EXPIRED` failure for a write whose session this shard does not have, because it has
+        ended or belongs to another shard.
+        """
         if shard_of_session(session_id) == self._shard:
             why = f"it was closed, pushed out by newer ones (at most {self._limits.sessions_max} in a shard), or never opened here"
         else:
@@ -376,6 +387,9 @@ class SessionTable:
         )
 
     def _refuse(self, session: ShardSession, sequence: int) -> Failure:
+        """Returns the failure for a write that its session cannot accept: its sequence number is already acknowledged
+        or too far ahead, or the session caches too many bytes of replies.
+        """
         first, limits = session.first_unacked, self._limits
         if sequence < first:
             why = f"its reply was acknowledged: every number below {first} was"
@@ -440,6 +454,10 @@ class SessionTable:
         return session
 
     def _remove(self, session_id: int) -> None:
+        """Removes a session with its cached replies from memory, and has the next flush delete its stored record.
+
+        If the running flush still needs the session, it is written first.
+        """
         if session_id in self._unwritten:
             self._write(session_id)
         session = self._sessions.pop(session_id)
@@ -466,12 +484,17 @@ class SessionTable:
         self._latest = None
 
     def flush_some(self, most: int) -> bool:
-        """Writes up to `most` sessions of the current flush, and returns whether the flush is finished."""
+        """Stores up to `most` of the changed sessions that `begin_flush` has scheduled, and returns whether the flush
+        is finished.
+        """
         for session_id in list(islice(self._unwritten, most)):
             self._write(session_id)
         return not self._unwritten
 
     def _write(self, session_id: int) -> None:
+        """Writes one session of the running flush to the store, or deletes its record if it has ended, and updates the
+        hash over all stored sessions.
+        """
         records = self._records
         assert records is not None, "a session is written without a flush"
         del self._unwritten[session_id]
@@ -509,6 +532,9 @@ def shard_of_session(session_id: int) -> ShardId:
 
 
 def _cached_result(reply: bytes | int) -> Result:
+    """Returns the result to send for a retried write, from the `reply` that its session has cached: an encoded result,
+    or just the revision of a plain successful write.
+    """
     if isinstance(reply, int):
         return WriteResult(Revision(reply))
     result = decode_result(reply)
@@ -527,10 +553,14 @@ def _is_plain(result: Result) -> TypeGuard[WriteResult]:
 
 
 def _size(reply: bytes | int) -> int:
+    """Returns the bytes that one cached reply counts for in the session limits, including its overhead."""
     return PLAIN_REPLY_BYTES if isinstance(reply, int) else len(reply) + REPLY_OVERHEAD_BYTES
 
 
 def _refused_stamp(stamp: SessionStamp) -> Failure:
+    """Returns the `Failure` for a write whose session id and sequence numbers in `stamp` are already known to be
+    invalid.
+    """
     try:
         stamp.check()
     except InvalidRequest as refusal:
@@ -544,6 +574,9 @@ def session_key(session_id: int) -> bytes:
 
 
 def _encode(session: ShardSession) -> bytes:
+    """Returns the body of a client session's stored record: its first unacknowledged sequence number, its last use, and
+    its cached replies.
+    """
     # Replies are stored in log order, and loading keeps that order.
     parts = [
         _HEAD.pack(
@@ -560,6 +593,10 @@ def _encode(session: ShardSession) -> bytes:
 
 
 def _decode(key: bytes, record: bytes) -> ShardSession:
+    """Verifies and decodes the stored record of a client session, with its cached replies.
+
+    Raises: `Corruption`, `UnsupportedVersion`.
+    """
     body = unseal(key, record)
     if body[0] > SESSION_VERSION:
         raise newer_version_error(f"the session record {key!r}", found=body[0], known=SESSION_VERSION)

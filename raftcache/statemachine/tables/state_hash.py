@@ -75,7 +75,7 @@ class SlotHash:
 
 @dataclass(slots=True)
 class HashPage:
-    """The counts and hashes of `PAGE_SLOTS` adjacent slots, which are stored as one record."""
+    """The key counts and checksum sums of `PAGE_SLOTS` adjacent slots, which are stored as one record."""
 
     slots: list[SlotHash]
     touched: bool = False
@@ -99,7 +99,8 @@ class StateHash:
         """The numbers of the pages that are in the store. It is a dict because a set's order is not deterministic."""
 
     def touch(self, slot: int) -> SlotHash:
-        """Returns the count and hash of `slot` for the caller to update, and marks its page as changed.
+        """Returns the key count and checksum sum of `slot`, for a caller that writes a key there to update, and marks
+        them to be stored by the next flush.
 
         The returned object may be changed until the next flush begins.
         """
@@ -122,10 +123,15 @@ class StateHash:
                 _ = page.slots[slot % PAGE_SLOTS]
 
     def _written(self) -> list[tuple[int, HashPage]]:
+        """Returns the number and content of each page (the hashes of `PAGE_SLOTS` adjacent slots) that was ever written
+        to or loaded.
+        """
         return [(number, page) for number, page in enumerate(self._pages) if page is not None]
 
     def total(self) -> int:
-        """Returns the state hash: the sum over all slots, modulo 2^128."""
+        """Returns the state hash, which replicas compare to detect divergence: the sum of the checksums of all key
+        records, modulo 2^128.
+        """
         high = low = 0
         for _, page in self._written():
             for slot_hash in page.slots:
@@ -151,7 +157,8 @@ class StateHash:
         }
 
     def short_hashes(self) -> dict[int, list[int]]:
-        """Returns the low 32 bits of each slot's hash, as one list for each page number.
+        """Returns the low 32 bits of each slot's hash, as one list for each page (group of `PAGE_SLOTS` adjacent
+        slots), by its number.
 
         They show in which slots replicas differ.
         """
@@ -164,14 +171,18 @@ class StateHash:
         return slot_hash.count, slot_hash.hash()
 
     def begin_flush(self) -> None:
-        """Starts a flush. `flush_some` then writes the changed pages as they are now."""
+        """Starts to store the per-slot key counts and hashes that have changed.
+
+        Later calls of `flush_some` write them as they are now, even if they change again meanwhile.
+        """
         assert not self._frozen, "the pages of the flush before are not written yet"
         for number, page in self._written():
             if page.touched:
                 self._frozen[number], page.touched = page.slots, False
 
     def flush_some(self, records: Records, most: int) -> bool:
-        """Writes up to `most` pages of the current flush to `records`, and returns whether the flush is finished.
+        """Writes to `records` up to `most` of the pages (hashes of `PAGE_SLOTS` adjacent slots) that `begin_flush` has
+        scheduled, and returns whether the flush is finished.
 
         An empty page is deleted, so that the stored records depend only on the state.
 
@@ -189,7 +200,7 @@ class StateHash:
         return not self._frozen
 
     def flush(self, records: Records) -> None:
-        """Writes all changed pages to `records` in one call.
+        """Writes all changed per-slot key counts and hashes to `records` in one call.
 
         Raises: `Corruption` if a slot without records has a nonzero hash.
         """
@@ -197,7 +208,9 @@ class StateHash:
         self.flush_some(records, SLOT_COUNT)
 
     def delete_stored_pages(self, records: Records) -> None:
-        """Deletes all hash pages from the store. The next flush writes them again.
+        """Deletes all pages (records of per-slot key counts and hashes) from the store.
+
+        The next flush writes them again.
 
         The pages sort right after the keys. New ascending keys would be inserted before them, which leaves LMDB's pages
         a quarter full.
@@ -233,7 +246,8 @@ def _u32(data: bytes, at: int) -> int:
 
 
 def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
-    """Encodes the slots of the hash page `number` with one `pack`.
+    """Encodes the key counts and hashes of the adjacent slots that form page `number` as the body of one record, with a
+    single `pack`.
 
     Slot by slot, a full flush would block the event loop for 30 ms.
 
@@ -252,5 +266,7 @@ def _encode(number: int, slot_hashes: list[SlotHash]) -> bytes:
 
 
 def page_key(page: int) -> bytes:
-    """Returns the key under which a page of the state hash is stored."""
+    """Returns the key under which one page of the state hash (the key counts and checksum sums of `PAGE_SLOTS` adjacent
+    slots) is stored.
+    """
     return TABLE_HASHES + page.to_bytes(2, "big")

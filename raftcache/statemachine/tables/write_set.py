@@ -43,7 +43,9 @@ class WriteSet:
 
     @property
     def revision_after(self) -> Revision:
-        """The shard's revision after the command: one more if it writes anything."""
+        """The shard's revision (its counter of writes) once this command is committed: one more than before if it
+        writes any key.
+        """
         return self.revision if self.writes else Revision(self.revision - 1)
 
     def get(self, key: bytes) -> KeyEntry | None:
@@ -120,7 +122,7 @@ class WriteSet:
         self._lifetimes[key] = lifetime
 
     def set_lifetime(self, key: bytes, lifetime: Lifetime) -> None:
-        """Records a new lifetime for an existing key, without changing its version or revisions.
+        """Records a new TTL or lease for an existing key, without changing its version or revisions.
 
         Raises: `BatchTooLarge` if the values that the command has read and written exceed the limit.
         """

@@ -146,7 +146,7 @@ class BackupArchive:
     def save_states(
         self, states: Iterable[Records], *, cluster: int, settings: dict[str, str], now_ms: int
     ) -> BackupManifest:
-        """Writes a complete backup from local flushed `states`, one for each shard, and returns its manifest.
+        """Writes a complete backup from the local databases in `states`, one for each shard, and returns its manifest.
 
         Raises: `Corruption` if a state is damaged, `PreconditionFailed` if the backup's name is taken.
         """
@@ -171,6 +171,10 @@ class BackupArchive:
         return verify_records(shard.head, (block.columns() for block in blocks if block.records))
 
     def _read_part(self, part: BackupPart) -> bytes:
+        """Returns the content of one of the backup's data files.
+
+        Raises: `Corruption` if it is missing or fails the SHA-256 in the manifest.
+        """
         data = self._read(part.file)
         if sha256(data).hexdigest() != part.sha256:
             raise Corruption(f"{self.url}/{part.file} fails its checksum ({len(data)} of {part.stored_bytes} bytes)")
@@ -179,6 +183,10 @@ class BackupArchive:
     # --- Files --------------------------------------------------------------------------------------------------------
 
     def _read(self, file: str) -> bytes:
+        """Returns the content of the file with this name in the backup.
+
+        Raises: `Corruption` if it is missing, `ArchiveError`.
+        """
         with _as_archive_error(f"{self.url}/{file}"):
             try:
                 return bytes(self._files.cat_file(f"{self._directory}/{file}"))
@@ -186,6 +194,7 @@ class BackupArchive:
                 raise Corruption(f"{self.url}/{file} is missing") from None
 
     def _write(self, file: str, data: bytes) -> None:
+        """Atomically and durably writes `data` as the file with this name in the backup. Raises: `ArchiveError`."""
         with _as_archive_error(f"{self.url}/{file}"):
             if isinstance(self._files, LocalFileSystem):
                 _write_durably(Path(self._directory, file), data)

@@ -43,7 +43,9 @@ class BackupSource:
 
 @dataclass(slots=True, frozen=True)
 class SavedShard:
-    """The manifest's entry for one shard: its header, its source, the parts stored so far, and whether they are all."""
+    """The backup manifest's entry for one shard: the description of its state, the node's temporary copy that it is
+    read from, the data files stored so far, and whether these are all.
+    """
 
     head: BackupShardHeader
     source: BackupSource
@@ -97,6 +99,7 @@ class BackupManifest:
         return max(heads, key=lambda head: head.namespaces_epoch).namespaces if heads else []
 
     def encode(self) -> bytes:
+        """Returns the content of the backup's `manifest.json`, with its format version and a SHA-256 checksum."""
         fields = asdict(self) | {"format": FORMAT}
         return json.dumps(fields | {"sha256": _digest(fields)}, indent=1).encode()
 
@@ -119,4 +122,5 @@ class BackupManifest:
 
 
 def _digest(fields: dict[str, object]) -> str:
+    """Returns the checksum of a manifest: the SHA-256 of its `fields` as JSON, in hex."""
     return sha256(json.dumps(fields).encode()).hexdigest()

@@ -36,7 +36,11 @@ class BackupCopy:
     """
 
     def __init__(self, directory: str) -> None:
-        """Creates an unnamed temporary file in `directory`. Raises: `OSError`."""
+        """Creates an unnamed temporary file in `directory`, which will hold a copy of a replica's database for a
+        backup.
+
+        Raises: `OSError`.
+        """
         self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - open until `close`
         self._child: subprocess.Popen[bytes] | None = None
         self._offset = 0
@@ -76,6 +80,11 @@ class BackupCopy:
         _free_in_thread(self._file.close)
 
     def _start_child(self, offset: int) -> "subprocess.Popen[bytes]":
+        """Starts and returns the low-priority child process that compresses the copied database, and writes the backup
+        stream from `offset` on to a pipe.
+
+        Raises: `Unavailable` if it cannot be started.
+        """
         # -P: the directory in which the node was started must not decide which code runs.
         command = [sys.executable, "-P", "-m", "raftcache.storage.lmdb.pack_backup", str(offset)]
         try:
@@ -90,6 +99,7 @@ class BackupCopy:
         return child
 
     def _end_child(self) -> None:
+        """Kills the child process that produces the backup stream, if there is one, and reaps it in a thread."""
         child, self._child = self._child, None
         if child is not None:
             child.kill()

@@ -69,7 +69,10 @@ class BackupShardHeader:
 
     @staticmethod
     def of(records: Records) -> "BackupShardHeader":
-        """Builds the header from the metadata of a flushed state. Raises: `Corruption`, `UnsupportedVersion`."""
+        """Builds the description of a shard for its backup, from the metadata in its stored `records`.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         state, ownership, inventory = AppliedState.load(records), SlotOwnership.load(records), ShardUsage.load(records)
         namespaces = NamespaceTable({})
         namespaces.load(records)
@@ -110,6 +113,7 @@ class BackupBlock:
         return keys, [plain[lo:hi] for lo, hi in pairwise(ends)]
 
     def _plain(self) -> bytes:
+        """Returns the block's decompressed content. Raises: `Corruption` if it cannot be decompressed."""
         try:
             return zstandard.decompress(self.data[_BLOCK.size :])
         except zstandard.ZstdError as error:
@@ -117,7 +121,8 @@ class BackupBlock:
 
 
 def pack(records: Records) -> Iterator[bytes]:
-    """Yields the backup stream of a flushed state, block by block.
+    """Yields a shard's stored keys in the backup format, as compressed blocks: a header, the verified records, and an
+    end block.
 
     Raises: `Corruption` if the state is damaged, at the latest in place of the end block.
     """
@@ -136,6 +141,9 @@ def pack(records: Records) -> Iterator[bytes]:
 
 
 def _columns_of(records: Records) -> Iterator[Columns]:
+    """Yields all stored key records in batches of about `BLOCK_BYTES`, each as a list of keys and a list of their
+    records.
+    """
     keys, values, size = [], [], 0
     for key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
         keys.append(key)

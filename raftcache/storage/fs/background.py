@@ -59,14 +59,18 @@ class BackgroundTask:
     def cancel(self) -> bool:
         """Cancels the task, and blocks until its work has stopped, which may take one write, sync or removal.
 
-        Returns False if the task's continuation has already run.
+        Returns False if it is too late, because the task's completion callback has already run on the event loop.
         """
         self._cancelled.set()
         self._ended.wait()
         return not self.delivered
 
     def run(self, work: "TaskFunction", post: Post) -> None:
-        """Runs `work` in the calling thread, and then posts its continuation, or its exception, to the event loop."""
+        """Runs `work` in the calling thread.
+
+        It then uses `post`, which schedules a callback on the event loop, to run the callback that `work` returned or
+        to raise its exception there, unless the task was cancelled.
+        """
         failure: BaseException | None = None
         continuation: Continuation | None = None
         try:
@@ -97,7 +101,11 @@ TaskFunction = Callable[[BackgroundTask], Continuation]
 class BackgroundRunner(Protocol):
     """Starts background tasks: in threads in production, and inline in the simulator."""
 
-    def start(self, name: str, work: TaskFunction) -> BackgroundTask: ...
+    def start(self, name: str, work: TaskFunction) -> BackgroundTask:
+        """Starts `work` in the background under `name`, and returns the handle that cancels it.
+
+        The callback that `work` returns then runs on the event loop.
+        """
 
 
 class ThreadRunner:
@@ -110,6 +118,10 @@ class ThreadRunner:
         self._post = post
 
     def start(self, name: str, work: TaskFunction) -> BackgroundTask:
+        """Runs `work` in a new daemon thread called `name`, and returns the handle that cancels it.
+
+        The callback that `work` returns then runs on the event loop.
+        """
         task = BackgroundTask()
         threading.Thread(target=task.run, args=(work, self._post), name=name, daemon=True).start()
         return task

@@ -50,9 +50,11 @@ class DiskFile(Protocol):
         After an error the content is unknown, and the call must not be retried.
         """
 
-    def size(self) -> int: ...
+    def size(self) -> int:
+        """Returns the file's size in bytes."""
 
-    def truncate(self, size: int) -> None: ...
+    def truncate(self, size: int) -> None:
+        """Sets the file's size to `size` bytes, and drops any data beyond that."""
 
     def allocate(self, size: int) -> None:
         """Reserves disk space, so that writes below `size` cannot fail with ENOSPC. The file grows to at least that
@@ -85,20 +87,24 @@ class Disk(Protocol):
     def rename(self, source: str, target: str) -> None:
         """Renames `source` to `target` atomically, and replaces `target` if it exists."""
 
-    def unlink(self, path: str) -> None: ...
+    def unlink(self, path: str) -> None:
+        """Deletes the file at `path`. That is durable only after `fsync_directory` of its parent."""
 
     def mkdir(self, path: str) -> None:
         """Creates a directory. Raises: `FileExistsError`, or `FileNotFoundError` if its parent is missing."""
 
-    def rmdir(self, path: str) -> None: ...
+    def rmdir(self, path: str) -> None:
+        """Deletes the empty directory at `path`."""
 
     def listdir(self, path: str) -> list[str]:
         """Returns the sorted names in a directory. Raises: `FileNotFoundError`, `NotADirectoryError`."""
         ...
 
-    def fsync_directory(self, path: str) -> None: ...
+    def fsync_directory(self, path: str) -> None:
+        """Makes all creations, renames and deletions of names in the directory `path` durable."""
 
-    def exists(self, path: str) -> bool: ...
+    def exists(self, path: str) -> bool:
+        """Returns whether there is a file or directory at `path`."""
 
     def free_bytes(self, path: str) -> int:
         """Returns the bytes that an unprivileged process may still write on the file system of `path`."""
@@ -118,6 +124,7 @@ class OsFile:
         self._descriptor = descriptor
 
     def pwrite(self, data: Buffer, offset: int) -> None:
+        """Writes all of `data` at `offset` without a sync, and continues after a short write. Raises: `OSError`."""
         written = os.pwrite(self._descriptor, data, offset)
         if written == len(data):
             return
@@ -130,6 +137,10 @@ class OsFile:
             rest = rest[written:]
 
     def pread(self, length: int, offset: int) -> bytes:
+        """Reads `length` bytes at `offset`, and continues after a short read.
+
+        It returns fewer only at the end of the file.
+        """
         data = os.pread(self._descriptor, length, offset)
         if len(data) == length or not data:
             return data
@@ -145,21 +156,31 @@ class OsFile:
         return b"".join(parts)
 
     def fdatasync(self) -> None:
+        """Makes the file's data and size durable. After an `OSError` the call must not be retried."""
         os.fdatasync(self._descriptor)
 
     def size(self) -> int:
+        """Returns the file's size in bytes."""
         return os.fstat(self._descriptor).st_size
 
     def truncate(self, size: int) -> None:
+        """Sets the file's size to `size` bytes, and drops any data beyond that."""
         os.ftruncate(self._descriptor, size)
 
     def allocate(self, size: int) -> None:
+        """Reserves disk space for the first `size` bytes of the file, so that writes there cannot fail on a full
+        disk.
+        """
         os.posix_fallocate(self._descriptor, 0, size)
 
     def drop_cache(self, end: int = 0) -> None:
+        """Drops the file's clean pages below the offset `end` (all if it is 0) from the page cache, so that the next
+        read comes from the disk.
+        """
         os.posix_fadvise(self._descriptor, 0, end, os.POSIX_FADV_DONTNEED)
 
     def lock(self) -> bool:
+        """Tries to take an exclusive `flock` on the file without waiting, and returns whether it did."""
         try:
             fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -178,26 +199,36 @@ class OsDisk:
     __slots__ = ()
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
+        """Opens the file at `path` for reading and writing.
+
+        With `create`, a missing file is created, accessible only to its owner.
+        """
         flags = os.O_RDWR | os.O_CLOEXEC | (os.O_CREAT if create else 0)
         # 0o600: the log holds the users' data.
         return OsFile(path, os.open(path, flags, 0o600))
 
     def rename(self, source: str, target: str) -> None:
+        """Renames `source` to `target` atomically, and replaces `target` if it exists."""
         os.rename(source, target)
 
     def unlink(self, path: str) -> None:
+        """Deletes the file at `path`, without syncing its directory."""
         os.unlink(path)
 
     def mkdir(self, path: str) -> None:
+        """Creates the directory `path`, accessible only to its owner. Its parent must exist."""
         os.mkdir(path, 0o700)
 
     def rmdir(self, path: str) -> None:
+        """Deletes the empty directory at `path`."""
         os.rmdir(path)
 
     def listdir(self, path: str) -> list[str]:
+        """Returns the sorted names in the directory `path`."""
         return sorted(os.listdir(path))
 
     def fsync_directory(self, path: str) -> None:
+        """Makes all creations, renames and deletions of names in the directory `path` durable."""
         descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(descriptor)
@@ -205,9 +236,11 @@ class OsDisk:
             os.close(descriptor)
 
     def exists(self, path: str) -> bool:
+        """Returns whether there is anything at `path`, even a broken symbolic link."""
         return os.path.lexists(path)
 
     def free_bytes(self, path: str) -> int:
+        """Returns the bytes that an unprivileged process may still write on the file system of `path`."""
         usage = os.statvfs(path)
         return usage.f_bavail * usage.f_frsize
 
@@ -304,6 +337,7 @@ def remove_tree(disk: Disk, path: str) -> None:
 
 
 def _remove(disk: Disk, path: str) -> None:
+    """Deletes the file or directory `path` and everything below it, without a sync."""
     try:
         names = disk.listdir(path)
     except NotADirectoryError:

@@ -69,4 +69,5 @@ def read_mirrored(disk: Disk, path: str, document_type: type[Document]) -> tuple
 
 
 def _checksum(fields: dict[str, object]) -> int:
+    """Returns the CRC32C of a JSON document's `fields`, which does not depend on their order."""
     return crc32c(json.dumps(fields, sort_keys=True).encode())

@@ -14,23 +14,32 @@ class ReadOnlyDisk(OsDisk):
     """A `Disk` on the real file system that raises `OSError` for every write."""
 
     def open(self, path: str, *, create: bool = False) -> OsFile:
+        """Opens an existing file for reading only, and ignores `create`.
+
+        Raises: `OSError`, also if it is not a regular file.
+        """
         # Reading a pipe or a device in place of a file might never end.
         if not stat.S_ISREG(os.stat(path).st_mode):
             raise OSError(errno.EINVAL, "not a regular file", path)
         return OsFile(path, os.open(path, os.O_RDONLY | os.O_CLOEXEC))
 
     def rename(self, source: str, target: str) -> None:
+        """Refuses to rename a file, by raising `OSError` (read-only file system)."""
         raise _refusal(source)
 
     def unlink(self, path: str) -> None:
+        """Refuses to delete a file, by raising `OSError` (read-only file system)."""
         raise _refusal(path)
 
     def mkdir(self, path: str) -> None:
+        """Refuses to create a directory, by raising `OSError` (read-only file system)."""
         raise _refusal(path)
 
     def rmdir(self, path: str) -> None:
+        """Refuses to delete a directory, by raising `OSError` (read-only file system)."""
         raise _refusal(path)
 
 
 def _refusal(path: str) -> OSError:
+    """Returns the `EROFS` error with which a read-only tool refuses to change `path`."""
     return OSError(errno.EROFS, "this tool only reads", path)

@@ -17,7 +17,7 @@ SWEEP_STATES = 16
 
 
 class Suspendable(Protocol):
-    """A replica's live state that can close its files while it is idle."""
+    """A replica's database that can close its files while it is idle, to save file descriptors."""
 
     def suspend_if_idle(self) -> bool:
         """Closes the state's files unless it is being copied or was used since the last call.
@@ -31,7 +31,10 @@ class OpenEnvironments:
     """Tracks a node's open LMDB environments, and closes idle ones to limit the use of file descriptors."""
 
     def __init__(self, open_max: int, on_many: Callable[[], None] | None = None) -> None:
-        """Allows `open_max` open environments; only those that are being copied may exceed it.
+        """Creates a tracker that keeps at most `open_max` LMDB environments (one database per replica) open, by closing
+        idle ones.
+
+        Only those that are being copied may exceed the limit.
 
         `on_many` is called once, as soon as more than `KEPT_OPEN` environments are open.
         """
@@ -40,7 +43,10 @@ class OpenEnvironments:
         self._queue: dict[Suspendable, None] = {}
 
     def add(self, state: Suspendable) -> None:
-        """Registers an environment that has opened its files. At the limit, another one is suspended first."""
+        """Registers an LMDB environment that has opened its files.
+
+        At the limit, an idle one is first closed until its next use.
+        """
         if len(self._queue) >= self._open_max:
             self.suspend_one()
         self._queue[state] = None
@@ -49,7 +55,9 @@ class OpenEnvironments:
             self._on_many = None
 
     def suspend_one(self) -> None:
-        """Suspends an environment that was not used recently, to free file descriptors for one more."""
+        """Closes an LMDB environment that was not used recently until its next use, to free file descriptors for one
+        more.
+        """
         count = len(self._queue)
         # In the second round none has been used since.
         self._suspend(down_to=min(count, self._open_max) - 1, looks=2 * count)
@@ -59,10 +67,17 @@ class OpenEnvironments:
         self._queue.pop(state, None)
 
     def sweep(self) -> None:
-        """Suspends a few idle environments if more than `KEPT_OPEN` are open. Call it a few times a second."""
+        """Closes a few idle LMDB environments until their next use, if more than `KEPT_OPEN` are open.
+
+        Call it a few times a second.
+        """
         self._suspend(down_to=KEPT_OPEN, looks=SWEEP_STATES)
 
     def _suspend(self, *, down_to: int, looks: int) -> None:
+        """Closes idle LMDB environments until only `down_to` are open, or it has examined `looks` of them.
+
+        One that was used recently moves to the back of the queue instead.
+        """
         for _ in range(looks):
             if len(self._queue) <= down_to:
                 return

@@ -90,7 +90,10 @@ class _Suspended:
 
 
 class LmdbRecords:
-    """The `Records` of one replica in an LMDB environment. Only the thread that opened it may use it."""
+    """The ordered key-value store that holds one replica's state, in an LMDB environment.
+
+    Only the thread that opened it may use it.
+    """
 
     def __init__(self, directory: Path, config: LmdbConfig) -> None:
         """Opens or creates the environment in `directory`, and begins its write transaction. Raises: `StateLost`."""
@@ -105,6 +108,11 @@ class LmdbRecords:
         self._open()
 
     def _open(self) -> None:
+        """Opens the LMDB environment without syncing, begins its write transaction, and registers it with the node's
+        limit on open environments.
+
+        Raises: `StateLost`.
+        """
         directory, config = self.directory, self._config
         try:
             self._environment: lmdb.Environment = lmdb.open(
@@ -131,13 +139,17 @@ class LmdbRecords:
             config.open_states.add(self)
 
     def _use(self) -> lmdb.Transaction[bytes]:
-        """Returns the write transaction, after reopening the environment if it was suspended."""
+        """Returns the write transaction, after reopening the environment if it was closed for being idle."""
         self._used = True
         if self._suspended is not None:
             self._resume(self._suspended)
         return self._transaction
 
     def _resume(self, suspended: _Suspended) -> None:
+        """Reopens an LMDB environment that was closed for being idle.
+
+        Raises: `StateLost` if that fails, or if it is not at the commit that `suspended` recorded at the close.
+        """
         if suspended.lost is None:
             try:
                 self._open()
@@ -301,6 +313,9 @@ class LmdbRecords:
                 self._config.open_states.remove(self)
 
     def _fail(self, action: str, error: lmdb.Error) -> NoReturn:
+        """Raises `StateLost` for the LMDB `error` during `action`, so that the replica discards its database and
+        rebuilds it.
+        """
         raise _state_lost_error(self.directory, action, error) from error
 
 
@@ -364,24 +379,32 @@ class ReadOnlyRecords:
             raise StateDamaged(f"LMDB cannot open {path}: {error}") from error
 
     def get(self, key: bytes) -> bytes | None:
+        """Returns the value under `key` in the LMDB file, or None. Raises: `StateDamaged`."""
         try:
             return self._transaction.get(key)
         except lmdb.Error as error:
             raise StateDamaged(f"{self._path}: {error}") from error
 
     def put(self, key: bytes, value: bytes) -> None:
+        """Always raises `AssertionError`, because a read-only LMDB file must not be written to."""
         raise AssertionError("a closed file is not written to")
 
     def delete(self, key: bytes) -> bool:
+        """Always raises `AssertionError`, because nothing may be deleted from a read-only LMDB file."""
         raise AssertionError("a closed file is not written to")
 
     def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yields `(key, value)` for the keys in `[lo, hi)`, ascending. A `hi` of None means no upper bound.
+
+        Raises: `StateDamaged`.
+        """
         try:
             yield from _scan(self._transaction, lo, hi)
         except lmdb.Error as error:
             raise StateDamaged(f"{self._path}: {error}") from error
 
     def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
+        """Returns the first `most` keys in `[lo, hi)`, ascending. Raises: `StateDamaged`."""
         try:
             return _keys(self._transaction, lo, hi, most)
         except lmdb.Error as error:
@@ -422,6 +445,10 @@ def page_bytes() -> int:
 
 
 def _scan(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+    """Yields `(key, value)` for the keys in `[lo, hi)` of an LMDB transaction, ascending.
+
+    A `hi` of None means no upper bound.
+    """
     with transaction.cursor() as cursor:
         if not (cursor.set_range(lo) if lo else cursor.first()):
             return
@@ -432,6 +459,9 @@ def _scan(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> 
 
 
 def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int) -> list[bytes]:
+    """Returns the first `most` keys in `[lo, hi)` of an LMDB transaction, ascending and without reading their
+    values.
+    """
     with transaction.cursor() as cursor:
         # Reading a few keys too many in C is faster than testing each key in Python.
         keys = list(islice(cursor.iternext(keys=True, values=False), most)) if cursor.set_range(lo) else []
@@ -439,6 +469,9 @@ def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int)
 
 
 def _state_lost_error(directory: Path, action: str, error: Exception) -> StateLost:
+    """Returns the `StateLost` error which says that the LMDB `action` failed in `directory`, and that the replica
+    rebuilds its database from snapshot and log.
+    """
     return StateLost(
         f"live state in {directory}: LMDB {action} failed: {error}. The replica discards it and rebuilds from its "
         "newest checkpoint and the log; if this repeats, check the disk and `storage.map_bytes`"

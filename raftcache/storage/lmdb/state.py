@@ -53,7 +53,9 @@ def lmdb_state_store(
     config: StateConfig | None = None,
     disk: Disk | None = None,
 ) -> StateStore:
-    """Returns the LMDB-backed `StateStore` for the replica in `directory`.
+    """Returns the `StateStore` that manages a replica's LMDB database and its snapshots in `directory`.
+
+    `post` must schedule a callback on the event loop from any thread; background work reports through it.
 
     Tests may pass a `disk`, which must use real paths.
     """
@@ -70,7 +72,9 @@ def lmdb_state_store(
 
 
 class LmdbEngine:
-    """The `StateEngine` of production, which keeps a replica's live state in an LMDB environment."""
+    """The `StateEngine` of production, which keeps the live state (the database that the replica serves from) in an
+    LMDB environment.
+    """
 
     def __init__(self, directory: str, config: LmdbConfig, disk: Disk) -> None:
         self.format = lmdb_format(page_bytes())
@@ -83,12 +87,21 @@ class LmdbEngine:
         self._records: LmdbRecords | None = None
 
     def create(self) -> Records:
+        """Replaces the replica's LMDB database by an empty one, and returns it open.
+
+        Raises: `StateLost`, `OSError`.
+        """
         self.close(synced=False)
         _empty(self._live)
         self._records = LmdbRecords(self._live, self._config)
         return self._records
 
     def prepare(self, blocks: Iterator[bytes]) -> None:
+        """Writes the `blocks` of a snapshot's LMDB file to the staging directory `live-next`, from which `load` makes
+        it the replica's database.
+
+        After any error nothing is staged.
+        """
         _empty(self._next)
         try:
             with (self._next / DATA_FILE).open("wb", buffering=0) as file:
@@ -101,6 +114,10 @@ class LmdbEngine:
             raise
 
     def load(self) -> Records:
+        """Replaces the replica's LMDB database by the one that `prepare` has staged, and returns it open.
+
+        The old one is only renamed, for `sweep` to delete.
+        """
         self.close(synced=False)
         if self._live.exists():
             # Unlinking costs 0.2 ms a MiB, renaming nothing; `sweep` unlinks beside the loop.
@@ -111,6 +128,10 @@ class LmdbEngine:
         return self._records
 
     def resume(self, proof: dict[str, str]) -> Records:
+        """Reopens and returns the replica's LMDB database after a clean shutdown.
+
+        Raises: `Corruption` unless its file has the size and digest in `proof`, which `close` returned then.
+        """
         path = os.fspath(self._live / DATA_FILE)
         for _ in checked_blocks(self._disk, path, size=int(proof["bytes"]), digest=bytes.fromhex(proof["digest"])):
             pass
@@ -118,12 +139,24 @@ class LmdbEngine:
         return self._records
 
     def flush(self) -> None:
+        """Commits the writes to the replica's LMDB database without a sync, so that `copy` sees them.
+
+        Raises: `StateLost`.
+        """
         self._open().flush()
 
     def copy(self) -> "LmdbCopy":
+        """Returns a read-only view of the replica's database as of the last `flush`, which a thread can copy while
+        writes continue.
+        """
         return LmdbCopy(self._open().pin())
 
     def close(self, *, synced: bool) -> dict[str, str]:
+        """Closes the replica's LMDB database, if it is open.
+
+        With `synced` it first makes it durable, and returns its file's size and digest, which `resume` checks at the
+        next start. Otherwise it returns an empty dict.
+        """
         records, self._records = self._records, None
         if records is None:
             return {}
@@ -140,30 +173,41 @@ class LmdbEngine:
         return {"bytes": str(digest.size), "digest": digest.digest().hex()}
 
     def space(self) -> tuple[int, int]:
+        """Returns the bytes of the LMDB pages that hold records, and the configured limit for them."""
         # Free pages do not count. They are reused, so deleting keys frees space at once.
         return self._open().live_bytes(), self._config.map_bytes
 
     def is_fragmented(self) -> bool:
+        """Returns whether free pages make up more than half of the LMDB file and at least `waste_bytes_min`, so that
+        rebuilding it pays.
+        """
         records = self._open()
         live = records.live_bytes()
         waste = records.used_bytes() - live
         return waste >= self._config.waste_bytes_min and waste > live
 
     def sweep(self) -> None:
+        """Deletes the files of the previous database, which `load` has replaced.
+
+        It ignores errors, and may run in a thread.
+        """
         shutil.rmtree(self._old, ignore_errors=True)
 
     def _open(self) -> LmdbRecords:
+        """Returns the replica's LMDB database, and asserts that it is open. It opens nothing."""
         assert self._records is not None, f"{self._live} is closed"
         return self._records
 
 
 def _empty(directory: Path) -> None:
+    """Deletes `directory` with all its content if it exists, and creates it anew."""
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
 
 
 class LmdbCopy:
-    """A `LiveCopy` of an LMDB environment.
+    """A consistent view of a replica's LMDB database that can be streamed out, for a snapshot or a backup, while writes
+    continue.
 
     One thread lets LMDB write into a pipe, which the caller reads at its own pace.
     """
@@ -172,6 +216,11 @@ class LmdbCopy:
         self._pinned = pinned
 
     def stream_to(self, write: Callable[[bytes], None]) -> None:
+        """Passes a compacted copy of the LMDB database to `write`, piece by piece. It blocks until the end.
+
+        Raises: `StorageFull` if concurrent writes have nearly filled LMDB's memory map; `StateDamaged`; `OSError`; and
+        whatever `write` raises.
+        """
         reading, writing = os.pipe()
         failures: list[Exception] = []
 
@@ -204,13 +253,25 @@ class LmdbCopy:
             raise failures[0]
 
     def release(self) -> None:
+        """Ends the read transaction behind this copy, so that LMDB may reuse its pages."""
         self._pinned.release()
 
 
 class SubprocessVerifier:
-    """The `StateVerifier` of production, which runs `verify_checkpoint` in a child process."""
+    """Verifies and converts the LMDB files of snapshots in a child process, so that neither the work nor a damaged file
+    can harm the node.
+
+    It is the `StateVerifier` of production.
+    """
 
     def verify(self, path: str, task: BackgroundTask) -> VerifiedState:
+        """Checks every record of the LMDB file at `path` in a child process, and returns its log position, record count
+        and hashes.
+
+        Cancelling `task` kills the child.
+
+        Raises: `StateDamaged`, `Unavailable`, `TaskCancelled`.
+        """
         found = self._run(["verify", path], task)
         return VerifiedState(
             index=Index(int(found["index"])),
@@ -222,6 +283,13 @@ class SubprocessVerifier:
         )
 
     def convert(self, source: str, target: str, *, to_logical: bool, task: BackgroundTask) -> None:
+        """Converts the snapshot file `source` into `target` in a child process: from LMDB to a portable dump if
+        `to_logical`, and back otherwise.
+
+        Cancelling `task` kills the child.
+
+        Raises: `StateDamaged`, `Unavailable`, `TaskCancelled`.
+        """
         self._run(["dump" if to_logical else "load", source, target], task)
 
     def _run(self, arguments: list[str], task: BackgroundTask) -> dict[str, str]:

@@ -68,6 +68,7 @@ def verify(path: str) -> VerifiedState:
 
 
 def _drop_cache(path: str) -> None:
+    """Drops the file at `path` from the page cache, where it would push out the databases that are in use."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
@@ -99,11 +100,13 @@ def check_size(path: str) -> None:
 
 
 def _at(meta: bytes, offset: int, length: int) -> bytes:
+    """Returns the field of `length` bytes at `offset` of an LMDB meta page."""
     return meta[offset : offset + length]
 
 
 def dump_file(state: str, stream: str) -> None:
-    """Converts the LMDB file at the path `state` into a logical dump at the path `stream`.
+    """Converts the LMDB file at the path `state` into a logical dump (a byte stream that any node can load) at the path
+    `stream`.
 
     Raises: `StateDamaged`, `OSError`.
     """
@@ -118,7 +121,8 @@ def dump_file(state: str, stream: str) -> None:
 
 
 def load_file(stream: str, state: str) -> None:
-    """Converts the logical dump at the path `stream` into an LMDB file at the path `state`.
+    """Converts the logical dump (a shard's records as a portable byte stream) at the path `stream` into an LMDB file at
+    the path `state`.
 
     Raises: `StateDamaged`, `OSError`.
     """
@@ -154,6 +158,7 @@ class _AutoFlushRecords:
         self.keys = records.keys
 
     def put(self, key: bytes, value: bytes) -> None:
+        """Writes `value` under `key`, and commits the LMDB transaction after every `FLUSH_RECORDS` puts."""
         self._records.put(key, value)
         self._puts += 1
         if self._puts % FLUSH_RECORDS == 0:
@@ -161,6 +166,7 @@ class _AutoFlushRecords:
 
 
 def _blocks(path: str) -> Iterator[bytes]:
+    """Yields the content of the file at `path` in pieces of `READ_BYTES`."""
     with Path(path).open("rb", buffering=0) as file:
         while block := file.read(READ_BYTES):
             yield block

@@ -11,7 +11,8 @@ from raftcache.storage.state.checkpoint_file import HEADER_FILE, STATE_FILE, Blo
 
 
 class CheckpointCheck:
-    """One incremental pass that rereads a checkpoint's files and compares them with its header.
+    """One incremental pass that rereads the files of a checkpoint (a snapshot of the replica's state on disk) and
+    compares them with its header, to find silent disk damage.
 
     Call `step`, from any thread, until `done` is true. `damage` then describes the problem, or is empty. No file stays
     open between steps.
@@ -26,10 +27,13 @@ class CheckpointCheck:
 
     @property
     def done(self) -> bool:
+        """Whether this check has read the snapshot's whole state file, or has found damage."""
         return bool(self.damage) or self._found.size >= self.header.state_bytes
 
     def step(self, bytes_max: int) -> int:
-        """Reads and checks up to `bytes_max` more bytes of the checkpoint, and returns how many it read."""
+        """Reads and checks up to `bytes_max` more bytes of the checkpoint (a snapshot of the replica's state on disk),
+        and returns how many it read.
+        """
         header, found, before = self.header, self._found, self._found.size
         try:
             with closing(self._disk.open(self._path)) as file:

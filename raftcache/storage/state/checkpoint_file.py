@@ -85,7 +85,8 @@ class BlockDigest:
 
 @dataclass(slots=True, frozen=True)
 class CheckpointHeader:
-    """The description of a checkpoint: its log position, Raft configuration, counts and digest.
+    """The description of a checkpoint (a snapshot of the replica's state on disk): its log position, Raft
+    configuration, counts and digest.
 
     Each is verified against the state file.
     """
@@ -106,7 +107,9 @@ class CheckpointHeader:
     digest: bytes
 
     def encode(self) -> bytes:
-        """Returns the content of `header.json`: a line of JSON, then a line with its CRC32C in hex."""
+        """Returns the content of `header.json`, which describes a snapshot on disk: a line of JSON, then a line with
+        its CRC32C in hex.
+        """
         configuration = self.meta.configuration
         body = json.dumps(
             {
@@ -128,7 +131,9 @@ class CheckpointHeader:
 
 
 def decode_header(data: bytes, *, source: object) -> CheckpointHeader:
-    """Parses and verifies a checkpoint's `header.json`. `source` is only used in errors.
+    """Parses and verifies the `header.json` that describes a checkpoint (a snapshot of the replica's state on disk).
+
+    `source` is only used in errors.
 
     Raises: `Corruption`, `UnsupportedVersion`.
     """
@@ -157,11 +162,12 @@ def decode_header(data: bytes, *, source: object) -> CheckpointHeader:
 
 
 def _replicas(numbers: list[int]) -> tuple[ReplicaId, ...]:
+    """Converts a list of numbers from JSON into a tuple of replica ids."""
     return tuple(ReplicaId(number) for number in numbers)
 
 
 def directory_name(meta: SnapshotMeta) -> str:
-    """Returns the name of a checkpoint's directory, `<index>-<term>`.
+    """Returns the name of the directory that holds the snapshot `meta`, `<index>-<term>`.
 
     By Raft §5.3, index and term identify a unique state.
     """
@@ -169,7 +175,9 @@ def directory_name(meta: SnapshotMeta) -> str:
 
 
 def parse_directory_name(name: str) -> tuple[Index, Term] | None:
-    """Returns the index and term in the name of a checkpoint's directory, or None for any other name."""
+    """Returns the index and term in the name of a snapshot's directory, `<index>-<term>`, or None for any other
+    name.
+    """
     match = _NAME.fullmatch(name)
     return (Index(int(match[1])), Term(int(match[2]))) if match else None
 
@@ -177,5 +185,7 @@ def parse_directory_name(name: str) -> tuple[Index, Term] | None:
 def lmdb_format(page_bytes: int) -> str:
     """Returns the checkpoint format name of LMDB 0.9 files with this page size, and with this host's byte order and
     word size.
+
+    Nodes with the same format name can use each other's snapshot files without conversion.
     """
     return f"lmdb 0.9, page {page_bytes}, {sys.byteorder} endian, {struct.calcsize('P') * 8} bit"

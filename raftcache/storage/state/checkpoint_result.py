@@ -11,7 +11,7 @@ from raftcache.storage.state.checkpoints import SyncFailed, storage_error
 
 @dataclass(slots=True, frozen=True)
 class CheckpointVerified:
-    """The outcome of a checkpoint that is complete, verified and durable.
+    """The outcome of a checkpoint (a snapshot of the replica's state on disk) that is complete, verified and durable.
 
     The log may be compacted up to `meta.index`.
     """
@@ -23,10 +23,11 @@ class CheckpointVerified:
 
 @dataclass(slots=True, frozen=True)
 class CheckpointDamaged:
-    """The outcome of a checkpoint that was copied correctly but failed verification, so its source is damaged.
+    """The outcome of a checkpoint (a snapshot of the replica's state on disk) that was copied correctly but failed
+    verification, so its source is damaged.
 
-    For a local checkpoint the source is the live state, and the replica must stop serving and rebuild. For a received
-    snapshot it is the sender's state, and nothing was installed.
+    For a local checkpoint the source is the replica's working database, and the replica must stop serving and rebuild.
+    For a received snapshot it is the sender's state, and nothing was installed.
     """
 
     meta: SnapshotMeta
@@ -36,7 +37,8 @@ class CheckpointDamaged:
 
 @dataclass(slots=True, frozen=True)
 class CheckpointFailed:
-    """The outcome of a checkpoint that could not be made, for example on a full disk or after a cancellation.
+    """The outcome of a checkpoint (a snapshot of the replica's state on disk) that could not be made, for example on a
+    full disk or after a cancellation.
 
     It says nothing about the state, so the caller may retry. But if `fatal` is set, an fsync failed, and the process
     must exit.
@@ -56,7 +58,10 @@ It is called exactly once, on the event loop, even after a cancellation.
 
 
 class OutgoingCheckpoint(Protocol):
-    """A checkpoint that is open for sending as a snapshot. It is not pruned until `close` is called."""
+    """A snapshot on disk that is open for sending to another replica, chunk by chunk.
+
+    It is not deleted until `close` is called.
+    """
 
     meta: SnapshotMeta
     size: int
@@ -72,7 +77,10 @@ class OutgoingCheckpoint(Protocol):
         ...
 
     def close(self) -> None:
-        """Releases the checkpoint, so that it may be pruned. Further calls do nothing."""
+        """Ends the sending of this snapshot, so that its files may be deleted once there is a newer one.
+
+        Further calls do nothing.
+        """
         ...
 
 
@@ -80,15 +88,18 @@ OnConverted = Callable[[OutgoingCheckpoint | CheckpointFailed], None]
 
 
 def failed_result(meta: SnapshotMeta, error: RaftCacheError | OSError) -> CheckpointFailed:
-    """Returns the `CheckpointFailed` for an error during a checkpoint. A failed sync makes it fatal."""
+    """Returns the `CheckpointFailed` for an error while the snapshot `meta` was written, converted or received.
+
+    A failed sync makes it fatal.
+    """
     if isinstance(error, OSError):
         error = storage_error(error, action=f"checkpoint at index {meta.index}")
     return CheckpointFailed(meta, error, fatal=isinstance(error, SyncFailed))
 
 
 def cancelled_result(meta: SnapshotMeta) -> CheckpointFailed:
-    """Returns the `CheckpointFailed` for a checkpoint that was cancelled because its replica's state was closed or
-    replaced.
+    """Returns the `CheckpointFailed` for a checkpoint (a snapshot of the replica's state on disk) that was cancelled
+    because its replica's state was closed or replaced.
     """
     return CheckpointFailed(
         meta,

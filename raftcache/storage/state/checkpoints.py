@@ -60,7 +60,7 @@ class SyncFailed(RaftCacheError):
 
 
 def storage_error(error: OSError, *, action: str) -> RaftCacheError:
-    """Translates an `OSError` on a checkpoint into `StorageFull` if the disk is full, and into `Corruption`
+    """Translates an `OSError` on a snapshot's files into `StorageFull` if the disk is full, and into `Corruption`
     otherwise.
     """
     message = f"{action}: {error}"
@@ -71,7 +71,9 @@ def storage_error(error: OSError, *, action: str) -> RaftCacheError:
 
 @dataclass(slots=True)
 class KnownCheckpoint:
-    """An entry of the `CheckpointTable`: a published checkpoint's header, and how many readers have it open."""
+    """An entry of the `CheckpointTable`: the header of a finished checkpoint (a snapshot of the replica's state on
+    disk), and how many readers have it open.
+    """
 
     header: CheckpointHeader
     readers: int = 0
@@ -79,7 +81,10 @@ class KnownCheckpoint:
 
 
 class CheckpointDraft:
-    """A checkpoint that is still being written. `publish` makes it visible; `discard` or a crash removes it."""
+    """A checkpoint (a snapshot of the replica's state on disk) that is still being written.
+
+    `publish` makes it visible; `discard` or a crash removes it.
+    """
 
     def __init__(self, disk: Disk, parent: str, number: int, *, sync_inline: bool) -> None:
         self._disk = disk
@@ -99,7 +104,7 @@ class CheckpointDraft:
         self.file: DiskFile = disk.open(self.state_path, create=True)
 
     def append(self, data: bytes | memoryview) -> None:
-        """Appends `data` to the state file.
+        """Appends `data` to the data file of this unfinished snapshot.
 
         If the draft was created with `sync_inline`, it also syncs every `SYNC_EVERY_BYTES`.
 
@@ -119,7 +124,8 @@ class CheckpointDraft:
         self._synced_bytes = size
 
     def read_back(self, header: CheckpointHeader, wait: Callable[[], None]) -> Iterator[bytes]:
-        """Yields the state file in blocks as read from the disk, and checks it against the digest in `header`.
+        """Yields the data file of this unfinished snapshot in blocks as read from the disk, and checks it against the
+        digest in `header`.
 
         It may run while the file is still being written: it calls `wait` until the next block is synced.
 
@@ -145,13 +151,17 @@ class CheckpointDraft:
             )
 
     def digest_existing_file(self) -> None:
-        """Computes the digest of a state file that another process wrote into this draft. Raises: `OSError`."""
+        """Computes the digest of this unfinished snapshot's data file, when a child process wrote it instead of
+        `append`.
+
+        Raises: `OSError`.
+        """
         assert self.digest.size == 0, f"{self.digest.size} bytes were appended here"
         while block := self.file.pread(READ_BYTES, self.digest.size):
             self.digest.update(block)
 
     def seal(self) -> None:
-        """Syncs and closes the finished state file.
+        """Syncs and closes the snapshot's completely written data file.
 
         It also drops its cached pages, so that the verifier reads from the disk.
 
@@ -162,7 +172,8 @@ class CheckpointDraft:
         self.file.close()
 
     def publish(self, header: CheckpointHeader) -> None:
-        """Writes `header`, and durably renames this sealed and verified draft into a checkpoint.
+        """Writes `header`, and durably renames the temporary directory of this synced and verified snapshot to its
+        final name, from which moment the snapshot exists.
 
         Raises: `OSError`, `SyncFailed`.
         """
@@ -184,7 +195,7 @@ class CheckpointDraft:
         self._sync_directory(self._parent)
 
     def discard(self) -> None:
-        """Deletes the draft. It never raises: the next start deletes whatever is left."""
+        """Deletes the files of this unfinished snapshot. It never raises: the next start deletes whatever is left."""
         self._discarded = True
         self.file.close()
         try:
@@ -193,12 +204,14 @@ class CheckpointDraft:
             pass
 
     def _sync(self, file: DiskFile) -> None:
+        """Makes `file` durable with fdatasync. Raises: `SyncFailed`, after which the process must exit."""
         try:
             file.fdatasync()
         except OSError as error:
             raise SyncFailed(f"{self.directory}: fdatasync: {error}") from error
 
     def _sync_directory(self, path: str) -> None:
+        """Makes the names in the directory `path` durable. Raises: `SyncFailed`, after which the process must exit."""
         try:
             self._disk.fsync_directory(path)
         except OSError as error:
@@ -206,7 +219,10 @@ class CheckpointDraft:
 
 
 class CheckpointTable:
-    """The list of one replica's checkpoints on disk. Call `sweep` once before any other method."""
+    """The list of one replica's checkpoints, which are the snapshots of its state on disk.
+
+    Call `sweep` once before any other method.
+    """
 
     def __init__(self, disk: Disk, directory: str, on_damage: OnDamage = lambda path, found: None) -> None:
         self.on_damage = on_damage
@@ -222,7 +238,8 @@ class CheckpointTable:
         """
 
     def sweep(self) -> None:
-        """Loads the list of checkpoints from disk, and deletes unfinished drafts and removals.
+        """Loads the list of checkpoints (snapshots of the replica's state) from disk, and deletes those that a crash
+        left half written or half removed.
 
         Raises: `OSError`; `UnsupportedVersion` for a newer release's checkpoint, which must be kept rather than
         replaced.
@@ -241,6 +258,10 @@ class CheckpointTable:
         self._known.sort(key=lambda known: (known.header.meta.index, known.header.meta.term), reverse=True)
 
     def _read_header(self, name: str) -> CheckpointHeader:
+        """Reads and verifies the `header.json` of the snapshot in the directory `name`.
+
+        Raises: `Corruption`, also if it describes another index or term than the name; `UnsupportedVersion`; `OSError`.
+        """
         path = f"{self.directory}/{name}/{HEADER_FILE}"
         header = decode_header(read_file(self._disk, path), source=path)
         if directory_name(header.meta) != name:
@@ -248,26 +269,34 @@ class CheckpointTable:
         return header
 
     def newest(self) -> CheckpointHeader | None:
-        """Returns the header of the newest checkpoint that is not known to be damaged, or None."""
+        """Returns the header of the newest checkpoint (a snapshot of the replica's state on disk) that is not known to
+        be damaged, or None.
+        """
         return self._known[0].header if self._known else None
 
     def find(self, meta: SnapshotMeta) -> CheckpointHeader | None:
-        """Returns the header of the checkpoint with the index and term of `meta`, or None."""
+        """Returns the header of the checkpoint (a snapshot of the replica's state on disk) with the index and term of
+        `meta`, or None.
+        """
         known = self._find(meta)
         return known.header if known else None
 
     def _find(self, meta: SnapshotMeta) -> KnownCheckpoint | None:
+        """Returns the table's entry for the snapshot on disk that has the index and term of `meta`, or None."""
         for known in self._known:
             if (known.header.meta.index, known.header.meta.term) == (meta.index, meta.term):
                 return known
         return None
 
     def state_path(self, header: CheckpointHeader) -> str:
-        """Returns the path of a checkpoint's state file."""
+        """Returns the path of the file that holds the data of the snapshot which `header` describes."""
         return f"{self.directory}/{directory_name(header.meta)}/{STATE_FILE}"
 
     def draft(self, *, sync_inline: bool = True) -> CheckpointDraft:
-        """Creates an empty draft of a new checkpoint. With `sync_inline`, its `append` syncs periodically.
+        """Creates a temporary directory for a new checkpoint (a snapshot of the replica's state on disk), and returns
+        the object that writes it.
+
+        With `sync_inline`, its `append` syncs periodically.
 
         Raises: `OSError`.
         """
@@ -276,27 +305,33 @@ class CheckpointTable:
         return CheckpointDraft(self._disk, self.directory, self._drafts, sync_inline=sync_inline)
 
     def add(self, header: CheckpointHeader) -> None:
-        """Adds a newly published checkpoint to the list."""
+        """Adds a checkpoint (a snapshot of the replica's state on disk) that has just become durable to the list of
+        usable ones.
+        """
         self.refused.pop(directory_name(header.meta), None)
         self._known = [known for known in self._known if known.header.meta != header.meta]
         self._known.append(KnownCheckpoint(header))
         self._known.sort(key=lambda known: (known.header.meta.index, known.header.meta.term), reverse=True)
 
     def refuse(self, header: CheckpointHeader, found: str) -> None:
-        """Marks a checkpoint as damaged, so that it is never used again, and reports the description `found`.
+        """Marks a checkpoint (a snapshot of the replica's state on disk) as damaged, so that it is never used again,
+        and reports the description `found`.
 
-        Its files stay as evidence until the next prune.
+        Its files stay as evidence until old checkpoints are next removed.
         """
         self._known = [known for known in self._known if known.header is not header]
         self.refused[directory_name(header.meta)] = found
         self.on_damage(f"{self.directory}/{directory_name(header.meta)}", found)
 
     def check(self, header: CheckpointHeader) -> CheckpointCheck:
-        """Returns a new scrub pass over the files of a checkpoint."""
+        """Returns a new incremental check that rereads the files of the snapshot `header`, to find silent disk
+        damage.
+        """
         return CheckpointCheck(self._disk, f"{self.directory}/{directory_name(header.meta)}", header)
 
     def retire_superseded(self) -> list[str]:
-        """Renames all damaged checkpoints, and all older ones that nobody is reading, for removal.
+        """Renames all damaged checkpoints (snapshots on disk), and all that are older than the newest and that nobody
+        is reading, for removal.
 
         Returns the renamed directories, which the caller deletes later.
 
@@ -321,7 +356,7 @@ class CheckpointTable:
         return removed
 
     def blocks(self, header: CheckpointHeader) -> Iterator[bytes]:
-        """Yields a checkpoint's state file in blocks.
+        """Yields the data file of the snapshot that `header` describes, in blocks.
 
         Raises: `Corruption` after the last block if the digest differs. So the caller must not use the data before the
         iteration has ended.
@@ -329,7 +364,8 @@ class CheckpointTable:
         yield from checked_blocks(self._disk, self.state_path(header), size=header.state_bytes, digest=header.digest)
 
     def reader(self, header: CheckpointHeader, *, on_closed: Callable[[], None]) -> "CheckpointReader":
-        """Opens a checkpoint for sending, and keeps it from being pruned until the reader is closed.
+        """Opens a checkpoint (a snapshot of the replica's state on disk) for sending to another replica, and keeps it
+        from being deleted until the reader is closed.
 
         `on_closed` is called then.
 
@@ -358,7 +394,7 @@ class CheckpointTable:
 
 
 class CheckpointReader:
-    """Reads a checkpoint as the chunks of a snapshot: first its header, then its state file.
+    """Reads a snapshot on disk as the chunks to send to another replica: first its header, then its data file.
 
     It implements `OutgoingCheckpoint`.
     """
@@ -398,7 +434,10 @@ class CheckpointReader:
         return data
 
     def close(self) -> None:
-        """Releases the checkpoint, so that it may be pruned. Further calls do nothing."""
+        """Ends the sending of this snapshot, so that its files may be deleted once there is a newer one.
+
+        Further calls do nothing.
+        """
         if self._release is not None:
             release, self._release = self._release, None
             release()
@@ -416,7 +455,7 @@ class CheckpointStreamParser:
         self.header: CheckpointHeader | None = None
 
     def feed(self, chunk: bytes) -> bytes:
-        """Consumes the next chunk, and returns the part of it that belongs to the state file.
+        """Consumes the next chunk of an arriving snapshot, and returns the part of it that is data rather than header.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -444,7 +483,10 @@ class CheckpointStreamParser:
         return bytes(self._front[end:])
 
     def complete(self) -> CheckpointHeader:
-        """Returns the checkpoint's header at the end of the stream. Raises: `Corruption` if bytes are missing."""
+        """Returns the header of a received snapshot, once its last chunk has been fed.
+
+        Raises: `Corruption` if bytes are missing.
+        """
         if self.header is None or self._seen != self._size:
             raise Corruption(f"an incoming checkpoint of {self._size} bytes ended after {self._seen}")
         return self.header
@@ -473,6 +515,10 @@ def checked_blocks(disk: Disk, path: str, *, size: int, digest: bytes) -> Iterat
 
 
 def _open_sized(disk: Disk, path: str, size: int) -> DiskFile:
+    """Opens and returns the file at `path`.
+
+    Raises: `Corruption` if it cannot be opened or does not have exactly `size` bytes.
+    """
     try:
         file = disk.open(path)
     except OSError as error:
@@ -485,8 +531,8 @@ def _open_sized(disk: Disk, path: str, size: int) -> DiskFile:
 
 
 def retire_checkpoint(disk: Disk, parent: str, name: str) -> str:
-    """Renames the checkpoint directory `name` to an `old-<n>` name, which is never read and is deleted at the next
-    start.
+    """Renames the directory `name` of an obsolete or damaged snapshot to an `old-<n>` name, which is never read and is
+    deleted at the next start.
 
     Returns the new path.
 

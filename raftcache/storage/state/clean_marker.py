@@ -38,6 +38,8 @@ def position_of(records: Records) -> dict[str, str] | None:
 def write_marker(disk: Disk, directory: str, fields: dict[str, str]) -> None:
     """Durably writes the clean-shutdown marker into a replica's `directory`, as the last step of a shutdown.
 
+    Its `fields` describe the closed database, so that the next start can reuse that instead of rebuilding it.
+
     Raises: `OSError`.
     """
     body = json.dumps({"version": MARKER_VERSION, **fields}).encode()
@@ -46,9 +48,10 @@ def write_marker(disk: Disk, directory: str, fields: dict[str, str]) -> None:
 
 
 def consume_marker(disk: Disk, directory: str) -> None:
-    """Durably deletes the clean-shutdown marker in `directory`, if there is one.
+    """Durably deletes the clean-shutdown marker in `directory`, if there is one, so that the replica's database is
+    rebuilt after a crash.
 
-    Raises: `OSError`. The live state must not be used then, because the next start might trust the marker again.
+    Raises: `OSError`. The database must not be used then, because the next start might trust the marker again.
     """
     path = f"{directory}/{MARKER_FILE}"
     for left_over in (f"{path}.tmp",):

@@ -65,7 +65,7 @@ class VerifiedState:
 
 
 class StateVerifier(Protocol):
-    """Verifies and converts closed state files. Its methods block, and are called from background tasks."""
+    """Verifies and converts the data files of snapshots. Its methods block, and are called from background tasks."""
 
     def verify(self, path: str, task: BackgroundTask) -> VerifiedState:
         """Checks every record, count and hash of the state file at `path`, and returns its summary.
@@ -75,8 +75,8 @@ class StateVerifier(Protocol):
         ...
 
     def convert(self, source: str, target: str, *, to_logical: bool, task: BackgroundTask) -> None:
-        """Converts the state file `source` into the empty file `target`: to a logical dump if `to_logical`, else to the
-        engine's format.
+        """Converts the snapshot's data file `source` into the empty file `target`: to a logical dump (a byte stream
+        that any node can load) if `to_logical`, else to the engine's format.
 
         Raises: `StateDamaged` if the source is inconsistent, `RaftCacheError` if the conversion could not run,
         `TaskCancelled`.
@@ -85,7 +85,7 @@ class StateVerifier(Protocol):
 
 
 class LiveCopy(Protocol):
-    """A read-only view of a replica's live state as of one flush, which can be copied while writes continue."""
+    """A read-only view of a replica's database as of one commit, which can be copied while writes continue."""
 
     def stream_to(self, write: Callable[[bytes], None]) -> None:
         """Passes the whole state to `write`, piece by piece, in the engine's file format.
@@ -97,7 +97,10 @@ class LiveCopy(Protocol):
         ...
 
     def release(self) -> None:
-        """Ends the view, so that the engine can reuse its pages. Call it once, before the live state is closed."""
+        """Ends this read-only view of the replica's database, so that the engine can reuse its pages.
+
+        Call it once, before the database is closed.
+        """
         ...
 
 
@@ -111,11 +114,15 @@ class StateEngine(Protocol):
     """The name of the engine's file format, as stored in `CheckpointHeader.format`."""
 
     def create(self) -> Records:
-        """Replaces the live state by an empty one, and returns its records. Raises: `StateLost`, `OSError`."""
+        """Replaces the live state (the database that the replica serves from) by an empty one, and returns its records.
+
+        Raises: `StateLost`, `OSError`.
+        """
         ...
 
     def prepare(self, blocks: Iterator[bytes]) -> None:
-        """Copies the `blocks` of a checkpoint's state file to a staging area, for a later `load`.
+        """Copies the `blocks` of a snapshot's data file to a staging area, from which a later `load` makes it the
+        replica's database.
 
         It may run in a background task.
 
@@ -124,16 +131,18 @@ class StateEngine(Protocol):
         ...
 
     def load(self) -> Records:
-        """Replaces the live state by the one that `prepare` staged, and returns its records.
+        """Replaces the live state (the database that the replica serves from) by the snapshot that `prepare` staged,
+        and returns its records.
 
         Raises: `StateLost`, `OSError`.
         """
         ...
 
     def resume(self, proof: dict[str, str]) -> Records:
-        """Reopens the live state after a clean shutdown, and returns its records.
+        """Reopens the live state (the database that the replica serves from) after a clean shutdown, and returns its
+        records.
 
-        `proof` is what `close` returned then.
+        `proof` is the description of its files, such as size and digest, that `close` returned then.
 
         Raises: `Corruption` if the files do not match `proof`; `StateLost`.
         """
@@ -148,10 +157,10 @@ class StateEngine(Protocol):
         ...
 
     def close(self, *, synced: bool) -> dict[str, str]:
-        """Closes the live state, if it is open.
+        """Closes the live state (the database that the replica serves from), if it is open.
 
-        With `synced` it first makes everything durable, and returns the proof that `resume` needs. Only then can it
-        raise `StateLost` or `OSError`.
+        With `synced` it first makes everything durable, and returns a description of its files, which `resume` checks
+        at the next start. Only then can it raise `StateLost` or `OSError`.
         """
         ...
 
@@ -171,5 +180,8 @@ class StateEngine(Protocol):
         ...
 
     def sweep(self) -> None:
-        """Deletes the files of the previous live state, which `load` replaced. It may run in a background task."""
+        """Deletes the files of the replica's previous database, which `load` replaced.
+
+        It may run in a background task.
+        """
         ...

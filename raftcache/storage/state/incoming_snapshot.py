@@ -38,7 +38,7 @@ any sync has failed.
 class IncomingCheckpoint:
     """A snapshot that is being received from another replica, and written to disk chunk by chunk.
 
-    It becomes a checkpoint only when `finish` reports `CheckpointVerified`.
+    It can be installed only when `finish` reports `CheckpointVerified`.
     """
 
     def __init__(
@@ -98,11 +98,19 @@ class IncomingCheckpoint:
         return True
 
     def _maybe_sync(self) -> None:
+        """Starts a background sync of the arriving snapshot if `SYNC_EVERY_BYTES` are unsynced and none is running.
+
+        Syncing in pieces keeps the WAL's own syncs from queueing behind the whole snapshot.
+        """
         if self._open and self._draft.unsynced >= SYNC_EVERY_BYTES and self._syncing is None:
             self._draft.unsynced = 0
             self._syncing = self._tasks.start("incoming sync", self._sync, do_nothing)
 
     def _sync(self, task: BackgroundTask) -> Continuation:
+        """Syncs the snapshot's bytes received so far, as a background task, and remembers a failure for later.
+
+        Returns the callback to run on the event loop afterwards.
+        """
         try:
             self._draft.sync()
         except SyncFailed as error:
@@ -110,21 +118,27 @@ class IncomingCheckpoint:
         return self._on_synced
 
     def _on_synced(self) -> None:
+        """Handles the end of a background sync of the arriving snapshot: it starts the next one if that is due, and
+        lets a paused sender continue.
+        """
         self._syncing = None
         self._maybe_sync()
         resume, self._resume = self._resume, do_nothing
         resume()
 
     def _await_syncs(self) -> None:
-        """Blocks until the running sync of the draft has ended. Raises: `SyncFailed` if any of its syncs has failed."""
+        """Blocks until the running sync of the received snapshot's file has ended.
+
+        Raises: `SyncFailed` if any of its syncs has failed.
+        """
         if (syncing := self._syncing) is not None:
             syncing.wait()
         if self._sync_failures:
             raise self._sync_failures[0]
 
     def finish(self, on_done: OnCheckpoint) -> None:
-        """Verifies the completely received snapshot in the background, and publishes it as a checkpoint for
-        `StateStore.install`.
+        """Verifies the completely received snapshot in the background, and stores it durably under its final name,
+        ready for `StateStore.install`.
 
         `on_done` receives the outcome.
         """

@@ -96,7 +96,7 @@ A piece takes 30 ms at the default rate.
 
 @dataclass(slots=True, frozen=True)
 class StateConfig:
-    """The settings of a `StateStore`: the rate of checkpoint writes and the disk space to leave free."""
+    """The settings of a `StateStore`: the rate of writing snapshots, and the disk space to leave free."""
 
     copy_bytes_per_second: int = 128 << 20
     """The rate limit of checkpoint writes, which leaves disk bandwidth for the WAL; 0 means unlimited.
@@ -114,7 +114,8 @@ class StateConfig:
 
 
 class StateStore:
-    """Manages one replica's state on disk: the live state (its working database) and its checkpoints.
+    """Manages one replica's state on disk: the live state (its working database) and its checkpoints (snapshots of that
+    database).
 
     It opens and rebuilds the live state, takes checkpoints, and sends, receives and installs snapshots. Use one
     instance per replica directory, and only on the event loop.
@@ -158,15 +159,15 @@ class StateStore:
 
     @property
     def format(self) -> str:
-        """The checkpoint file format that this store installs directly.
+        """The name of the snapshot file format that this store can install directly.
 
-        A sender with another format must use `begin_conversion`.
+        A sender with another format must first convert its snapshot with `begin_conversion`.
         """
         return self._live.format
 
     def report_damage_to(self, on_damage: OnDamage) -> None:
-        """Sets the callback that is told about each checkpoint, clean-shutdown marker or live state that is found
-        damaged.
+        """Sets the callback that receives the path and a description whenever a snapshot on disk, the clean-shutdown
+        marker or the replica's database is found damaged.
         """
         self._checkpoints.on_damage = on_damage
 
@@ -175,9 +176,9 @@ class StateStore:
     def open(self, *, keep_marker: bool = False) -> Records | None:
         """Opens the replica's state and returns its records, or None if the replica never had a state.
 
-        It reuses the live state if that matches the clean-shutdown marker, and otherwise loads the newest intact
-        checkpoint. The caller must check that its log reaches the state's applied index. The call blocks while it
-        digests and copies files.
+        It reuses the live state (the database that the replica serves from) if that matches the clean-shutdown marker,
+        and otherwise loads the newest intact checkpoint (snapshot on disk). The caller must check that its log reaches
+        the state's applied index. The call blocks while it digests and copies files.
 
         With `keep_marker`, a reused state survives another crash; call `drop_marker` before changing it.
 
@@ -221,7 +222,8 @@ class StateStore:
         return self._records
 
     def drop_marker(self) -> None:
-        """Durably deletes the clean-shutdown marker, so that the live state is rebuilt after a crash.
+        """Durably deletes the clean-shutdown marker, so that the replica's database is rebuilt from snapshot and log
+        after a crash.
 
         Raises: `StateLost`, with the state closed.
         """
@@ -233,7 +235,8 @@ class StateStore:
                 raise
 
     def begin_open(self, on_ready: Continuation, *, afresh: bool = False) -> None:
-        """Stages the newest checkpoint in the background after `discard_live`, so that the next `open` is fast.
+        """Prepares the rebuild of the replica's database after `discard_live`: it copies the newest checkpoint
+        (snapshot on disk) in the background, so that the next `open` is fast.
 
         Otherwise `open` copies it on the event loop, at 4 ms per MiB. `on_ready` is always called, and `open` reports
         any error.
@@ -264,7 +267,8 @@ class StateStore:
         self._tasks.start("rebuild", work, on_ready)
 
     def _resume(self, proof: dict[str, str]) -> Records | None:
-        """Reopens the live state and returns its records if it matches the clean-shutdown marker `proof`.
+        """Reopens the replica's database and returns its records, if it matches `proof`: the size, digest and log
+        position that the last clean shutdown recorded.
 
         Otherwise it returns None.
         """
@@ -279,7 +283,8 @@ class StateStore:
         return records
 
     def _load(self, header: CheckpointHeader) -> Records:
-        """Replaces the live state by a copy of the checkpoint `header`, and returns its records.
+        """Replaces the live state (the database that the replica serves from) by a copy of the snapshot that `header`
+        describes, and returns its records.
 
         Raises: `Corruption`, `StateLost`.
         """
@@ -298,8 +303,8 @@ class StateStore:
         return self._records
 
     def bootstrap(self, meta: SnapshotMeta, write: Callable[[Records], None]) -> Records:
-        """Creates a new replica's first state by calling `write`, makes a durable checkpoint of it, and returns its
-        records.
+        """Creates a new replica's first state by calling `write`, makes a durable checkpoint (snapshot on disk) of it
+        at the log position `meta`, and returns its records.
 
         After a crash, call it again. The state has only a few records, so it is verified in this process.
 
@@ -314,11 +319,13 @@ class StateStore:
         return records
 
     def checkpoint_resumed(self, meta: SnapshotMeta) -> bool:
-        """Makes a checkpoint of the live state that `open` has just reused, and blocks until it is durable.
+        """Makes a checkpoint (snapshot on disk) of the database that `open` has just reused from a clean shutdown, and
+        blocks until it is durable.
 
         Returns False if the state fails verification.
 
-        Raises: `SyncFailed`, which is fatal; `StateLost`. A marker that was kept stays valid for a later attempt.
+        Raises: `SyncFailed`, which is fatal; `StateLost`. A clean-shutdown marker that was kept stays valid for a later
+        attempt.
         """
         try:
             self._checkpoint_now(meta, lambda draft: self._verifier.verify(draft.state_path, BackgroundTask()))
@@ -332,7 +339,10 @@ class StateStore:
         return True
 
     def _checkpoint_now(self, meta: SnapshotMeta, verify: Callable[[CheckpointDraft], VerifiedState]) -> None:
-        """Copies the live state into a draft, checks it with `verify`, and publishes it, all in the calling thread."""
+        """Takes a snapshot of the replica's database at the log position `meta`, all in the calling thread.
+
+        It copies the database to a temporary directory, checks the copy with `verify`, and durably renames it.
+        """
         self._live.flush()
         draft = self._checkpoints.draft()
         try:
@@ -350,11 +360,12 @@ class StateStore:
         self._checkpoints.add(header)
 
     def flush(self) -> None:
-        """Commits the live state's writes to its files, without a sync. Raises: `StateLost`."""
+        """Commits the writes to the replica's database, without a sync. Raises: `StateLost`."""
         self._live.flush()
 
     def close_clean(self) -> None:
-        """Syncs and closes the live state, and writes the marker that lets the next `open` reuse it.
+        """Syncs and closes the live state (the database that the replica serves from), and writes the clean-shutdown
+        marker that lets the next `open` reuse it.
 
         It blocks for the sync.
 
@@ -375,7 +386,8 @@ class StateStore:
         self._records = None
 
     def discard_live(self) -> None:
-        """Cancels all running tasks and closes the live state without a sync, so the next `open` rebuilds it.
+        """Cancels all running tasks and closes the replica's database without a sync, so the next `open` rebuilds it
+        from the newest snapshot.
 
         It never raises.
         """
@@ -402,7 +414,7 @@ class StateStore:
 
     @contextmanager
     def _losing_state(self) -> Iterator[None]:
-        """Turns an `OSError` inside the `with` block into `StateLost`."""
+        """Turns an `OSError` inside the `with` block into `StateLost`, which makes the replica rebuild its database."""
         try:
             yield
         except OSError as error:
@@ -411,7 +423,8 @@ class StateStore:
     # --- Checkpoints ----------------------------------------------------------------------------------------------
 
     def newest(self) -> SnapshotMeta | None:
-        """Returns the position of the newest verified checkpoint, or None.
+        """Returns the log position of the newest verified checkpoint (a snapshot of the replica's state on disk), or
+        None.
 
         The log may be compacted up to it. Call `open` first.
         """
@@ -419,12 +432,15 @@ class StateStore:
         return header.meta if header else None
 
     def check_newest(self) -> CheckpointCheck | None:
-        """Returns a new scrub pass over the newest checkpoint, or None if there is no checkpoint."""
+        """Returns a new incremental check that rereads the newest snapshot on disk to find silent damage, or None if
+        there is no snapshot.
+        """
         header = self._checkpoints.newest()
         return None if header is None else self._checkpoints.check(header)
 
     def refuse_damaged(self, check: CheckpointCheck) -> bool:
-        """Stops using the newest checkpoint if the scrub pass `check` found it damaged, and returns whether it did.
+        """Stops using the newest checkpoint (a snapshot of the replica's state on disk) if `check`, which has reread
+        its files, found it damaged, and returns whether it did.
 
         It ignores a finding about an older checkpoint, which may just have been pruned.
         """
@@ -434,7 +450,10 @@ class StateStore:
         return True
 
     def begin_checkpoint(self, meta: SnapshotMeta, on_done: OnCheckpoint) -> None:
-        """Starts a checkpoint of the live state in the background. `on_done` receives the outcome.
+        """Starts a checkpoint (a verified snapshot on disk) of the live state (the replica's database) in the
+        background.
+
+        `on_done` receives the outcome.
 
         The state machine must have been flushed at the position `meta`. Only one checkpoint may run at a time.
         Verifying the copy also checks the live state. If an intact checkpoint of this position exists, only that check
@@ -482,8 +501,8 @@ class StateStore:
         self._start_publication("checkpoint", draft, meta, make, done, prepare=grown)
 
     def _build_header(self, found: VerifiedState, draft: CheckpointDraft, meta: SnapshotMeta) -> CheckpointHeader:
-        """Checks the verifier's summary `found` of a sealed draft against its digest and `meta`, and returns the
-        checkpoint's header.
+        """Returns the header for the newly written snapshot `draft`, after checking that what the verifier `found` in
+        its file matches the written bytes and the log position `meta`.
 
         Raises: `Corruption` if the disk returned other bytes than were written; `StateDamaged` if position or
         configuration differ.
@@ -519,9 +538,11 @@ class StateStore:
         *,
         prepare: bool = False,
     ) -> None:
-        """Starts a background task that calls `make` to fill and verify `draft`, and then publishes it as a checkpoint.
+        """Starts a background task that calls `make` to fill and verify the unfinished snapshot `draft`, and then
+        durably gives it its final name.
 
-        `on_done` receives the outcome. With `prepare`, the checkpoint is also staged, so that `install` is fast.
+        `on_done` receives the outcome. With `prepare`, the snapshot is also copied to the staging area, so that
+        `install` is fast.
         """
         known = self._checkpoints.find(meta) is not None
 
@@ -549,7 +570,8 @@ class StateStore:
         self._tasks.start(name, work, partial(on_done, cancelled_result(meta)))
 
     def _prepare(self, header: CheckpointHeader, task: BackgroundTask) -> None:
-        """Stages a checkpoint, so that `install` is fast.
+        """Copies the snapshot that `header` describes to the staging area for the replica's next database, so that
+        `install` is fast.
 
         It ignores errors, because `install` stages it itself if necessary.
         """
@@ -557,15 +579,21 @@ class StateStore:
             self._prepare_from(self._checkpoints.blocks(header), header.meta, task)
 
     def _prepare_from(self, blocks: Iterator[bytes], meta: SnapshotMeta, task: BackgroundTask) -> None:
-        """Stages the `blocks` of the checkpoint `meta` as the next live state. The caller must hold `_preparing`."""
+        """Writes the `blocks` of the snapshot `meta` to the staging area, from which it can become the replica's
+        database.
+
+        The caller must hold the lock `_preparing`.
+        """
         self._prepared = None
         self._live.prepare(_cancellable(blocks, task))
         self._prepared = meta
 
     def _published(self, header: CheckpointHeader, on_done: OnCheckpoint, *, known: bool) -> None:
-        """Adds a published checkpoint to the table, prunes older ones, and calls `on_done`.
+        """Registers a snapshot that has just become durable, removes older ones, and passes the outcome to `on_done`.
 
         It runs on the event loop.
+
+        `known` says that an equal snapshot existed already, so the new copy was discarded.
         """
         if self._checkpoints.find(header.meta) is None:
             if known:
@@ -577,7 +605,9 @@ class StateStore:
         on_done(CheckpointVerified(header.meta, header.state_bytes, header.record_count))
 
     def _prune(self) -> None:
-        """Renames the checkpoints that the newest one supersedes, and deletes them in the background."""
+        """Renames the checkpoints (snapshots on disk) that the newest one supersedes, and deletes them in the
+        background.
+        """
         try:
             directories = self._checkpoints.retire_superseded()
         except OSError:
@@ -598,7 +628,7 @@ class StateStore:
     # --- Sending --------------------------------------------------------------------------------------------------
 
     def open_checkpoint_for_read(self, meta: SnapshotMeta) -> OutgoingCheckpoint:
-        """Opens the checkpoint `meta` for sending as a snapshot, in this store's own format.
+        """Opens the stored snapshot `meta` for sending to another replica, in this store's own format.
 
         Raises: `Corruption` if it no longer exists or cannot be read.
         """
@@ -608,11 +638,12 @@ class StateStore:
         return self._checkpoints.reader(header, on_closed=self._prune_if_open)
 
     def begin_conversion(self, meta: SnapshotMeta, on_done: OnConverted) -> None:
-        """Converts the checkpoint `meta` to a logical dump in the background, for a receiver with another file format.
+        """Converts the stored snapshot `meta` to a logical dump (a byte stream that any node can load) in the
+        background, for a receiver with another file format.
 
         `on_done` receives the snapshot to send, or a failure.
 
-        Raises: `Corruption` if the checkpoint no longer exists.
+        Raises: `Corruption` if the snapshot no longer exists.
         """
         source = self._checkpoints.find(meta)
         if source is None:
@@ -647,7 +678,7 @@ class StateStore:
         self._tasks.start("conversion", work, partial(on_done, cancelled_result(meta)))
 
     def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None]) -> None:
-        """Copies the live state to a temporary file for a backup, in the background.
+        """Copies the replica's database to a temporary file for a backup, in the background.
 
         The state machine must have been flushed.
 
@@ -719,7 +750,8 @@ class StateStore:
         return self._incoming
 
     def _verify_while_receiving(self, draft: CheckpointDraft, header: CheckpointHeader) -> None:
-        """Starts to verify and stage a large snapshot while it is still arriving.
+        """Starts a background task that verifies a large snapshot and copies it for `install` while it is still
+        arriving, to save time afterwards.
 
         If that fails, `_receive` retries and reports why.
         """
@@ -733,8 +765,8 @@ class StateStore:
             self._tasks.start("incoming copy", work, do_nothing)
 
     def _verify_and_prepare(self, draft: CheckpointDraft, header: CheckpointHeader, task: BackgroundTask) -> None:
-        """Reads a received draft back from disk, and in the same pass checks its digest and stages it as the next live
-        state.
+        """Reads the received snapshot `draft` back from disk, and in the same pass checks its digest and copies it to
+        the staging area for the replica's next database.
 
         Raises: `Corruption`, `OSError`.
         """
@@ -751,8 +783,9 @@ class StateStore:
         await_syncs: Callable[[], None],
         on_done: OnCheckpoint,
     ) -> None:
-        """Verifies a completely received snapshot in the background, publishes it as a checkpoint, and stages it for
-        `install`.
+        """Verifies a completely received snapshot in the background, stores it durably, and prepares it for `install`.
+
+        `await_syncs` blocks until the running sync of `draft` has ended, and `on_done` receives the outcome.
         """
 
         def seal() -> None:
@@ -776,8 +809,10 @@ class StateStore:
     def _convert(
         self, draft: CheckpointDraft, header: CheckpointHeader, seal: Callable[[], None], on_done: OnCheckpoint
     ) -> None:
-        """Converts a received logical dump to this engine's format in the background, verifies every record, and
-        publishes it.
+        """Converts a snapshot that arrived as a portable dump to this engine's file format in the background, verifies
+        every record, and stores it durably.
+
+        `seal` syncs the received file and checks its digest, and `on_done` receives the outcome.
         """
         meta = header.meta
         try:
@@ -810,7 +845,8 @@ class StateStore:
         self._start_publication("incoming checkpoint", native, meta, make, on_done, prepare=True)
 
     def install(self, meta: SnapshotMeta) -> Records:
-        """Replaces the live state by the verified checkpoint `meta`, and returns its records.
+        """Replaces the live state (the database that the replica serves from) by the verified snapshot `meta` on disk,
+        and returns its records.
 
         Earlier `Records` become invalid.
 
@@ -829,18 +865,21 @@ class StateStore:
             raise
 
     def space(self) -> tuple[int, int]:
-        """Returns the bytes that the live state takes, and the most that it may take; 0 if unknown. It is cheap.
+        """Returns the bytes that the replica's database takes, and the most that it may take; 0 if unknown.
+
+        It is cheap.
 
         Raises: `StateLost`.
         """
         return self._live.space() if self._records is not None else (0, 0)
 
     def needs_compaction(self) -> bool:
-        """Returns whether the live state's file has grown to more than twice its records, by enough to be worth a
-        rebuild.
+        """Returns whether the file of the replica's database has grown to more than twice its records, by enough to be
+        worth a rebuild.
 
-        To compact it, take a checkpoint, `install` it, and apply the log from there. Such a checkpoint is staged, so
-        its `install` is fast. This is not urgent, so a leader transfers its leadership first.
+        To compact it, take a checkpoint (snapshot on disk), `install` it, and apply the log from there. Such a
+        checkpoint is copied ahead of time, so its `install` is fast. This is not urgent, so a leader transfers its
+        leadership first.
         """
         return self._records is not None and self._live.is_fragmented()
 
@@ -855,11 +894,16 @@ class StateStore:
         self._tasks.cancel_all()
 
     def _prune_if_open(self) -> None:
+        """Removes the snapshots on disk that a newer one supersedes, unless the store is closed.
+
+        It runs when the sending of a snapshot has ended.
+        """
         if self._records is not None:
             self._prune()
 
 
 def _cancellable(blocks: Iterator[bytes], task: BackgroundTask) -> Iterator[bytes]:
+    """Yields `blocks` unchanged, but raises `TaskCancelled` before the next one once `task` is cancelled."""
     for block in blocks:
         task.check()
         yield block

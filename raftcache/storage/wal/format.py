@@ -47,6 +47,9 @@ OFFSET_BITS = 32
 
 
 def position_of(segment: int, offset: int) -> WalPosition:
+    """Combines a segment number and an offset in that file into one WAL position, which sorts in the order of
+    writing.
+    """
     assert 0 <= offset < 1 << OFFSET_BITS, f"offset {offset} does not fit into {OFFSET_BITS} bits"
     return WalPosition(segment << OFFSET_BITS | offset)
 
@@ -71,6 +74,9 @@ assert SEGMENT_HEADER_BYTES == 64
 
 
 def encode_segment_header(cluster: ClusterId, node: NodeId, number: int, size: int = 0) -> bytes:
+    """Returns the checksummed 64-byte header of a WAL segment file, with its cluster, node, segment number and initial
+    `size` in bytes.
+    """
     fields = _SEGMENT_HEADER.pack(SEGMENT_MAGIC, FORMAT_VERSION, size, cluster, node, number)
     return fields + _CRC.pack(crc32c(fields))
 
@@ -305,7 +311,7 @@ class RemoveRecord:
 
 @dataclass(slots=True, frozen=True)
 class LogState:
-    """The description of one replica's log in a segment's opening record.
+    """The description of one replica's log in the first record of a WAL segment, from which recovery can start.
 
     The log has the entries `(start_index, last_index]`.
     """
@@ -360,6 +366,7 @@ class LogEndsRecord:
     """
 
     def decoded(self) -> dict[ReplicaId, LogEnd]:
+        """Returns the term and index of the last log entry of each replica, by replica id."""
         return {each[0]: (each[1], each[2]) for each in _LOG_END.iter_unpack(self.encoded)}
 
 
@@ -401,8 +408,8 @@ class WalBatchBuilder:
     ) -> int:
         """Adds a record with a replica's `entries`, and returns the offset of the first entry's data within the batch.
 
-        `previous_term` is the term of the entry before them. `moved` marks a copy of existing entries, and `remnant` a
-        copy of entries behind a gap.
+        `previous_term` is the term of the entry before them. `moved` marks a copy of existing entries out of an old
+        segment, and `remnant` a copy of entries that disk damage has cut off from the log.
         """
         data_bytes = data_bytes_of(entries)
         kind = _REMNANT if remnant else _MOVED if moved else _ENTRIES
@@ -414,20 +421,27 @@ class WalBatchBuilder:
         return self.size - data_bytes
 
     def snapshot(self, replica: ReplicaId, meta: SnapshotMeta) -> None:
+        """Adds a WAL record which says that the replica's log drops all entries and restarts after the snapshot
+        `meta`.
+        """
         configuration = encode_configuration(meta.configuration)
         self._add(_SNAPSHOT_HEADER.pack(_SNAPSHOT, replica, meta.index, meta.term, len(configuration)))
         self._add(configuration)
 
     def compact(self, replica: ReplicaId, index: Index, term: Term) -> None:
+        """Adds a WAL record that drops the replica's entries up to and including `index`, whose term is `term`."""
         self._add(_COMPACT_RECORD.pack(_COMPACT, replica, index, term))
 
     def create(self, replica: ReplicaId, shard: ShardId) -> None:
+        """Adds a WAL record that creates the empty log of a new replica of `shard`."""
         self._add(_CREATE_RECORD.pack(_CREATE, replica, shard))
 
     def remove(self, replica: ReplicaId) -> None:
+        """Adds a WAL record that removes the replica's log for good."""
         self._add(_REMOVE_RECORD.pack(_REMOVE, replica))
 
     def release(self, first_segment: int) -> None:
+        """Adds a WAL record which says that the segment files numbered below `first_segment` may be deleted."""
         self._add(_RELEASE_RECORD.pack(_RELEASE, first_segment))
 
     def ends(self, encoded: Collection[bytes]) -> None:
@@ -435,6 +449,9 @@ class WalBatchBuilder:
         self._add(_ENDS_HEADER.pack(_ENDS, len(encoded)) + b"".join(encoded))
 
     def opening(self, opening: OpeningRecord) -> None:
+        """Adds the first record of a new WAL segment, which says where the previous segment ended and describes every
+        replica's log.
+        """
         logs, removed = opening.logs, opening.removed
         self._add(_OPENING_HEADER.pack(_OPENING, opening.previous_end, opening.first_segment, len(logs), len(removed)))
         for log in logs:
@@ -449,10 +466,14 @@ class WalBatchBuilder:
             self._add(_REPLICA.pack(replica))
 
     def _add(self, piece: bytes) -> None:
+        """Appends the bytes `piece` to the batch without copying them, and counts them in `size`."""
         self._pieces.append(piece)
         self.size += len(piece)
 
     def padded_size(self) -> int:
+        """Returns the bytes that the batch takes in the WAL: header, records, and 1 to 8 bytes of padding for
+        alignment.
+        """
         return (self.size // BATCH_ALIGNMENT + 1) * BATCH_ALIGNMENT
 
     def frame(
@@ -461,6 +482,8 @@ class WalBatchBuilder:
         """Returns the finished batch as bytes, with header and padding, and its CRC.
 
         The checksum covers the segment's `seed` and `offset`, so the bytes are valid only at that position.
+
+        `previous_crc` and `sequence` chain it to the batch before, and `synced_upto` records how far the WAL is synced.
         """
         length = self.padded_size()
         self._pieces.append(_PADDING[length - self.size])
@@ -501,6 +524,10 @@ def decode_records(content: bytes, batch: WalBatchHeader, path: str) -> list[Wal
 
 
 def _decode_record(content: bytes, at: int) -> tuple[WalRecord, int]:
+    """Decodes the WAL record at offset `at` of a segment's `content`, and returns it with the offset of its end.
+
+    Raises: `ValueError` if its type is unknown.
+    """
     kind = content[at]
     match kind:
         case 1 | 2 | 9:
@@ -533,6 +560,10 @@ def _decode_record(content: bytes, at: int) -> tuple[WalRecord, int]:
 
 
 def _decode_entries(content: bytes, at: int) -> tuple[EntriesRecord, int]:
+    """Decodes the WAL record of Raft entries at offset `at`, and returns it with the offset of its end.
+
+    The record has each entry's term, length and checksum and where the data lies, but not the data.
+    """
     kind, replica, first_index, count, data_bytes, previous_term = _ENTRIES_HEADER.unpack_from(content, at)
     heads_at = at + _ENTRIES_HEADER.size
     data_at = heads_at + count * _ENTRY.size
@@ -561,6 +592,9 @@ def _decode_entries(content: bytes, at: int) -> tuple[EntriesRecord, int]:
 
 
 def _decode_opening(content: bytes, at: int) -> tuple[OpeningRecord, int]:
+    """Decodes a WAL segment's first record, which describes all replicas' logs, at offset `at`, and returns it with the
+    offset of its end.
+    """
     _, previous_end, first_segment, logs, removed = _OPENING_HEADER.unpack_from(content, at)
     at += _OPENING_HEADER.size
     opening = OpeningRecord(WalPosition(previous_end), first_segment, [], [])

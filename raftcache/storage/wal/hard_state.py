@@ -54,6 +54,9 @@ Terms and votes can thus be saved on a full disk.
 
 
 def hard_state_paths(directory: str) -> tuple[str, str]:
+    """Returns the paths of the two files in the WAL's `directory` that each hold a copy of all replicas' terms and
+    votes.
+    """
     return f"{directory}/{COPIES[0]}", f"{directory}/{COPIES[1]}"
 
 
@@ -174,9 +177,14 @@ class HardStateFiles:
             _create_copy(disk, path, _encode(empty, copy, cluster=cluster, node=node, incarnation=incarnation))
 
     def get(self, replica: ReplicaId) -> HardState:
+        """Returns the replica's term and vote as last set, which may not be saved yet.
+
+        An unknown replica has term 0 and no vote.
+        """
         return self._states.get(replica, HardState())
 
     def replicas(self) -> list[ReplicaId]:
+        """Returns the ids of the replicas that have a term and vote here, ascending."""
         return sorted(self._states)
 
     def set(self, replica: ReplicaId, state: HardState) -> None:
@@ -204,6 +212,7 @@ class HardStateFiles:
 
     @property
     def changed(self) -> bool:
+        """Whether a term or vote has changed, or `touch` was called, since the last `save`."""
         return self._changed
 
     def reserve(self, replicas: int) -> None:
@@ -309,10 +318,14 @@ def read_pair(disk: Disk, directory: str, *, cluster: ClusterId, node: NodeId) -
 
 
 def _create_copy(disk: Disk, path: str, data: bytes) -> None:
+    """Atomically and durably writes one hard-state file with `data`, padded with zeros so that later saves succeed on a
+    full disk.
+    """
     write_file_atomically(disk, path, data.ljust(RESERVE_BYTES, b"\0"))
 
 
 def _begins_with(disk: Disk, path: str, data: bytes) -> bool:
+    """Returns whether the file at `path` on disk starts with `data`. A missing or unreadable file does not."""
     try:
         return read_file(disk, path).startswith(data)
     except (FileNotFoundError, Corruption):
@@ -320,6 +333,9 @@ def _begins_with(disk: Disk, path: str, data: bytes) -> bool:
 
 
 def _encode_summary(summary: LogSummary) -> bytes:
+    """Encodes each replica's shard and last log entry for a hard-state file, with how far a damaged log may have
+    reached.
+    """
     logs = [
         _LOG.pack(
             replica, shard, *summary.ends[replica], replica in summary.floors, *summary.floors.get(replica, (0, 0))
@@ -330,6 +346,9 @@ def _encode_summary(summary: LogSummary) -> bytes:
 
 
 def _decode_summary(data: bytes) -> LogSummary:
+    """Decodes the part of a hard-state file that has each replica's shard and last log entry, and how far a damaged log
+    may have reached.
+    """
     summary = LogSummary(closed=_SUMMARY.unpack_from(data)[1])
     for replica, shard, term, index, has_floor, floor_term, floor_index in _LOG.iter_unpack(data[_SUMMARY.size :]):
         summary.shards[replica], summary.ends[replica] = shard, (term, index)
@@ -339,6 +358,10 @@ def _decode_summary(data: bytes) -> LogSummary:
 
 
 def _encode(table: HardStateTable, copy: int, *, cluster: ClusterId, node: NodeId, incarnation: int) -> bytes:
+    """Returns the content of one hard-state file: a header, all terms and votes, the summary of the logs, and a CRC.
+
+    The CRC depends on `copy` (0 or 1), so one file cannot pass for the other.
+    """
     slots = [_SLOT.pack(replica, state.term, state.vote) for replica, state in sorted(table.states.items())]
     header = _HEADER.pack(
         _MAGIC, HARD_STATE_VERSION, len(slots), table.sequence, cluster, node, incarnation, table.watermark

@@ -38,8 +38,8 @@ class WalInspection:
         self._scanned = scanned
 
     def entries_after(self, replica: ReplicaId, index: Index, term: Term) -> Iterator[LogEntry]:
-        """Yields the replica's intact entries that follow the entry with this `index` and `term`, including those
-        salvaged behind a gap.
+        """Yields the replica's intact entries that follow the entry with this `index` and `term`, including those that
+        lie behind a damaged part of the WAL.
         """
         return entries_after([self.logs[replica], *self.remnants.get(replica, [])], index, term)
 
@@ -57,7 +57,8 @@ class WalInspection:
 def entries_after(pieces: list[ReplicaLog], index: Index, term: Term) -> Iterator[LogEntry]:
     """Yields the most up-to-date chain of intact entries that follows the entry with this `index` and `term`.
 
-    `pieces` are logs and log remnants, and may come from different replicas of one Raft group.
+    `pieces` are logs and remnants (runs of entries that disk damage has cut off from a log), and may come from
+    different replicas of one Raft group.
     """
     offers: dict[ReplicaId, list[TermSpan]] = {NO_REPLICA: spans_in(pieces)}
     while (fetch := next_fetch((term, index), [], offers, None)) is not None:

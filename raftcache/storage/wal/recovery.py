@@ -106,6 +106,10 @@ class ScannedSegment:
 
     @property
     def opening(self) -> tuple[OpeningRecord, WalBatchHeader] | None:
+        """The segment's first record, which links it to the previous segment, with the header of its batch.
+
+        It is None if that batch is missing or damaged.
+        """
         found = self.batches.get(SEGMENT_HEADER_BYTES)
         if found is None or not found[1] or not isinstance(found[1][0], OpeningRecord):
             return None
@@ -234,6 +238,7 @@ def _batches_in(content: bytes, seed: int, path: str) -> dict[int, tuple[WalBatc
 
 
 def _read_page(segment: Segment, offset: int) -> bytes:
+    """Returns the page of the segment file at `offset`, or no bytes if the disk cannot read it."""
     try:
         return segment.file.pread(PAGE_BYTES, offset)
     except OSError:
@@ -379,9 +384,15 @@ class _Replay:
         return recovered.end
 
     def _follows(self, batch: WalBatchHeader) -> bool:
+        """Returns whether `batch` directly follows the last replayed one, by its sequence number and the previous
+        batch's CRC.
+        """
         return batch.previous_crc == self._recovered.last_crc and batch.sequence == self._recovered.sequence + 1
 
     def _apply(self, record: WalRecord, segment: int) -> None:
+        """Applies one WAL record, read from the segment with this number, to the replicas' logs that recovery is
+        rebuilding.
+        """
         logs = self._recovered.logs
         match record:
             case EntriesRecord():
@@ -405,6 +416,10 @@ class _Replay:
                 assert_never(record)
 
     def _entries(self, record: EntriesRecord, segment: int) -> None:
+        """Adds the Raft entries of `record`, which lie in `segment`, to their replica's log.
+
+        If they are a copy made to free an old segment, it only points the log at their new location.
+        """
         log = self._recovered.logs[record.replica]
         if record.moved:
             log.restore_moved(
@@ -423,6 +438,10 @@ class _Replay:
         )
 
     def _open(self, opening: OpeningRecord) -> None:
+        """Handles the first record of a WAL segment, which describes all logs.
+
+        In the first replayed segment it creates the logs from that; in later ones it asserts that they match.
+        """
         recovered = self._recovered
         if len(recovered.segments) > 1:
             # Not where we began: the opening repeats what was just replayed, which is a check of both.
@@ -438,13 +457,16 @@ class _Replay:
             recovered.logs[state.replica] = log
 
     def _new_log(self, create: CreateRecord) -> ReplicaLog:
+        """Returns an empty log for the replica that `create` names, which reads its entries from the recovered
+        segments.
+        """
         return ReplicaLog(
             create.replica, create.shard, cache=self._cache, find_segment=self._recovered.segments.__getitem__
         )
 
     def check_complete(self) -> None:
-        """Raises `Corruption` if a log still has entries that an opening record announced, but that no segment
-        contained.
+        """Raises `Corruption` if a log still has entries that the first replayed segment announced in its opening
+        record, but that no segment contained.
         """
         for log in self._recovered.logs.values():
             if log.oldest_segment() == UNKNOWN_SEGMENT:

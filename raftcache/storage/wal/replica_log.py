@@ -120,6 +120,10 @@ class ReplicaLog:
         return Index(self.start_index + len(self._terms))
 
     def last_term(self) -> Term:
+        """Returns the term of the last entry.
+
+        For an empty log it is that of the last compacted entry or snapshot, or 0.
+        """
         return Term(self._terms[-1]) if self._terms else self.start_term
 
     def term(self, index: Index) -> Term | None:
@@ -133,20 +137,20 @@ class ReplicaLog:
         return self.start_term if position == -1 else None
 
     def snapshot(self) -> SnapshotMeta | None:
-        """Returns the newest checkpoint that can be sent to a follower, as set by `set_snapshot`, or None."""
+        """Returns the newest snapshot on disk that can be sent to a follower, as set by `set_snapshot`, or None."""
         return self._newest_checkpoint
 
     def set_snapshot(self, meta: SnapshotMeta) -> None:
-        """Records the verified, durable checkpoint that can be sent to followers.
+        """Records the verified, durable snapshot that can be sent to followers.
 
         It writes nothing, and does not compact the log.
 
-        The checkpoint may be older than the previous one, if that was damaged and the leader sent an older snapshot.
+        The snapshot may be older than the previous one, if that was damaged and the leader sent an older one.
         """
         self._newest_checkpoint = meta
 
     def forget_snapshot(self) -> None:
-        """Forgets the checkpoint that can be sent to followers.
+        """Forgets which snapshot on disk can be sent to followers.
 
         It is called when the replica's state is reopened and checked again.
         """
@@ -230,6 +234,7 @@ class ReplicaLog:
         return self.last_term(), self.last_index()
 
     def segment_of(self, index: Index) -> int:
+        """Returns the number of the WAL segment file that holds the entry at `index`, which must be in the log."""
         return self._runs[bisect_right(self._runs, index, key=_run_index) - 1][1]
 
     def damage(self) -> WalDamage:
@@ -397,9 +402,10 @@ class ReplicaLog:
     # --- Recovery ------------------------------------------------------------------------------------------------------
 
     def expect(self, state: LogState) -> None:
-        """Initializes the log during recovery from the `state` in a segment's opening record.
+        """Initializes the log during recovery from `state`, its start and end as the first record of a WAL segment
+        describes them.
 
-        Its entries get placeholders, which later records must relocate or drop.
+        Its entries lie in older segments, and get placeholders. Later records must either drop them or supply a copy.
         """
         self._reset(state.start_index, state.start_term, entries=state.last_index - state.start_index)
         self.recorded_snapshot = state.snapshot
@@ -438,6 +444,9 @@ class ReplicaLog:
     # --- Inside --------------------------------------------------------------------------------------------------------
 
     def _reset(self, index: Index, term: Term, *, entries: int) -> None:
+        """Drops all entries, and restarts the log after `index` and `term`, with `entries` placeholders for entries
+        that recovery has yet to find.
+        """
         self._forget(len(self._cached))
         self.start_index, self.start_term = index, term
         self.data_bytes = 0
@@ -450,6 +459,7 @@ class ReplicaLog:
         self._runs = [(Index(index + 1), UNKNOWN_SEGMENT)] if entries else []
 
     def _truncate_from(self, index: Index) -> None:
+        """Drops the entries from `index` on from the in-memory index and the cache. It writes nothing to the WAL."""
         position = index - self.start_index - 1
         assert position >= 0, (
             f"replica {self.replica}: entry {index} is at or below the start of the log, {self.start_index}"
@@ -472,6 +482,10 @@ class ReplicaLog:
             self._runs.pop()
 
     def _forget(self, count: int) -> None:
+        """Drops the oldest `count` cached entries from memory.
+
+        They stay in the log, and are read from disk from now on.
+        """
         self._cache.release(self._cached[:count])
         del self._cached[:count]
 
@@ -505,6 +519,11 @@ class ReplicaLog:
         return found
 
     def _read_stretch(self, lo: Index, hi: Index, segment: Segment, end: int) -> list[LogEntry]:
+        """Reads the entries `[lo, hi)`, whose data ends at the offset `end` of `segment`, with one read call, and
+        verifies their checksums.
+
+        Raises: `Corruption`, after marking the damaged entry as unreadable.
+        """
         base = self.start_index + 1
         start = self._offsets[lo - base]
         try:
@@ -527,6 +546,10 @@ class ReplicaLog:
         return found
 
     def _is_readable(self, index: Index) -> bool:
+        """Returns whether the entry at `index` can be read from disk with the right checksum.
+
+        If not, it is marked as unreadable.
+        """
         try:
             self._read(index, Index(index + 1))
         except Corruption:
@@ -582,12 +605,16 @@ class EntryCache:
 
 
 def spans_in(pieces: list[ReplicaLog]) -> list[TermSpan]:
-    """Returns the entries that the given logs or log remnants hold, as one index range for each term of each piece."""
+    """Returns which entries `pieces` hold, as one index range for each term of each piece.
+
+    A piece is a log, or a run of entries that disk damage has cut off from one.
+    """
     return [span for log in pieces for span in spans_of(log.term, after=log.start_index, last=log.last_index())]
 
 
 def read_span(pieces: list[ReplicaLog], span: TermSpan, bytes_max: int) -> list[LogEntry]:
-    """Reads the first entries of `span` from any of the given logs or log remnants, up to `bytes_max` but at least one.
+    """Reads the first entries of `span` (an index range of one term) from any of `pieces`, which are logs or parts that
+    disk damage has cut off from one, up to `bytes_max` but at least one.
 
     Returns an empty list if none of them can read the first entry.
     """
@@ -600,4 +627,7 @@ def read_span(pieces: list[ReplicaLog], span: TermSpan, bytes_max: int) -> list[
 
 
 def _run_index(run: tuple[Index, int]) -> Index:
+    """Returns the first log index of a `(first index, segment number)` pair, as the key for bisecting a list of
+    them.
+    """
     return run[0]

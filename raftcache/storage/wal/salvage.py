@@ -83,7 +83,9 @@ def recover_or_salvage(
 
 @dataclass(slots=True)
 class _SalvagedEntry:
-    """An intact log entry that salvage has found: its predecessor's term and index, and its location in the WAL."""
+    """An intact log entry found while recovering a damaged WAL: its predecessor's term and index, and its location in
+    the WAL.
+    """
 
     previous: LogEnd
     record: EntriesRecord
@@ -93,7 +95,7 @@ class _SalvagedEntry:
 
 @dataclass(slots=True)
 class _EntryTree:
-    """All intact entries of one replica that salvage has found, each linked to its predecessor.
+    """All intact entries of one replica that were found in a damaged WAL, each linked to its predecessor.
 
     Truncated entries form branches.
     """
@@ -145,8 +147,10 @@ class _EntryTree:
 
 
 class _Salvage:
-    """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log, remnants and floor
-    from them.
+    """One recovery of a damaged WAL. It collects all intact batches, and builds each replica's log from them.
+
+    A log that has lost entries also gets its remnants (the intact entries behind the damage) and its floor (the last
+    entry that it may have acknowledged).
     """
 
     def __init__(
@@ -169,6 +173,10 @@ class _Salvage:
         self._recovered = RecoveredWal(salvaged=True)
 
     def run(self) -> RecoveredWal:
+        """Recovers what is left of a damaged WAL, without writing anything.
+
+        Returns each replica's intact log, the damage found, and how far each shortened log may have reached.
+        """
         recovered = self._recovered
         self._read_batches()
         self._read_summary()
@@ -219,9 +227,9 @@ class _Salvage:
                 recovered.last_crc, recovered.sequence = batch.crc, batch.sequence
 
     def _arrive(self, found: ScannedSegment, batch: WalBatchHeader) -> bool:
-        """Advances to the next valid `batch`, and records any gap before it.
+        """Advances to the next valid `batch`, and records any damaged or missing data before it.
 
-        Returns False if the batch lies behind a torn tail.
+        Returns False if the batch lies behind a torn tail (a write that a crash interrupted), where the WAL ends.
         """
         recovered, path = self._recovered, found.segment.path
         position = position_of(found.segment.number, batch.offset)
@@ -247,8 +255,10 @@ class _Salvage:
         return True
 
     def _suspect(self, upto: WalPosition) -> None:
-        """Marks the segments between the last valid batch and `upto` as possibly holding lost entries, even released
-        ones.
+        """Marks the WAL segments between the last valid batch and `upto` as possibly holding lost entries, so that
+        their files are kept.
+
+        That includes segments that were already free to be deleted.
         """
         first, last = sorted((split_position(self._recovered.end)[0], split_position(upto)[0]))
         self._recovered.suspects.update(number for number in self._scanned if first <= number <= last)
@@ -271,7 +281,8 @@ class _Salvage:
             offset = SEGMENT_HEADER_BYTES
 
     def _read_summary(self) -> None:
-        """Takes the log ends from the hard-state files.
+        """Adopts the last term and index of each replica's log as the hard-state files recorded them, which survives
+        damage to the WAL.
 
         Only the first call does so; make it at the WAL position that they describe.
         """
@@ -280,11 +291,18 @@ class _Salvage:
             self._read_ends(self._summary.ends)
 
     def _read_ends(self, ends: dict[ReplicaId, LogEnd]) -> None:
+        """Adopts `ends` as the reliable last term and index of every replica's log.
+
+        A known replica that is missing from it counts as removed.
+        """
         # A replica that is no longer named was removed, though the gap has taken its tombstone.
         self._recovered.removed = (self._recovered.removed | set(self._ends)) - set(ends)
         self._ends, self._certain = dict(ends), set(ends)
 
     def _read(self, record: WalRecord, segment: int) -> None:
+        """Collects what one intact record of a damaged WAL says about the replicas: their entries, where their logs
+        start and end, and which were created or removed.
+        """
         match record:
             case EntriesRecord():
                 last = self._tree(record.replica).add(record, segment)
@@ -318,11 +336,17 @@ class _Salvage:
                 assert_never(record)
 
     def _set_end(self, replica: ReplicaId, end: LogEnd) -> None:
+        """Records that the replica exists, and that its log reliably ends at the term and index `end` at this point of
+        the WAL.
+        """
         self._ends[replica] = end
         self._certain.add(replica)
         self._recovered.removed.discard(replica)
 
     def _tree(self, replica: ReplicaId) -> _EntryTree:
+        """Returns the intact entries that were found so far for `replica`, and creates an empty collection at first
+        use.
+        """
         if replica not in self._trees:
             self._trees[replica] = _EntryTree()
         return self._trees[replica]
@@ -330,7 +354,11 @@ class _Salvage:
     # --- Building -----------------------------------------------------------------------------------------------------
 
     def _build(self, replica: ReplicaId) -> None:
-        """Builds a replica's log from its intact entries, and its floor and remnants if entries are missing."""
+        """Builds a replica's log from its intact entries in a damaged WAL.
+
+        If some are missing, it also records the log's floor (the last entry that it may have acknowledged) and its
+        remnants (the intact entries behind the damage).
+        """
         recovered, tree, end = self._recovered, self._tree(replica), self._ends[replica]
         floors = [self._summary.floors[replica]] if replica in self._summary.floors else []
         if replica not in self._certain:
@@ -349,6 +377,10 @@ class _Salvage:
             ]
 
     def _log(self, replica: ReplicaId, start: LogEnd, path: list[LogEnd]) -> ReplicaLog:
+        """Returns a log of `replica` that begins after the entry `start` and holds the salvaged entries in `path`.
+
+        Each is given as `(term, index)`.
+        """
         tree, shard = self._trees[replica], self._shards[replica]
         log = ReplicaLog(replica, shard, cache=self._cache, find_segment=self._recovered.segments.__getitem__)
         log.expect(LogState(replica, shard, start[1], start[0], start[1], tree.snapshot))
@@ -395,6 +427,10 @@ def _ends_visibly(scanned: dict[int, ScannedSegment], end: WalPosition) -> bool:
 
 
 def _is_blank(segment: Segment, offset: int, length: int = BATCH_HEADER_BYTES) -> bool:
+    """Returns whether the segment file has only zeros in the `length` bytes at `offset`, as where nothing was written.
+
+    It returns False if they cannot be read.
+    """
     try:
         data = segment.file.pread(length, offset)
     except OSError:

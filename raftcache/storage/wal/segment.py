@@ -45,6 +45,7 @@ class Segment:
 
 
 def segment_path(directory: str, number: int) -> str:
+    """Returns the path of the WAL segment file with this `number` in `directory`."""
     return f"{directory}/{number:016x}.wal"
 
 
@@ -83,6 +84,10 @@ def create_segment(disk: Disk, directory: str, number: int, *, size: int, cluste
 
 
 def open_segment(disk: Disk, directory: str, number: int, *, node: NodeId) -> Segment:
+    """Opens the existing WAL segment file with this `number`, without reading or verifying it.
+
+    Raises: `OSError`.
+    """
     path = segment_path(directory, number)
     file = disk.open(path)
     return Segment(path, number, file, size=file.size(), node=node)

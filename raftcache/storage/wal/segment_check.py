@@ -39,6 +39,7 @@ class SegmentCheck:
 
     @property
     def done(self) -> bool:
+        """Whether this check has verified all batches that the WAL segment had when it began, or has found damage."""
         return self.damage is not None or self._offset >= self._end
 
     def step(self, bytes_max: int) -> int:
@@ -64,6 +65,9 @@ class SegmentCheck:
         return self._offset - before
 
     def _check_header(self, file: DiskFile) -> None:
+        """Verifies the WAL segment's header and file size, records any problem in `damage`, and advances to the first
+        batch.
+        """
         header = file.pread(SEGMENT_HEADER_BYTES, 0)
         if not is_segment_header_valid(
             header, path=self._path, cluster=self._cluster, node=self._node, number=self.number
@@ -74,6 +78,11 @@ class SegmentCheck:
         self._offset = SEGMENT_HEADER_BYTES
 
     def _check_batches(self, file: DiskFile, bytes_max: int) -> None:
+        """Reads about `bytes_max` of the WAL segment, and advances past the batches that have valid checksums and
+        follow each other.
+
+        It sets `damage` if the first one does not.
+        """
         base = self._offset
         wanted = max(bytes_max, claimed_size(file.pread(BATCH_HEADER_BYTES, base)))
         content = file.pread(min(wanted, self._end - base), base)
@@ -87,4 +96,5 @@ class SegmentCheck:
             self._fail("a batch is damaged or missing")
 
     def _fail(self, what: str) -> None:
+        """Records the problem `what` at the current offset of the WAL segment in `damage`, which ends the check."""
         self.damage = WalDamage(self._path, self._offset, what)

@@ -64,6 +64,7 @@ class WalConfig:
     """The WAL size beyond which the few live entries of the oldest segment are rewritten, so that it can be deleted."""
 
     def __post_init__(self) -> None:
+        """Asserts that the segment size and the batch size are within what the WAL's format allows."""
         assert self.segment_bytes >= 2 * RESERVED_TAIL_BYTES, f"segment_bytes {self.segment_bytes}"
         assert self.segment_bytes < 1 << OFFSET_BITS, f"segment_bytes {self.segment_bytes}"
         assert self.batch_bytes_max > BATCH_HEADER_BYTES, f"batch_bytes_max {self.batch_bytes_max}"
@@ -109,7 +110,9 @@ class SegmentedLog:
         fatal: Callable[[str], NoReturn],
         opening: Callable[[WalPosition, int], WalBatchBuilder],
     ) -> None:
-        """Takes over the `recovered` segments. Call `begin` before appending.
+        """Creates the writer of the WAL's segment files in `directory`, which continues after the `recovered` ones.
+
+        `fatal` ends the process after an I/O error. Call `begin` before appending.
 
         `opening(previous_end, number)` must return the first batch of the new segment `number`.
         """
@@ -156,7 +159,8 @@ class SegmentedLog:
         """The synced position that the last written batch records."""
 
     def begin(self, dead: Sequence[Segment]) -> None:
-        """Continues the log in a fresh segment after recovery, and deletes the `dead` segments.
+        """Continues the log in a fresh segment after recovery, and deletes the `dead` segments, which recovery found to
+        be no part of it.
 
         A crash at any step leaves the same log to the next recovery.
 
@@ -191,6 +195,7 @@ class SegmentedLog:
 
     @property
     def bytes_allocated(self) -> int:
+        """The disk space of the WAL's segment files in bytes, including the preallocated spares."""
         return sum(segment.size for segment in (*self.segments.values(), *self.spares))
 
     @property
@@ -235,8 +240,9 @@ class SegmentedLog:
     def append(self, builder: WalBatchBuilder, *, reserve: int = RESERVED_TAIL_BYTES) -> tuple[int, int]:
         """Writes one batch without syncing it, and returns the number of its segment and its offset there.
 
-        The caller must have reserved space, unless `reserve` is 0. The batch may then use the segment's reserved tail,
-        and the call may raise `StorageFull`.
+        `reserve` is the bytes to keep free at the segment's end, for records that free disk space. The caller must have
+        called `reserve_space`, unless `reserve` is 0. The batch may then use those last bytes, and the call may raise
+        `StorageFull`.
         """
         size = builder.padded_size()
         assert self.current is not None, "the log has not begun"
@@ -249,7 +255,7 @@ class SegmentedLog:
         return self.current.number, offset
 
     def leave(self, number: int) -> bool:
-        """Switches to the spare segment if the log still writes to segment `number` or an older one.
+        """Switches to the preallocated spare segment if the log still writes to segment `number` or an older one.
 
         Returns whether the log is now past that segment, which it is not while there is no spare.
         """
@@ -274,7 +280,9 @@ class SegmentedLog:
         self.durable_watermark = max(self.durable_watermark, watermark)
 
     def preallocate(self) -> None:
-        """Creates a spare segment unless there is one. It may run in a thread.
+        """Creates a spare segment (the zero-filled file in which the WAL continues next) unless there is one.
+
+        It may run in a thread.
 
         Raises: `StorageFull`, and sets `full`.
         """
@@ -283,7 +291,10 @@ class SegmentedLog:
                 self._add_spare()
 
     def delete_before(self, number: int) -> None:
-        """Deletes the segments below `number`, except suspect ones. A synced record must already have released them."""
+        """Deletes the segments below `number`, except damaged ones that may hold lost entries.
+
+        A synced WAL record must already say that they are obsolete.
+        """
         self._drop_segments([self.segments.pop(older) for older in tuple(self.segments) if older < number])
 
     def delete_suspects(self) -> None:
@@ -301,6 +312,10 @@ class SegmentedLog:
         self._unlink([segment for segment in segments if segment not in self._kept])
 
     def _unlink(self, segments: Sequence[Segment]) -> None:
+        """Durably deletes the files of `segments`, and ignores those that are gone already.
+
+        Any other I/O error ends the process.
+        """
         try:
             for segment in segments:
                 # A file that is gone already is one kind of damage.
@@ -313,12 +328,18 @@ class SegmentedLog:
             self._fatal(f"{self._directory}: deleting segments: {error}")
 
     def close(self) -> None:
+        """Closes all segment files, including the spares, without syncing them."""
         for segment in (*self.segments.values(), *self.spares):
             segment.file.close()
 
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _write(self, builder: WalBatchBuilder, segment: Segment, offset: int) -> None:
+        """Writes the batch in `builder` at `offset` of `segment` without a sync, chained to the previous batch by CRC
+        and sequence number.
+
+        An I/O error ends the process.
+        """
         self._sequence += 1
         self._last_watermark = self.synced
         framed, self._last_crc = builder.frame(
@@ -395,6 +416,7 @@ class SegmentedLog:
         raise self._no_space() from error
 
     def _no_space(self) -> StorageFull:
+        """Returns the `StorageFull` error which tells the operator that there is no space for another WAL segment."""
         return StorageFull(
             f"{self._directory}: no space for another log segment of {self._config.segment_bytes} bytes; "
             "free space on this disk, or compact (checkpoint) the shards of this node",

@@ -147,7 +147,11 @@ class Wal:
         cache: EntryCache,
         fatal: Callable[[str], NoReturn],
     ) -> None:
-        """Stores the recovered parts of a WAL. Callers use `Wal.open` instead."""
+        """Creates a node's write-ahead log from the `recovered` logs and the open files of terms and votes, without
+        writing anything.
+
+        Callers use `Wal.open` instead.
+        """
         self.cache = cache
         self._disk = disk
         self._directory = directory
@@ -235,6 +239,11 @@ class Wal:
         return wal
 
     def _begin(self, recovered: RecoveredWal) -> None:
+        """Makes the recovered WAL ready for writing: it starts a fresh segment, saves the hard state, and deletes
+        obsolete segments.
+
+        It also restores each log's last known commit index.
+        """
         if recovered.salvaged:
             self._save_hard_state(closed=True)
         self._tail.begin(recovered.dead)
@@ -262,9 +271,11 @@ class Wal:
         return self._removed
 
     def log(self, replica: ReplicaId) -> ReplicaLog:
+        """Returns the Raft log of `replica`, for reading. Raises: `KeyError` if it has none on this node."""
         return self._logs[replica]
 
     def shard(self, replica: ReplicaId) -> ShardId:
+        """Returns the id of the shard that `replica` belongs to. Raises: `KeyError` if it has no log on this node."""
         return self._logs[replica].shard
 
     def hard_state(self, replica: ReplicaId) -> HardState:
@@ -356,7 +367,8 @@ class Wal:
     def remove(self, replica: ReplicaId) -> None:
         """Removes a replica's log and hard state for good, and leaves a tombstone. The next `sync` makes that durable.
 
-        Raises: `StorageFull`, with nothing written, if even the segment's reserved tail is used up.
+        Raises: `StorageFull`, with nothing written, if even the bytes that each segment keeps free for such records are
+        used up.
         """
         builder = WalBatchBuilder()
         builder.remove(replica)
@@ -401,7 +413,7 @@ class Wal:
             self._save_hard_state()
 
     def mark_synced(self, *, anyway: bool = False) -> None:
-        """Syncs, records the synced position in the hard-state files, and saves the commit hints.
+        """Syncs, records the synced position in the hard-state files, and saves each replica's last known commit index.
 
         Call it when the node is idle.
 
@@ -444,9 +456,12 @@ class Wal:
         return self._floors.get(replica)
 
     def set_floor(self, replica: ReplicaId, floor: LogEnd | None) -> None:
-        """Sets the term and index that a replica's damaged log may have reached. The next `sync` makes it durable.
+        """Sets a replica's floor: the term and index up to which it may have acknowledged entries before disk damage
+        shortened its log.
 
-        None marks the log as repaired, and drops its remnants.
+        The next `sync` makes it durable.
+
+        None marks the log as repaired, and drops the intact entries that were kept from behind the damage.
         """
         if floor is None:
             self._floors.pop(replica, None)
@@ -494,7 +509,9 @@ class Wal:
         self.sync()
 
     def segment_checks(self) -> list[SegmentCheck]:
-        """Returns a new scrub pass for each segment that is not already known to be damaged."""
+        """Returns a new incremental check, which rereads the file to find silent disk damage, for each WAL segment that
+        is not already known to be damaged.
+        """
         return [
             SegmentCheck(self._disk, segment, cluster=self._tail.cluster, node=self._node)
             for segment in tuple(self._tail.segments.values())
@@ -511,7 +528,9 @@ class Wal:
             self.damage.append(damage)
 
     def mark_unreadable_damaged(self) -> None:
-        """Marks each segment in which the read of an entry has failed as damaged, so that it is evacuated."""
+        """Marks each segment in which the read of an entry has failed as damaged, so that `evacuate` moves its intact
+        entries out and the file is deleted.
+        """
         if self.cache.read_failed:
             unreadable = [log for log in self._logs_and_remnants() if log.unreadable]
             self.cache.read_failed = bool(unreadable)
@@ -661,15 +680,18 @@ class Wal:
         return [log for replica in self.replicas() for log in [self._logs[replica], *self.remnants(replica)]]
 
     def _cut(self, log: ReplicaLog) -> ReplicaLog:
-        """Truncates `log` before its first unreadable entry, and returns the remnant behind the damage.
+        """Truncates `log` before its first unreadable entry, and returns the intact entries behind the damage as a
+        separate log.
 
-        All current segments become suspects, because the lost entries may lie in several of them.
+        The files of all current segments are then kept until the damage is repaired, because the lost entries may lie
+        in several of them.
         """
         self._tail.suspects.update(self._tail.segments)
         return log.cut_at_damage()
 
     def _note_end(self, log: ReplicaLog, *, in_summary: bool = False) -> None:
-        """Updates the cached last term and index of `log`.
+        """Updates the cached last term and index of `log`, which the WAL repeats in later batches so that recovery from
+        damage knows where the log ended.
 
         With `in_summary` the next sync also saves them in the hard-state files. A new log or an installed snapshot
         needs that, so that a lost tail cannot hide it or its term.
@@ -681,6 +703,8 @@ class Wal:
     def _maybe_add_log_ends(self, builder: WalBatchBuilder) -> None:
         """Adds a record with the last term and index of every log to the batch, if enough bytes were written since the
         last one.
+
+        After damage, recovery learns from these records which entries are missing.
         """
         self._bytes_since_ends += builder.size
         if self._bytes_since_ends >= ENDS_SPACING * END_BYTES * len(self._ends):
@@ -775,6 +799,7 @@ class Wal:
 
 
 def _size_of(entries: Sequence[LogEntry]) -> int:
+    """Returns the bytes that `entries` take in a WAL batch: their data and a header for each."""
     return data_bytes_of(entries) + len(entries) * ENTRY_BYTES
 
 

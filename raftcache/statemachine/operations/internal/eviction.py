@@ -20,7 +20,7 @@ _REVISION = Struct(">Q")
 @dataclass(slots=True)
 class Evict(MaintenanceOperation):
     """A command of the leader that evicts `keys` in order, at one revision, until the namespace fits into the shard's
-    quota share.
+    quota share (its part of the namespace's cluster-wide limit).
 
     `KeyTable.evict` says which keys are skipped. An empty list means that the leader found nothing to evict. Until the
     next `Evict`, the namespace then cannot grow while it exceeds its share.
@@ -33,16 +33,25 @@ class Evict(MaintenanceOperation):
     """The shard's revision when the leader chose the keys. A key that was written later is not evicted."""
 
     def execute(self, table: KeyTable) -> None:
+        """Evicts the command's keys from `table` until the namespace fits into this shard's part of its quota, if the
+        namespace evicts at all.
+
+        If the command names no keys and the namespace is over its quota, it is marked as having nothing left to evict.
+        """
         namespaces = table.namespaces
         if self.namespace in namespaces.evicting:
             table.evict(self.keys, self.namespace, self.chosen_at)
             namespaces.stats[self.namespace].exhausted = not self.keys and namespaces.is_over_share(self.namespace)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the leader's term, the keys to evict and the revision at which they were chosen to `writer`, for the
+        Raft log.
+        """
         MaintenanceOperation.encode(self, writer)
         writer.parts.append(_REVISION.pack(self.chosen_at))
 
     @staticmethod
     def decode(reader: FieldReader) -> "Evict":
+        """Reads an encoded command to evict keys from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         term, keys, namespace = read_maintenance(reader)
         return Evict(term, keys, namespace, reader.unpack(_REVISION)[0])

@@ -19,9 +19,9 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 @dataclass(slots=True)
 class Expire(MaintenanceOperation):
-    """A command of the leader that removes those of `keys` that are expired, at one revision.
+    """A command of the leader that removes those of `keys` whose TTL has run out, to free their space.
 
-    Each expired lease takes its own.
+    They all go at one revision, except that each expired lease takes a revision of its own.
     """
 
     term: Term
@@ -29,6 +29,10 @@ class Expire(MaintenanceOperation):
     namespace: int = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
+        """Removes those of the command's keys from `table` that are still stored and expired.
+
+        If the keys are those of leases, ending them is left in `table.pending_work`, which the state machine runs next.
+        """
         keys = table.limit_by_record_bytes(self.keys, self.namespace)
         expired = [key for key in keys if table.is_expired(key, self.namespace)]
         if self.namespace == LEASES:
@@ -38,18 +42,24 @@ class Expire(MaintenanceOperation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Expire":
+        """Reads an encoded command to remove expired keys from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         return Expire(*read_maintenance(reader))
 
 
 @dataclass(slots=True)
 class Renew(MaintenanceOperation):
-    """A command of the leader that restarts the sliding TTL of those of `keys` that have one and are not expired."""
+    """A command of the leader that restarts the sliding TTL (one that reads extend) of those of `keys` that have one
+    and are not expired.
+    """
 
     term: Term
     keys: list[bytes]
     namespace: int = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
+        """Restarts the sliding TTL (one that reads extend) of each of the command's keys that has one and is not
+        expired.
+        """
         for key in table.limit_by_record_bytes(self.keys, self.namespace):
             entry = table.get(key, self.namespace)
             if entry is not None and entry.sliding_ms:
@@ -57,4 +67,5 @@ class Renew(MaintenanceOperation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Renew":
+        """Reads an encoded command to restart sliding TTLs from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         return Renew(*read_maintenance(reader))

@@ -39,14 +39,25 @@ class MaintenanceOperation(Operation):
     namespace: int
 
     def execute(self, table: KeyTable) -> None:
-        """Applies the command to those of its keys in `table` that still qualify. It cannot be refused."""
+        """Expires, renews, evicts or purges those of the leader's chosen keys in `table` that still qualify.
+
+        It cannot be refused.
+        """
         raise NotImplementedError
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: expiring, renewing, evicting or purging keys adds no data, so it is accepted even when the
+        disk or the shard is full.
+        """
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the keys that the leader wants to expire, renew, evict or purge, and returns `SHARD_WIDE` (no
+        single slot).
+
+        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
+        """
         if not internal:
             raise InvalidRequest(f"{type(self).__name__} is a command of the cluster itself; clients cannot send it")
         for key in self.keys:
@@ -54,18 +65,24 @@ class MaintenanceOperation(Operation):
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one written key range for each key that the command names."""
         return [KeyAccess(key, key + b"\0", reads=False, writes=True) for key in self.keys]
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its keys and their overhead."""
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the leader's term, the keys and their namespace to `writer`, for the Raft log."""
         keys = self.keys
         writer.write(body=(_HEAD.pack(self.term, len(keys)), encode_column(keys)), namespace=self.namespace)
 
 
 def read_maintenance(reader: FieldReader) -> tuple[Term, list[bytes], int]:
-    """Decodes the term, keys and namespace of a maintenance command. Raises: `MalformedBytes`, `struct.error`."""
+    """Decodes the term, keys and namespace of a leader's command to expire, renew, evict or purge keys.
+
+    Raises: `MalformedBytes`, `struct.error`.
+    """
     reader.allow(STAMPED | EXTENDED)
     term, count = reader.unpack(_HEAD)
     keys, reader.at = read_column(reader.data, reader.at, count)

@@ -18,15 +18,17 @@ from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAlloca
 
 @dataclass(slots=True)
 class SetNamespaces(SystemOperation):
-    """A command of the controller that replaces the shard's namespaces and quota shares.
+    """A command of the cluster's controller that replaces the shard's list of namespaces, and the shard's part of each
+    one's quota.
 
-    Result: a `WriteResult`, which fails if the allocation is out of date.
+    Result: a `WriteResult`, which fails if the command is out of date.
     """
 
     allocation: QuotaAllocation
 
     def execute(self, namespaces: NamespaceTable) -> bool:
-        """Adopts the new allocation if it directly succeeds the shard's current one, and returns whether it did.
+        """Replaces the shard's list of namespaces and quota shares (its allocation) if the new list directly succeeds
+        the shard's current one, and returns whether it did.
 
         An older allocation would bring dropped namespaces back.
         """
@@ -37,6 +39,11 @@ class SetNamespaces(SystemOperation):
         return True
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Checks that the new list of namespaces begins with the default one, and returns `SHARD_WIDE` (no single
+        slot).
+
+        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
+        """
         if not internal:
             raise InvalidRequest("SetNamespaces is a command of the cluster itself; clients cannot send it")
         shares = self.allocation.shares
@@ -45,13 +52,21 @@ class SetNamespaces(SystemOperation):
         return SHARD_WIDE
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes, which grows with the number of namespaces."""
         return REQUEST_OVERHEAD_BYTES * (1 + 2 * len(self.allocation.shares))
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the list of namespaces and the shard's part of their quotas to `writer`, for the Raft log or for
+        another node.
+        """
         writer.write(body=(self.allocation.encode(),))
 
     @staticmethod
     def decode(reader: FieldReader) -> "SetNamespaces":
+        """Reads an encoded command to replace a shard's namespaces from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         reader.allow(STAMPED)
         allocation, reader.at = read_allocation(reader.data, reader.at)
         return SetNamespaces(allocation)
@@ -66,6 +81,9 @@ class Purge(MaintenanceOperation):
     namespace: int = DEFAULT_NAMESPACE
 
     def execute(self, table: KeyTable) -> None:
+        """Deletes those of the command's keys that are still stored in `table`, but only if their namespace was
+        dropped.
+        """
         if table.namespaces.is_dropped(self.namespace):
             keys = table.limit_by_record_bytes(self.keys, self.namespace)
             stored = [key for key in keys if table.stored(key, self.namespace) is not None]
@@ -73,4 +91,8 @@ class Purge(MaintenanceOperation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Purge":
+        """Reads an encoded command to delete the keys of a dropped namespace from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         return Purge(*read_maintenance(reader))

@@ -71,6 +71,11 @@ class Restore(Operation):
         return WriteResult(table.revision)
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the revision, the namespace and the keys that are restored from a backup, and returns `SHARD_WIDE`
+        (no single slot).
+
+        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
+        """
         if not internal:
             raise InvalidRequest("Restore is a command of the cluster itself; clients cannot send it")
         if not 0 < self.revision <= RESTORED_MAX + LOADING_REVISIONS:
@@ -86,12 +91,17 @@ class Restore(Operation):
         return SHARD_WIDE
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: the restored keys and values, and their overhead."""
         return REQUEST_OVERHEAD_BYTES + sum([_KEY.size + len(saved.key) + len(saved.value) for saved in self.keys])
 
     def write_count(self) -> int:
+        """Returns the number of restored keys, each of which counts as one write in statistics."""
         return len(self.keys)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the restore's revision, and the backup's keys with their values, versions and TTLs, to `writer`, for
+        the Raft log or for another node.
+        """
         body = [_HEAD.pack(self.revision, len(self.keys))]
         for saved in self.keys:
             numbers = _KEY.pack(len(saved.key), len(saved.value), saved.version, saved.expire_at_ms, saved.sliding_ms)
@@ -100,6 +110,10 @@ class Restore(Operation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Restore":
+        """Reads an encoded command to load keys of a backup from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         reader.allow(STAMPED | EXTENDED)
         revision, count = reader.unpack(_HEAD)
         keys = []

@@ -29,9 +29,16 @@ class SystemOperation(Operation):
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: a shard's own bookkeeping adds no user data, so it is accepted even when the disk or the shard
+        is full.
+        """
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Returns `SHARD_WIDE` (no single slot), because the operation touches no key.
+
+        Subclasses with arguments override it to validate them.
+        """
         return SHARD_WIDE
 
 
@@ -44,6 +51,7 @@ class OpenSession(SystemOperation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "OpenSession":
+        """Reads an encoded request to open a client session, which has no arguments. Raises: `MalformedBytes`."""
         reader.allow(STAMPED)
         return OpenSession()
 
@@ -55,14 +63,23 @@ class CloseSession(SystemOperation):
     session: int
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the id of the session to close, and returns `SHARD_WIDE` (no single slot).
+
+        Raises: `InvalidRequest`.
+        """
         check_integer("session", self.session, lo=1)
         return SHARD_WIDE
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the id of the session to close to `writer`, for the Raft log or for another node."""
         writer.write(body=(_SESSION.pack(self.session),))
 
     @staticmethod
     def decode(reader: FieldReader) -> "CloseSession":
+        """Reads an encoded request to close a client session from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         reader.allow(STAMPED)
         return CloseSession(*reader.unpack(_SESSION))
 
@@ -78,6 +95,10 @@ class SetOwnership(SystemOperation):
     epoch: int
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the shard's new slot ranges and their epoch, and returns `SHARD_WIDE` (no single slot).
+
+        Raises: `InvalidRequest`, also if the request is not `internal` to the cluster.
+        """
         if not internal:
             raise InvalidRequest("SetOwnership is a command of the cluster itself; clients cannot send it")
         check_integer("epoch", self.epoch, lo=0)
@@ -85,14 +106,20 @@ class SetOwnership(SystemOperation):
         return SHARD_WIDE
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes, which grows with the number of slot ranges."""
         return REQUEST_OVERHEAD_BYTES + RANGE_BYTES * len(self.ranges)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the shard's new slot ranges and their epoch to `writer`, for the Raft log or for another node."""
         ranges = [_RANGE.pack(lo, hi) for lo, hi in self.ranges]
         writer.write(body=(_OWNERSHIP.pack(self.epoch, len(ranges)), *ranges))
 
     @staticmethod
     def decode(reader: FieldReader) -> "SetOwnership":
+        """Reads an encoded command to set a shard's slot ranges from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         reader.allow(STAMPED)
         epoch, count = reader.unpack(_OWNERSHIP)
         ranges = [reader.unpack(_RANGE) for _ in range(count)]

@@ -36,14 +36,27 @@ class Append(TimedWrite):
     """
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the key, TTL and appended bytes, and returns the key's slot.
+
+        It also lowers the operation's `value_bytes_max` to that of `limits`, so that all replicas apply the same limit.
+
+        Raises: `InvalidRequest`.
+        """
         check_value(self.value, limits)
         self.value_bytes_max = min(self.value_bytes_max, limits.value_bytes_max)
         return self.check_key(limits, internal=internal)
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its key, the appended bytes and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
 
     def evaluate(self, state: WriteSet) -> IncrementResult:
+        """Appends to the key's value in `state`, which buffers the writes of one command, and returns the new length.
+
+        An absent key is created.
+
+        Raises: `ValueTooLarge` if the value would exceed `value_bytes_max`.
+        """
         entry = state.get(self.key)
         value = self.value if entry is None else entry.value + self.value
         if len(value) > self.value_bytes_max:
@@ -55,6 +68,9 @@ class Append(TimedWrite):
         return IncrementResult(state.revision, len(value))
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the key, the appended bytes, the TTL and the size limit to `writer`, for the Raft log or for another
+        node.
+        """
         body = (_LIMIT.pack(self.value_bytes_max),)
         writer.write(
             self.key, self.value, body=body, namespace=self.namespace, ttl_ms=self.ttl_ms, ttl_kind=self.ttl_kind
@@ -62,6 +78,7 @@ class Append(TimedWrite):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Append":
+        """Reads an encoded append to a key's value from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED | EXTENDED | TTL | KEY | VALUE)
         (bytes_max,) = reader.unpack(_LIMIT)
         key, value = reader.key_and_value()

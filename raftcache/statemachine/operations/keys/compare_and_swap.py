@@ -35,6 +35,10 @@ class CompareAndSwap(TimedWrite):
     ttl_kind: TtlKind = TtlKind.FIXED
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the key, the new and the expected value, the TTL and the lease, and returns the key's slot.
+
+        Raises: `InvalidRequest`.
+        """
         slot = self.check_key(limits, internal=internal)
         check_value(self.value, limits)
         check_value(self.expected or b"", limits)
@@ -42,9 +46,15 @@ class CompareAndSwap(TimedWrite):
         return slot
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its key, both values and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value) + len(self.expected or b"")
 
     def evaluate(self, state: WriteSet) -> WriteResult:
+        """Writes the new value to `state`, which buffers the writes of one command, if the key's current value is the
+        expected one.
+
+        Otherwise it returns a failed result with the key's current entry.
+        """
         entry = state.get(self.key)
         if (None if entry is None else entry.value) != self.expected:
             return WriteResult(state.revision, False, None, entry)
@@ -52,6 +62,9 @@ class CompareAndSwap(TimedWrite):
         return WriteResult(state.revision)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the key, the new and the expected value, the TTL and the lease to `writer`, for the Raft log or for
+        another node.
+        """
         expected = self.expected
         writer.write(
             self.key,
@@ -66,6 +79,7 @@ class CompareAndSwap(TimedWrite):
 
     @staticmethod
     def decode(reader: FieldReader) -> "CompareAndSwap":
+        """Reads an encoded compare-and-swap from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED | EXTENDED | TTL | LEASE | KEY | VALUE | _EXPECTED)
         expected = None
         if reader.present & _EXPECTED:

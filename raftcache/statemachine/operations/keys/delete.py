@@ -36,16 +36,26 @@ class Delete(ConditionalWrite):
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: a delete adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the key and the conditions against `limits`, and returns the key's slot.
+
+        Raises: `InvalidRequest`.
+        """
         self.check_conditions(limits)
         return self.check_key(limits, internal=internal)
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its key, its conditions and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key) + conditions_bytes(self.conditions)
 
     def evaluate(self, state: WriteSet) -> WriteResult:
+        """Deletes the key in `state`, which buffers the writes of one command, and returns whether it existed.
+
+        If a condition does not hold, it returns a failed result with the key's current entry instead.
+        """
         entry = state.get(self.key)
         if not all_hold(self.conditions, state):
             return WriteResult(state.revision, False, None, entry)
@@ -55,6 +65,9 @@ class Delete(ConditionalWrite):
         return WriteResult(state.revision, True, entry if self.return_previous else None, None, True)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the key to delete, the conditions and the options to `writer`, for the Raft log or for another
+        node.
+        """
         writer.write(
             self.key,
             flags=RETURN_PREVIOUS if self.return_previous else 0,
@@ -64,6 +77,7 @@ class Delete(ConditionalWrite):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Delete":
+        """Reads an encoded delete of one key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED | EXTENDED | CONDITIONED | KEY | RETURN_PREVIOUS)
         conditions = read_conditions(reader)
         key, _ = reader.key_and_value()

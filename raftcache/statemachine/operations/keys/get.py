@@ -24,13 +24,19 @@ class Get(KeyOperation):
 
     @staticmethod
     def writes() -> bool:
+        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def evaluate(self, state: WriteSet) -> GetResult:
+        """Returns the key's entry as the current command sees it in `state`, with None for an absent key.
+
+        If the key has a sliding TTL that is due for renewal, it also buffers the restarted TTL there.
+        """
         entry = state.get(self.key)
         if entry is not None and needs_renewal(entry):
             state.set_lifetime(self.key, state.lifetime(0, TtlKind.KEEP, entry))
@@ -38,11 +44,15 @@ class Get(KeyOperation):
         return GetResult(state.revision, entry)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the key to read and the accepted staleness to `writer`, for another node or as part of a
+        transaction.
+        """
         # The maximum age is encoded in the field that writes use for their TTL.
         writer.write(self.key, namespace=self.namespace, ttl_ms=self.max_age_ms)
 
     @staticmethod
     def decode(reader: FieldReader) -> "Get":
+        """Reads an encoded get of one key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(EXTENDED | TTL_MS | KEY)
         key, _ = reader.key_and_value()
         return Get(key, reader.namespace, reader.ttl_ms)

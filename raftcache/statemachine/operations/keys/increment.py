@@ -45,6 +45,11 @@ class Increment(TimedWrite):
         return self.minimum != INTEGER_MIN or self.maximum != INTEGER_MAX
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the key and the TTL, checks that all numbers fit 64 bits and that `minimum` is not above `maximum`,
+        and returns the key's slot.
+
+        Raises: `InvalidRequest`.
+        """
         slot = self.check_key(limits, internal=internal)
         check_integer("delta", self.delta, lo=INTEGER_MIN)
         check_integer("initial", self.initial, lo=INTEGER_MIN)
@@ -53,9 +58,21 @@ class Increment(TimedWrite):
         return slot
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
+        """Returns the most bytes of values that the result can hold: the digits of the current number, which is
+        returned if a bound refuses the increment.
+
+        Without bounds it is 0.
+        """
         return INTEGER_DIGITS_MAX if self.has_conditions() else 0
 
     def evaluate(self, state: WriteSet) -> IncrementResult | WriteResult:
+        """Adds `delta` to the number at the key in `state`, which buffers the writes of one command, and returns the
+        sum.
+
+        If that would pass `minimum` or `maximum`, it returns a failed `WriteResult` with the current entry.
+
+        Raises: `InvalidRequest` if the value is no number, or the sum overflows 64 bits.
+        """
         entry = state.get(self.key)
         number = self.delta + (self.initial if entry is None else number_of(entry))
         if not INTEGER_MIN <= number <= INTEGER_MAX:
@@ -69,6 +86,9 @@ class Increment(TimedWrite):
         return IncrementResult(state.revision, number)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the key, the delta, the initial value, the TTL and any bounds to `writer`, for the Raft log or for
+        another node.
+        """
         flags, body = 0, [_NUMBERS.pack(self.delta, self.initial)]
         if self.has_conditions():
             flags = _BOUNDED
@@ -79,6 +99,7 @@ class Increment(TimedWrite):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Increment":
+        """Reads an encoded increment from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED | EXTENDED | TTL | KEY | _BOUNDED)
         delta, initial = reader.unpack(_NUMBERS)
         increment = Increment(b"", delta, initial, reader.namespace, reader.ttl_ms, reader.ttl_kind())

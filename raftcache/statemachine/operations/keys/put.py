@@ -83,6 +83,10 @@ class Put(ConditionalWrite):
         return 0 < len(self.key) <= KEY_BYTES_CEILING and len(self.value) <= VALUE_BYTES_CEILING
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the key, value, TTL, lease and conditions against `limits`, and returns the key's slot.
+
+        Raises: `InvalidRequest`.
+        """
         # The plain put first: it is most of what a gateway sees.
         if len(self.key) <= limits.key_bytes_max and len(self.value) <= limits.value_bytes_max and self.is_plain():
             return slot_of(self.key)
@@ -94,10 +98,17 @@ class Put(ConditionalWrite):
         return slot
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its key, value and conditions, and a fixed
+        overhead.
+        """
         size = REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
         return size + conditions_bytes(self.conditions) if self.conditions else size
 
     def evaluate(self, state: WriteSet) -> WriteResult:
+        """Writes the value to `state`, which buffers the writes of one command, and returns the result.
+
+        If a condition does not hold, it returns a failed result with the key's current entry instead.
+        """
         entry = state.get(self.key)
         if not all_hold(self.conditions, state):
             return WriteResult(state.revision, False, None, entry)
@@ -105,6 +116,7 @@ class Put(ConditionalWrite):
         return WriteResult(state.revision, True, entry if self.return_previous else None)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the key, value, conditions, TTL and lease to `writer`, for the Raft log or for another node."""
         writer.write(
             self.key,
             self.value,
@@ -118,6 +130,7 @@ class Put(ConditionalWrite):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Put":
+        """Reads an encoded put of one key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED | EXTENDED | TTL | LEASE | CONDITIONED | KEY | VALUE | RETURN_PREVIOUS)
         conditions = read_conditions(reader)
         key, value = reader.key_and_value()
@@ -145,6 +158,11 @@ class PutMany(Operation):
     namespace: int = DEFAULT_NAMESPACE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Checks that there is at least one key and a value for each, validates them and the TTL, and returns
+        `SHARD_WIDE` (no single slot).
+
+        Raises: `InvalidRequest`.
+        """
         keys, values = self.keys, self.values
         if not keys or len(keys) != len(values):
             raise InvalidRequest(
@@ -161,20 +179,33 @@ class PutMany(Operation):
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one written key range for each key of the batch."""
         return [KeyAccess(key, key + b"\0", reads=False, writes=True) for key in self.keys]
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: all keys and values, and an overhead for each
+        put.
+        """
         size = sum(map(len, self.keys)) + sum(map(len, self.values))
         return REQUEST_OVERHEAD_BYTES + PUT_OVERHEAD_BYTES * len(self.keys) + size
 
     def write_count(self) -> int:
+        """Returns the number of puts in the batch, each of which counts as one write in statistics."""
         return len(self.keys)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes all keys and values and their common TTL to `writer` as one operation, for the Raft log or for another
+        node.
+        """
         self.encode_with(writer, 0)
 
     def encode_with(self, writer: FieldWriter, flags: int) -> None:
-        """Encodes the puts like `encode`, with additional `flags` such as `NUMBERED`."""
+        """Writes all keys and values and their common TTL to `writer`, with the given `flags`.
+
+        The flag `NUMBERED` gives each put its own sequence number in the client's session.
+
+        Raises: `ValueError` if the batch is empty or lacks values.
+        """
         keys, values = self.keys, self.values
         count = len(keys)
         if not count or count != len(values):
@@ -189,6 +220,7 @@ class PutMany(Operation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "PutMany":
+        """Reads an encoded batch of puts from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(EXTENDED | TTL_MS | (STAMPED | NUMBERED if reader.present & STAMPED else 0))
         (count,) = reader.unpack(_COUNT)
         if not count:

@@ -17,6 +17,12 @@ class TimedWrite(KeyOperation):
     ttl_kind: TtlKind
 
     def check_key(self, limits: KvLimits, *, internal: bool) -> Slot:
+        """Validates the write's TTL, key and namespace, and returns the key's slot.
+
+        Only an `internal` request of a node may use the system namespace.
+
+        Raises: `InvalidRequest`.
+        """
         check_ttl(self.ttl_ms, self.ttl_kind)
         return KeyOperation.check_key(self, limits, internal=internal)
 

@@ -33,26 +33,40 @@ class Touch(TimedWrite):
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: changing a TTL is accepted even when the disk or the shard is full, because it can free
+        space.
+        """
         # A TTL adds at most 24 bytes, and setting one is a way to free space in a full shard.
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Checks that the request states a new TTL or its removal, validates that and the key, and returns the key's
+        slot.
+
+        Raises: `InvalidRequest`.
+        """
         if not (self.ttl_ms or self.ttl_kind):
             raise InvalidRequest("a touch needs the key's new TTL, or `no_ttl`", metadata={"field": "expiry"})
         return self.check_key(limits, internal=internal)
 
     def evaluate(self, state: WriteSet) -> WriteResult:
+        """Gives the key its new TTL in `state`, which buffers the writes of one command.
+
+        The result has `succeeded` if the key exists.
+        """
         entry = state.get(self.key)
         if entry is not None:
             state.set_lifetime(self.key, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, entry.lease))
         return WriteResult(state.revision, entry is not None, entry if self.return_entry else None)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the key and its new TTL to `writer`, for the Raft log or for another node."""
         flags = _RETURN_ENTRY if self.return_entry else 0
         writer.write(self.key, flags=flags, namespace=self.namespace, ttl_ms=self.ttl_ms, ttl_kind=self.ttl_kind)
 
     @staticmethod
     def decode(reader: FieldReader) -> "Touch":
+        """Reads an encoded change of a key's TTL from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED | EXTENDED | TTL | KEY | _RETURN_ENTRY)
         key, _ = reader.key_and_value()
         return Touch(key, reader.ttl_ms, reader.ttl_kind(), bool(reader.present & _RETURN_ENTRY), reader.namespace)
@@ -72,18 +86,28 @@ class TimeToLive(KeyOperation):
 
     @staticmethod
     def writes() -> bool:
+        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def evaluate(self, state: WriteSet) -> GetResult:
+        """Looks the key up in `state`, and returns its remaining TTL and metadata without its value.
+
+        The result's entry is None if the key is absent.
+        """
         entry = state.get(self.key)
         return GetResult(state.revision, None if entry is None else entry.without_value())
 
     @staticmethod
     def decode(reader: FieldReader) -> "TimeToLive":
+        """Reads an encoded request for a key's remaining TTL from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         reader.allow(EXTENDED | KEY)
         key, _ = reader.key_and_value()
         return TimeToLive(key, reader.namespace)

@@ -47,29 +47,41 @@ class DeleteMany(Operation):
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: deleting keys adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the keys to delete and their namespace, and returns `SHARD_WIDE` (no single slot).
+
+        Raises: `InvalidRequest`.
+        """
         for key in self.keys:
             check_key(key, limits)
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one written key range for each key to delete."""
         return [KeyAccess(key, key + b"\0", reads=False, writes=True) for key in self.keys]
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its keys and their overhead."""
         return REQUEST_OVERHEAD_BYTES + KEY_OVERHEAD_BYTES * len(self.keys) + sum(map(len, self.keys))
 
     def write_count(self) -> int:
+        """Returns the number of keys to delete, each of which counts as one write in statistics."""
         return len(self.keys)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the keys to delete, and the revision at which they must have existed, to `writer`, for the Raft log or
+        for another node.
+        """
         keys = self.keys
         writer.write(body=(_HEAD.pack(self.as_of, len(keys)), encode_column(keys)), namespace=self.namespace)
 
     @staticmethod
     def decode(reader: FieldReader) -> "DeleteMany":
+        """Reads an encoded delete of many keys from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED | EXTENDED)
         as_of, count = reader.unpack(_HEAD)
         keys, reader.at = read_column(reader.data, reader.at, count)

@@ -40,13 +40,19 @@ class KeyspaceRead(Operation):
 
     @staticmethod
     def writes() -> bool:
+        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Checks that the caller may use the namespace, and returns `SHARD_WIDE` (no single slot).
+
+        Raises: `InvalidRequest`.
+        """
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 
@@ -63,16 +69,21 @@ class CountKeys(KeyspaceRead):
     namespace: int
 
     def read(self, table: KeyTable) -> Result:
+        """Returns five counts of the namespace in this shard, as the `IncrementResult`s of a `TransactionResult`:
+        stored keys, keys with a TTL, bytes, expired keys and evicted keys.
+        """
         used = table.namespaces.usage(self.namespace)
         stats = table.namespaces.stats.get(self.namespace) or NamespaceStats()
         counts = [used.keys, used.expiring, used.record_bytes, stats.expirations, stats.evictions]
         return TransactionResult(table.revision, True, [IncrementResult(table.revision, count) for count in counts])
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the namespace whose keys are counted to `writer`, for another node."""
         writer.write(namespace=self.namespace)
 
     @staticmethod
     def decode(reader: FieldReader) -> "CountKeys":
+        """Reads an encoded request to count a namespace's keys from `reader`. Raises: `MalformedBytes`."""
         reader.allow(EXTENDED)
         return CountKeys(reader.namespace)
 
@@ -95,6 +106,13 @@ class ListKeys(KeyspaceRead):
     namespace: int
 
     def read(self, table: KeyTable) -> Result:
+        """Returns one page of a Redis SCAN: keys without values, and the next cursor in `next_key`.
+
+        It first builds a further part of the index of keys by cursor, and returns an empty page while that is
+        incomplete.
+
+        Raises: `Corruption`.
+        """
         order = table.slot_indexes.get(self.namespace)
         if order is None:
             order = table.slot_indexes[self.namespace] = SlotIndex(self.namespace)
@@ -125,10 +143,15 @@ class ListKeys(KeyspaceRead):
         return self.hi
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the range of scan cursors, the page size and the namespace to `writer`, for another node."""
         writer.write(body=(_PAGE.pack(self.lo, self.hi, self.limit),), namespace=self.namespace)
 
     @staticmethod
     def decode(reader: FieldReader) -> "ListKeys":
+        """Reads an encoded request for one page of a Redis SCAN from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         reader.allow(EXTENDED)
         lo, hi, limit = reader.unpack(_PAGE)
         return ListKeys(lo, hi, limit, reader.namespace)
@@ -156,23 +179,32 @@ class PickKey(Operation):
 
     @staticmethod
     def writes() -> bool:
+        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Checks that the caller may use the namespace, and returns `SHARD_WIDE` (no single slot).
+
+        Raises: `InvalidRequest`.
+        """
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one read range that covers all keys, because any of them may be picked."""
         return (KeyAccess(b"", None, reads=True, writes=False),)
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the namespace and the random number that selects a key to `writer`, for another node."""
         writer.write(body=(_DRAW.pack(self.draw),), namespace=self.namespace)
 
     @staticmethod
     def decode(reader: FieldReader) -> "PickKey":
+        """Reads an encoded request for a random key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(EXTENDED)
         return PickKey(reader.unpack(_DRAW)[0], reader.namespace)

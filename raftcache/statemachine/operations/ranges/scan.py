@@ -37,13 +37,20 @@ class Scan(Operation):
 
     @staticmethod
     def writes() -> bool:
+        """Returns False: this operation is a read, which does not go through the Raft log."""
         return False
 
     @staticmethod
     def grows() -> bool:
+        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the scan's bounds, page limits and namespace against `limits`, and returns `SHARD_WIDE` (no single
+        slot).
+
+        Raises: `InvalidRequest`.
+        """
         # One byte more than a key may have: `key + b"\0"` is how to start after a key.
         longest = min(limits.key_bytes_max + 1, KEY_BYTES_CEILING)
         for name, bound in (("lo", self.lo), ("hi", self.hi or b"")):
@@ -69,15 +76,19 @@ class Scan(Operation):
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
+        """Returns the one key range `[lo, hi)` that the scan reads."""
         return (KeyAccess(self.lo, self.hi, reads=True, writes=False),)
 
     def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: the two bounds of its range and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.lo) + len(self.hi or b"")
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
+        """Returns the scan's own byte limit for one page, as the bound for the bytes of values in its result."""
         return self.bytes_max
 
     def encode(self, writer: FieldWriter) -> None:
+        """Writes the scan's key range, page limits and options to `writer`, for another node."""
         flags = (_KEYS_ONLY if self.keys_only else 0) | (_COUNT_ONLY if self.count_only else 0)
         writer.write(
             self.lo,
@@ -89,6 +100,10 @@ class Scan(Operation):
 
     @staticmethod
     def decode(reader: FieldReader) -> "Scan":
+        """Reads an encoded request for one page of a range scan from `reader`.
+
+        Raises: `MalformedBytes`, `struct.error`.
+        """
         reader.allow(EXTENDED | KEY | VALUE | _BOUNDED | _KEYS_ONLY | _COUNT_ONLY)
         limit, bytes_max = reader.unpack(_LIMITS)
         lo, hi = reader.key_and_value()
