@@ -24,13 +24,13 @@ def test_the_first_labels_move_nothing(label: str, values: str) -> None:
 
 @pytest.mark.parametrize("lone", [Locality(zone="a"), Locality()])
 def test_a_node_is_no_better_place_because_it_alone_has_or_lacks_a_zone(lone: Locality) -> None:
-    """A new cluster gives it the same number of replicas as the others."""
+    """A node that alone has a zone, or alone lacks one, gets as many replicas as the others in a new cluster."""
     others = Locality() if lone.zone else Locality(zone="a")
     assert [8] * 6 == ModelCluster(6, 15, lambda node: others if node else lone).carried()
 
 
 def test_a_node_without_a_zone_takes_no_replica_out_of_its_zone() -> None:
-    """It may share the zone of another replica, so it gets its share only after it has a label."""
+    """A node without a zone gets no replicas from nodes with one until it is labelled."""
     cluster = ModelCluster(6, 15, lambda node: in_three_zones(node) if node < 6 else Locality())
     cluster.grow(1)
     assert [] == [each for each in cluster.settle() if isinstance(each, MoveReplica)]
@@ -56,7 +56,7 @@ def labelled(label: str, values: str) -> ClusterMetadata:
 
 @pytest.mark.parametrize("label", ["zone", "rack", "host"])
 def test_status_reports_shards_that_depend_on_one_failure_domain(label: str) -> None:
-    """Two of three voters share a domain, as they do after a third domain was lost and healed."""
+    """`status` reports a shard that has two of its three voters in one failure domain."""
     assert [f"a failure of {label} a would stop shards 0-1: it holds at least half of their voters"] == cluster_info(
         labelled(label, "aabc"), {}
     ).notices
@@ -64,12 +64,12 @@ def test_status_reports_shards_that_depend_on_one_failure_domain(label: str) -> 
 
 @pytest.mark.parametrize("values", ["abca", "aaaa", "----"])
 def test_status_is_silent_where_no_spread_is_lost(values: str) -> None:
-    """The voters are in three zones, or the cluster has one zone or none."""
+    """`status` has no notice if the voters are in three zones, or the cluster has one zone or none."""
     assert [] == cluster_info(labelled("zone", values), {}).notices
 
 
 @pytest.mark.parametrize("label", ["zone", "rack"])
 def test_status_names_the_nodes_that_lack_a_label(label: str) -> None:
-    """The operator learns why no replica moves."""
+    """`status` names the nodes that lack a label that other nodes have."""
     [notice] = cluster_info(labelled(label, "a-b-"), {}).notices
     assert notice.startswith(f"the label {label} is missing on n2, n4:")

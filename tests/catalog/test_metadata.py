@@ -63,7 +63,7 @@ def finished(of: ClusterMetadata, *, voters: set[int], learners: set[int] | None
 
 
 def test_initial_metadata_spreads_three_voters_of_each_shard_over_the_nodes() -> None:
-    """Preferred leaders too: the first replica of each shard is on another node than that of its neighbour."""
+    """The initial metadata spreads each shard's three voters, and the preferred leaders, over the nodes."""
     made = metadata(5, 10, more=0)
     assert all(3 == len(shard.voters()) for shard in made.shards.values())
     first = [shard.replicas[0].node for shard in made.shards.values()]
@@ -75,7 +75,7 @@ def test_initial_metadata_spreads_three_voters_of_each_shard_over_the_nodes() ->
 
 @pytest.mark.parametrize("shards", [1, 2, 3, 64, 1000])
 def test_slots_are_shared_out_completely_and_evenly(shards: int) -> None:
-    """All 16384 of them, once; no shard has more than one more than another."""
+    """`split_slots` covers all 16384 slots once, with ranges that differ in size by at most one."""
     ranges = split_slots(shards)
     assert SLOT_COUNT == sum(hi - lo for lo, hi in ranges)
     assert {0} == {lo for lo, _ in ranges[:1]}
@@ -85,13 +85,13 @@ def test_slots_are_shared_out_completely_and_evenly(shards: int) -> None:
 
 @pytest.mark.parametrize("shards", [0, -1, 1025])
 def test_impossible_numbers_of_shards_are_refused(shards: int) -> None:
-    """With what is possible in the message."""
+    """A number of shards out of range is refused with the allowed range."""
     with pytest.raises(InvalidRequest, match="1 to 1024"):
         initial_metadata(ClusterId(9), [node(1)], shards)
 
 
 def test_metadata_of_a_newer_release_is_refused() -> None:
-    """Not misread."""
+    """Metadata with a newer feature level raises `UnsupportedVersion`, which advises to upgrade."""
     data = replace(metadata(), feature_level=NEWEST + 1).encode()
     with pytest.raises(UnsupportedVersion, match="upgrade"):
         ClusterMetadata.decode(data, 1)
@@ -107,14 +107,14 @@ def test_metadata_of_a_newer_release_is_refused() -> None:
         ("shuffle", 1, None, "unknown action"),
     ],
 )
-def test_changes_that_make_no_sense_are_refused(action: str, at: int, target: int | None, why: str) -> None:
-    """As the caller's mistake."""
+def test_invalid_changes_are_refused(action: str, at: int, target: int | None, why: str) -> None:
+    """An invalid replica change raises `InvalidRequest` with its reason."""
     with pytest.raises(InvalidRequest, match=why):
         changed(metadata(), action, at, target)
 
 
-def test_changes_that_must_not_be_are_refused() -> None:
-    """By a safety check, with what to do."""
+def test_unsafe_changes_are_refused() -> None:
+    """An unsafe replica change, such as removing the last voter, raises `PreconditionFailed` with advice."""
     made = metadata()
     with pytest.raises(PreconditionFailed, match="add one"):
         changed(made, "promote", 4)
@@ -135,14 +135,14 @@ def test_changes_that_must_not_be_are_refused() -> None:
 
 @pytest.mark.parametrize(("action", "at", "target"), [("add", 1, None), ("promote", 1, None), ("remove", 4, None)])
 def test_what_is_so_already_changes_nothing(action: str, at: int, target: int | None) -> None:
-    """The very same document comes back."""
+    """A change that is already in effect returns the same metadata object."""
     made = metadata()
     assert made is changed(made, action, at, target)
 
 
 @pytest.mark.parametrize(("action", "at", "target"), [("add", 4, None), ("move", 1, 4), ("remove", 1, None)])
 def test_change_that_is_asked_for_again_is_the_same_change(action: str, at: int, target: int | None) -> None:
-    """No second replica is allocated, before or after it is done."""
+    """Repeating a change, while it runs or after it is done, allocates no second replica."""
     once = changed(metadata(), action, at, target)
     assert once is changed(once, action, at, target)
     voters = {"add": {1, 2, 3, 4}, "move": {2, 3, 4}, "remove": {2, 3}}[action]
@@ -151,7 +151,9 @@ def test_change_that_is_asked_for_again_is_the_same_change(action: str, at: int,
 
 
 def test_one_change_at_a_time() -> None:
-    """A second one is refused, with the way out."""
+    """A second change of one shard is refused with advice on how to cancel the first, and other shards are
+    unaffected.
+    """
     once = changed(metadata(), "add", 4)
     for action, at, target in (("add", 5, None), ("move", 1, 5), ("remove", 1, None)):
         with pytest.raises(PreconditionFailed, match=r"in progress.*cancels"):
@@ -160,7 +162,7 @@ def test_one_change_at_a_time() -> None:
 
 
 def test_removing_the_replica_that_comes_cancels_its_change() -> None:
-    """Once and for all: asked again, it is the same cancellation; done, nothing is left of it but its id."""
+    """Removing the incoming replica cancels its change, idempotently, and only the replica's id stays used."""
     once = changed(metadata(), "move", 1, 4)
     cancelled = changed(once, "remove", 4)
     change = cancelled.shards[ONE].change
@@ -176,7 +178,7 @@ def test_removing_the_replica_that_comes_cancels_its_change() -> None:
 
 
 def test_a_replica_that_moves_keeps_its_place() -> None:
-    """The first leads if it can: else the nodes that were never replaced would lead everything in the end."""
+    """A moved replica keeps its position in the shard's list, and so its role as preferred leader."""
     made = metadata()
     first, *others = (int(replica.node) for replica in made.shards[ONE].replicas)
     done = finished(changed(made, "move", first, 4), voters={4, *others})
@@ -184,7 +186,7 @@ def test_a_replica_that_moves_keeps_its_place() -> None:
 
 
 def test_ids_of_replicas_are_never_used_twice() -> None:
-    """Not even those of changes that were given up."""
+    """Replica ids are never reused, not even those of cancelled changes."""
     made = metadata()
     seen = {r.replica for shard in made.shards.values() for r in shard.replicas}
     for _ in range(5):
@@ -196,7 +198,9 @@ def test_ids_of_replicas_are_never_used_twice() -> None:
 
 
 def test_node_with_replicas_is_not_forgotten() -> None:
-    """The message has all shards, however many; a node without any goes, and an unknown one is gone already."""
+    """Removing a node with replicas is refused with a list of all its shards, and removing an empty or unknown one
+    succeeds.
+    """
     with pytest.raises(PreconditionFailed, match=r"shards 0-1024;.*\n  raftcache shard replicas move 0 n1 TARGET"):
         without_node(metadata(shards=1024), NodeId(1))
     made = metadata()
@@ -213,7 +217,7 @@ def test_node_with_replicas_is_not_forgotten() -> None:
     extra=st.sets(st.integers(1, 7), max_size=7),
 )
 def test_failure_tolerance_is_how_many_more_may_fail(voters: set[int], live: set[int], extra: set[int]) -> None:
-    """Against its definition: the largest number of live voters that may go while a majority of all is left."""
+    """The failure tolerance is the largest number of live voters that may fail while a majority remains."""
     mine = {ReplicaId(v) for v in voters}
     up = {ReplicaId(v) for v in live}
     most = max((k for k in range(len(mine) + 1) if 2 * (len(mine & up) - k) > len(mine)), default=None)
@@ -224,7 +228,7 @@ def test_failure_tolerance_is_how_many_more_may_fail(voters: set[int], live: set
 
 
 def test_tolerance_of_a_replacement_of_a_dead_voter_does_not_fall() -> None:
-    """What is allowed, and why."""
+    """Moving a dead voter's replica raises the failure tolerance from 0 to 1."""
     made = changed(metadata(), "move", 3, 4)
     change = made.shards[ONE].change
     assert isinstance(change, ReplicaChange)
@@ -235,7 +239,7 @@ def test_tolerance_of_a_replacement_of_a_dead_voter_does_not_fall() -> None:
 
 
 def test_names_of_nodes_are_unique() -> None:
-    """Commands know nodes by them. A node that comes back under a name that is taken keeps its own, and its new addresses count."""
+    """Node names are unique: a node that returns under a taken name keeps its old name and gets its new addresses."""
     made = with_node(with_node(ClusterMetadata(ClusterId(1), 1), node(1)), node(2))
     with pytest.raises(PreconditionFailed, match="a node named n1 already: start this one with another --name"):
         with_node(made, replace(node(3), name="n1"))

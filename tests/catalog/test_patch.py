@@ -52,7 +52,9 @@ def stored(node: InProcessNode) -> dict[bytes, bytes]:
 
 
 def test_patch_of_large_metadata_is_small_and_exact() -> None:
-    """Entries come, change and go among 1,000 shards and 100 nodes; the others stay the same objects."""
+    """A patch of metadata with 1,000 shards and 100 nodes is small and exact, and unchanged entries stay the same
+    objects.
+    """
     old = with_node(initial_metadata(ClusterId(7), [entry(n) for n in range(2, 102)], 1000), entry(200))
     new = with_replica_change(with_node(old, entry(1)), ShardId(5), action="add", node=NodeId(1))
     new = replace(new, nodes={node: each for node, each in new.nodes.items() if node != 200}, epoch=2)
@@ -68,7 +70,7 @@ def test_patch_of_large_metadata_is_small_and_exact() -> None:
 
 
 def test_change_moves_few_bytes() -> None:
-    """Reading, writing, pushing and saving: none of them takes the whole document."""
+    """A small change is read, written, pushed and saved without transferring the whole metadata."""
     nodes = InProcessCluster(4)  # of which the last has no replica of the catalog
     nodes.make_leader(nodes[1], CATALOG)
     assert len(grow(nodes[4], 400).encode()) > 20_000
@@ -93,7 +95,9 @@ def test_change_moves_few_bytes() -> None:
 @pytest.mark.parametrize("missed", [2, 4, 5, 6, 9])
 @pytest.mark.parametrize("way", ["catalog", "push", "question"])
 def test_node_that_missed_changes_catches_up(missed: int, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By patches, or by the whole document where they are gone; the catalog keeps a bounded number."""
+    """A node that missed changes catches up by patches, or by the whole document if the catalog no longer keeps
+    them.
+    """
     monkeypatch.setattr(document_store, "PATCHES_KEPT", 4)
     monkeypatch.setattr(replicated_document, "RECENT_PATCHES_MAX", 4)
     nodes = InProcessCluster(4)
@@ -128,28 +132,30 @@ def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
 
 @pytest.mark.parametrize("count", [1, 400], ids=["patch", "whole"])
 def test_power_cut_leaves_the_old_copy_or_the_new_one(count: int) -> None:
-    """At each step of saving; an old patch is never applied to a newer file."""
+    """A power cut at any step of saving the metadata leaves the old version or the new one."""
     steps, saved = 0, False
     while not saved:
         steps += 1
         node = InProcessCluster(1)[1]
         assert node.server is not None
-        home = node.server._files
+        files = node.server._files
         base = replace(with_shards(node.engine.metadata, 400), epoch=2)
         old = replace(base, next_replica=50, epoch=3)
         new = replace(with_shards(old, count), next_replica=60, epoch=4)
-        home.save_metadata(base)
-        home.save_metadata(old)
+        files.save_metadata(base)
+        files.save_metadata(old)
         node.disk.crash_at = node.disk.operations + steps
         with suppress(SimulatedCrash):
-            saved = home.save_metadata(new)
+            saved = files.save_metadata(new)
         node.crash()
         assert read_metadata(node.disk, DATA) in ([new] if saved else [old, new])
     assert steps > 3
 
 
 def test_patches_from_before_a_whole_document_are_not_passed_on() -> None:
-    """They would be applied to the wrong epoch."""
+    """A node that received a whole document does not pass on its older patches, which would apply to the wrong
+    epoch.
+    """
     nodes = InProcessCluster(5)
     relay, asking = nodes[4].engine.replicated_metadata, nodes[5].engine.replicated_metadata
     nodes.lead(CATALOG)

@@ -29,13 +29,15 @@ def entries(hosts: int, processes: int) -> list[NodeMetadata]:
     [(1, 1, 1, 8), (3, 1, 2, 8), (3, 1, 4, 16), (3, 1, 64, 32), (3, 8, 8, 64), (3, 64, 64, 512), (20, 64, 64, 1024)],
 )
 def test_shards_follow_nodes_and_cores(hosts: int, processes: int, cores: int, shards: int) -> None:
-    """The cores of a host count once."""
+    """The number of shards follows from the nodes and cores, and the cores of one host count once."""
     assert shards == pick_shards([NodeIdentity("", each, None, 3, cores=cores) for each in entries(hosts, processes)])
 
 
 @pytest.mark.parametrize("hosts", [1, 2, 3, 6])
 def test_replicas_share_neither_host_nor_zone(hosts: int) -> None:
-    """Fewer than three hosts mean fewer replicas. Every node leads as many shards."""
+    """A shard's replicas share neither host nor zone, fewer than three hosts give fewer replicas, and leaders are
+    spread evenly.
+    """
     plan = initial_metadata(ClusterId(1), entries(hosts, 4), 47)
     for shard in plan.shards.values():
         nodes = [plan.nodes[placed.node] for placed in shard.replicas]
@@ -44,7 +46,7 @@ def test_replicas_share_neither_host_nor_zone(hosts: int) -> None:
 
 
 def test_nodes_of_one_host_serve_every_key() -> None:
-    """Labels and cores come from the nodes themselves."""
+    """Two nodes on one host split the shards between them, by their own labels and cores, and serve every key."""
     nodes = InProcessCluster(2, init=False)
     for node in nodes:
         assert node.server is not None
@@ -61,7 +63,7 @@ def test_nodes_of_one_host_serve_every_key() -> None:
 
 
 def test_asked_node_works_beside_the_others_and_enters_last() -> None:
-    """If another one fails, it is no member, and can be asked again."""
+    """The node that runs `init` becomes a member last, so that `init` can be repeated on it if another node fails."""
     nodes = InProcessCluster(2, init=False)
     asked, addresses = nodes[1], [node.address for node in nodes]
     assert asked.server is not None

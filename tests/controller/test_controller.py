@@ -10,7 +10,7 @@ def running(nodes: InProcessCluster) -> list[int]:
 
 
 def test_parts_run_on_the_catalogs_leader_only() -> None:
-    """The other nodes' controllers are idle."""
+    """Only the catalog's leader runs the controller's parts, and it runs them for its current term."""
     nodes = InProcessCluster()
     leader = nodes.lead(CATALOG_SHARD)
     nodes.tick()
@@ -31,7 +31,7 @@ def test_parts_stop_with_the_term_and_start_on_the_next_leader() -> None:
 
 
 def test_balancer_runs_only_while_it_is_needed() -> None:
-    """It stops when healing and balancing are off, and starts when one of them is turned on."""
+    """The balancer stops when healing and balancing are off, and starts when either is turned on."""
     nodes = InProcessCluster()
     leader = nodes.lead(CATALOG_SHARD)
     for name in ("heal", "balance", "balance.leaders"):

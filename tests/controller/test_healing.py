@@ -27,7 +27,7 @@ GIVE_UP_TICKS = 900
 
 
 def test_a_shard_without_a_living_replica_is_exported_by_the_other_nodes() -> None:
-    """The survivors hold no replica of the shard, and count it from the loss of its majority on."""
+    """Nodes without a replica of a lost shard export it as unavailable, counting from the loss of its majority."""
     nodes = cluster("balance off", spares=3)
     for old in (1, 2, 3):
         change(nodes, nodes[1], "move", nodes[old], nodes[old + 3])
@@ -66,7 +66,7 @@ def test_a_decommission_leaves_a_target_that_the_shards_leader_cannot_reach(heal
 
 @pytest.mark.slow
 def test_an_operators_move_over_a_broken_link_ends_with_the_reason() -> None:
-    """The shard keeps its voters, and is free for other changes."""
+    """An operator's move to a node that the leader cannot reach is cancelled with that reason, and the voters stay."""
     nodes = with_broken_link(spares=1)
     change(nodes, nodes[1], "move", nodes[3], nodes[4])
     nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "the job to end", GIVE_UP_TICKS)
@@ -78,7 +78,7 @@ def test_an_operators_move_over_a_broken_link_ends_with_the_reason() -> None:
 
 @pytest.mark.slow
 def test_a_move_ends_if_the_link_works_and_new_connections_fail() -> None:
-    """A firewall that lets established connections pass stops only the snapshot, which needs a connection of its own."""
+    """A move ends if a firewall passes the existing link but blocks the new connection that its snapshot needs."""
     nodes = cluster("balance off", "balance.leaders off", spares=1)
     nodes.make_leader(nodes[2])
     change(nodes, nodes[1], "move", nodes[3], nodes[4])
@@ -89,7 +89,9 @@ def test_a_move_ends_if_the_link_works_and_new_connections_fail() -> None:
 
 
 def test_healing_avoids_a_node_that_the_shards_leader_cannot_reach() -> None:
-    """`status` names the link until a node joins that the leader reaches."""
+    """Healing skips a spare that the shard's leader cannot reach, and `status` names the link until another node
+    joins.
+    """
     nodes = with_broken_link("heal.after 1s", spares=1)
     nodes[3].crash()
     nodes.until(lambda: any("between node n4 and" in each for each in nodes[1].engine.controller.notices()), "a notice")
@@ -120,7 +122,9 @@ def until_healed(nodes: InProcessCluster, *members: int) -> None:
 @pytest.mark.parametrize("stopped", [2, 3], ids=["leader", "follower"])
 @pytest.mark.parametrize("spares", [0, 1])
 def test_a_stopped_replica_is_rebuilt_after_heal_after(spares: int, stopped: int) -> None:
-    """It is rebuilt on a spare if there is one and else on its own node, and the new replica has the data."""
+    """A stopped replica is rebuilt with its data after `heal.after`, on a spare if there is one and else on its own
+    node.
+    """
     nodes = cluster("heal.after 5s", "balance off", spares=spares)
     nodes.put(nodes.make_leader(nodes[2]), b"k")
     nodes.tick(40)
@@ -139,7 +143,9 @@ def test_a_stopped_replica_is_rebuilt_after_heal_after(spares: int, stopped: int
     ("setting", "stopped", "reason"), [("heal off", [3], "is off"), ("heal on", [2, 3], "no majority")]
 )
 def test_a_stopped_replica_is_kept_if_it_must_not_be_replaced(setting: str, stopped: list[int], reason: str) -> None:
-    """Without a majority it may hold the only copy of a write; `status` says why nothing happens."""
+    """A stopped replica of a shard without a majority is kept, because it may hold the only copy of a write, and
+    `status` says so.
+    """
     nodes = cluster("heal.after 1s", "balance off", setting)
     for node in stopped:
         stop_replica(nodes[node])
@@ -152,7 +158,7 @@ def test_a_stopped_replica_is_kept_if_it_must_not_be_replaced(setting: str, stop
 
 @pytest.mark.slow
 def test_a_move_whose_new_replica_stops_goes_elsewhere() -> None:
-    """The target answers and has room, so the decommission would wait for it for ever, or choose it again."""
+    """A decommission chooses another target when the new replica stops on the first one."""
     nodes = cluster("balance off", spares=1)
     nodes.hold_snapshots = True
     administer(nodes, nodes[1].administration.jobs.submit(DecommissionSpec((nodes[3].node,))))
@@ -168,7 +174,7 @@ def test_a_move_whose_new_replica_stops_goes_elsewhere() -> None:
 
 @pytest.mark.slow
 def test_a_rebuild_whose_node_dies_goes_on_elsewhere() -> None:
-    """The shard has given up its third voter by then, so the job cannot be cancelled and must end with a new one."""
+    """If a node dies while its replica is rebuilt in place, the job continues on another node."""
     nodes = cluster("heal.after 1s", "balance off", spares=0)
     nodes.make_leader(nodes[1])
     nodes.hold_snapshots = True

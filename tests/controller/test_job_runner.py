@@ -146,7 +146,7 @@ def survives(kind: str, step: int) -> bool:
 @pytest.mark.long
 @pytest.mark.parametrize("kind", CHANGES)
 def test_a_change_survives_the_loss_of_its_leader_at_every_step(kind: str) -> None:
-    """It is submitted once and ends as wanted, whether the catalog's leader or the shard's loses power."""
+    """A change is submitted once and completes, at whichever step the catalog's or the shard's leader loses power."""
     steps = next(step for step in count() if not survives(kind, step))
     assert steps >= 2
 
@@ -154,7 +154,7 @@ def test_a_change_survives_the_loss_of_its_leader_at_every_step(kind: str) -> No
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "step"), [("move", 1), ("drain", 2), ("decommission", 12), ("restore", 5)])
 def test_a_change_survives_the_loss_of_its_leader(kind: str, step: int) -> None:
-    """A few cases of the long test."""
+    """A change completes after its leader is lost, for a few sample steps of the exhaustive test."""
     assert survives(kind, step)
 
 
@@ -180,7 +180,7 @@ def test_a_cancel_at_any_step_tells_the_truth() -> None:
 
 @pytest.mark.slow
 def test_a_drain_lasts_over_a_restart_until_the_undrain() -> None:
-    """The node is the catalog's preferred leader, and would get it back."""
+    """A drained node leads nothing, also after a restart, and gets its leadership back after the undrain."""
     nodes = cluster()
     first = nodes[FIRST]
     submit(nodes, DrainSpec((FIRST,)))
@@ -199,7 +199,7 @@ def test_a_drain_lasts_over_a_restart_until_the_undrain() -> None:
 
 
 def test_a_drain_spreads_the_leaderships() -> None:
-    """One neighbour that took them all would have twice the load of the other."""
+    """A drain spreads the node's leaderships evenly over the other voters."""
     nodes = InProcessCluster(3, shards=12)
     shards = [ShardId(number) for number in range(1, 13)]
     for shard in shards:
@@ -211,7 +211,7 @@ def test_a_drain_spreads_the_leaderships() -> None:
 
 @pytest.mark.parametrize(("unwilling", "taker"), [(2, 3), (3, 2)])
 def test_a_leadership_that_one_voter_refuses_goes_to_the_other(unwilling: int, taker: int) -> None:
-    """Whichever is asked first."""
+    """If one voter refuses a drained node's leadership, the other one takes it."""
     nodes = cluster()
     nodes[unwilling].engine.leader_transfers.draining = True
     submit(nodes, DrainSpec((FIRST,)))
@@ -219,7 +219,7 @@ def test_a_leadership_that_one_voter_refuses_goes_to_the_other(unwilling: int, t
 
 
 def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
-    """The other voters are shutting down."""
+    """A drain stays open, and is later reported as stalled, while no other voter accepts the leadership."""
     nodes = cluster()
     nodes.make_leader(nodes[2], CATALOG)
     for other in (2, 3):
@@ -233,8 +233,8 @@ def test_a_drain_is_not_done_while_nobody_takes_over() -> None:
 
 
 @pytest.mark.parametrize("spec", [DrainSpec((FIRST,)), DecommissionSpec((NodeId(3),))])
-def test_a_job_wakes_the_groups_that_it_needs(spec: JobSpec) -> None:
-    """No client would."""
+def test_a_job_unquiesces_the_groups_that_it_needs(spec: JobSpec) -> None:
+    """A job completes on a quiesced shard without any client request."""
     nodes = cluster()
     nodes.until(lambda: nodes[FIRST].replica().is_quiesced, "the shard to sleep")
     submit(nodes, spec)
@@ -242,7 +242,7 @@ def test_a_job_wakes_the_groups_that_it_needs(spec: JobSpec) -> None:
 
 
 def test_a_dead_node_is_drained_and_decommissioned() -> None:
-    """Neither job waits for its answer."""
+    """A dead node can be drained and decommissioned without responding."""
     nodes = cluster()
     nodes[3].crash()
     for spec in (DrainSpec((NodeId(3),)), DecommissionSpec((NodeId(3),))):
@@ -262,20 +262,22 @@ def submit_and_fill(nodes: InProcessCluster, spec: JobSpec) -> None:
 
 @pytest.mark.slow
 def test_a_full_node_gets_no_replicas_until_it_has_space() -> None:
-    """Moves to it would never end, and keep all others in the queue."""
+    """A decommission moves no replica to a full node, and completes once that node has space."""
     nodes = cluster()
-    room = nodes[SPARE].disk_free
+    free_bytes = nodes[SPARE].disk_free
     submit_and_fill(nodes, DecommissionSpec((NodeId(3),)))
     nodes.tick(6)
     assert [] == nodes[ASKED].engine.metadata.shards_on((SPARE,))
-    nodes[SPARE].disk_free = room
+    nodes[SPARE].disk_free = free_bytes
     assert "done" == ended(nodes).state
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("full", [(2,), (3,), (2, 3)])
 def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int, ...]) -> None:
-    """They would hand the leadership back to it before they had removed it, five times a second and for ever."""
+    """A leader's replica moves away although the other voters are full, and they do not transfer the leadership
+    back.
+    """
     nodes = cluster()
     leader = nodes.make_leader(nodes[next(number for number in (3, 2, 1) if number not in full)])
     for number in full:
@@ -286,7 +288,7 @@ def test_a_leader_moves_away_although_the_other_voters_are_full(full: tuple[int,
 
 
 def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
-    """The two that would stay are no majority without the dead one, and a configuration counts as soon as it is appended."""
+    """A removal fails if another voter has died since it began, because the remaining voters would have no majority."""
     nodes = cluster()
     with patch.object(nodes[FIRST].engine.reconciler, "_reconcile_shards", return_value=False):
         submit(nodes, ReplicaChangeSpec(SHARD, "remove", NodeId(2)))
@@ -301,7 +303,9 @@ def test_a_removal_fails_if_another_voter_has_died_since_it_began() -> None:
 
 
 def test_no_voter_leaves_before_its_successor_is_filled() -> None:
-    """Meanwhile the snapshots share the limit, which may change while they are sent, and the job says what it waits for."""
+    """A voter stays until its successor has its snapshot, while snapshots share a changeable rate limit and the job
+    says why it waits.
+    """
     nodes = cluster()
     asked = nodes[ASKED].administration
     nodes.hold_snapshots = True
@@ -317,13 +321,13 @@ def test_no_voter_leaves_before_its_successor_is_filled() -> None:
 
 @pytest.mark.interpreted
 def test_build_that_drops_a_leaving_voter_early_is_caught() -> None:
-    """The canary of the test above."""
+    """`test_no_voter_leaves_before_its_successor_is_filled` fails for a build that promotes an empty learner."""
     with broken("empty_learner_takes_over"), pytest.raises(AssertionError, match=r"\{1, 2, 3\} =="):
         test_no_voter_leaves_before_its_successor_is_filled()
 
 
 def test_a_cancelled_restore_keeps_the_cluster_closed_until_it_is_resumed() -> None:
-    """Clients would miss keys."""
+    """A cluster whose restore was cancelled refuses clients until the restore is resumed and completed."""
     nodes = cluster(empty=True)
     asked = nodes[ASKED].administration
     administer(nodes, asked.backups.begin_restore(7, revision=1, saved_ms=1))
@@ -336,7 +340,7 @@ def test_a_cancelled_restore_keeps_the_cluster_closed_until_it_is_resumed() -> N
 
 
 def test_a_removal_that_was_meant_as_a_cancel_takes_no_voter(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The move ends between the check and the write."""
+    """A removal that was meant to cancel a move is refused if the move completes before the removal is written."""
     nodes = cluster()
     asked = nodes[ASKED]
     nodes.hold_snapshots = True
@@ -356,7 +360,7 @@ def test_a_removal_that_was_meant_as_a_cancel_takes_no_voter(monkeypatch: pytest
 
 
 def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
-    """The node leads nothing, and would still accept a leadership."""
+    """A drain is not done until the node has received the metadata that drains it."""
     nodes = cluster()
     nodes.hold_calls = lambda call: (
         call.kind in (PULL_METADATA.number, PUSH_METADATA.number) and SPARE in (call.origin.node, call.target)
@@ -369,7 +373,9 @@ def test_a_drain_is_not_done_before_its_node_has_heard_of_it() -> None:
 
 
 def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
-    """It may still lead. An earlier absence does not count."""
+    """A drain waits for a node that was cut off only recently and may still lead, and an earlier absence does not
+    count.
+    """
     nodes = cluster()
     silent_ticks = SILENT_ELECTIONS * nodes.settings.election_timeout_ticks
     nodes.isolate(nodes[SPARE])
@@ -385,7 +391,7 @@ def test_a_drain_waits_for_a_node_that_was_cut_off_a_moment_ago() -> None:
 
 @pytest.mark.slow
 def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
-    """Its shard could get no other change."""
+    """A move whose target stays full waits with a note, and is finally given up."""
     nodes = cluster()
     submit_and_fill(nodes, MOVE)
     nodes.tick(GIVE_UP_AFTER_NS // nodes.settings.tick_ns // 2)
@@ -394,7 +400,7 @@ def test_a_move_to_a_node_that_stays_full_is_given_up() -> None:
 
 
 def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
-    """The empty replica knows no leader at first. A load balancer would drop the whole host for that."""
+    """A node stays ready while its new, empty replica knows no leader yet."""
     nodes = cluster()
     spare = nodes[SPARE]
     nodes.make_leader(nodes[2], CATALOG)
@@ -409,7 +415,7 @@ def test_a_node_stays_ready_while_it_gets_a_replica() -> None:
 
 
 def test_a_changed_setting_is_confirmed_with_its_unit() -> None:
-    """Who means 20 minutes sees that the cluster has understood seconds."""
+    """The confirmation of a changed setting shows the value with its unit."""
     nodes = cluster()
     changed = nodes[ASKED].administration.change_setting("heal.after", "20")
     assert "heal.after is 20s in the whole cluster" == administer(nodes, changed)

@@ -62,7 +62,7 @@ def release(nodes: InProcessCluster) -> None:
 
 
 def test_empty_node_in_a_members_place_is_filled_by_the_cluster(nodes: InProcessCluster) -> None:
-    """It keeps the name, and gets replicas with new ids: it inherits no vote."""
+    """An empty node with a member's name and address replaces that member, and gets replicas with new ids."""
     first_unused = nodes[1].engine.metadata.next_replica
     new = empty_node(nodes, at=nodes[3])
     until_members(nodes, nodes[1], nodes[2], new)
@@ -73,7 +73,7 @@ def test_empty_node_in_a_members_place_is_filled_by_the_cluster(nodes: InProcess
 
 @pytest.mark.parametrize(("name", "realm"), [("other", ""), ("n3", "staging")])
 def test_stranger_at_a_members_address_is_left_alone(nodes: InProcessCluster, name: str, realm: str) -> None:
-    """Addresses are used again, and a staging copy of a cluster knows the addresses of production."""
+    """A node with another name or realm at a member's address does not replace that member."""
     empty_node(nodes, name=name, realm=realm, at=nodes[3])
     nodes.tick(40)
     assert 1 == nodes[1].engine.metadata.epoch
@@ -82,13 +82,13 @@ def test_stranger_at_a_members_address_is_left_alone(nodes: InProcessCluster, na
 
 @pytest.mark.interpreted
 def test_build_that_takes_any_stranger_is_caught(nodes: InProcessCluster) -> None:
-    """The canary of the test above."""
+    """`test_stranger_at_a_members_address_is_left_alone` fails for a build that accepts any node as a successor."""
     with broken("any_stranger_succeeds"), pytest.raises(AssertionError, match="1 == "):
         test_stranger_at_a_members_address_is_left_alone(nodes, "n3", "staging")
 
 
 def test_clone_elsewhere_replaces_nobody(nodes: InProcessCluster) -> None:
-    """A clone that has started over has the original's name; the original may be down for a moment only."""
+    """An empty node with a member's name at another address does not replace that member."""
     empty_node(nodes)
     nodes[3].crash()
     nodes.tick(40)
@@ -96,7 +96,7 @@ def test_clone_elsewhere_replaces_nobody(nodes: InProcessCluster) -> None:
 
 
 def test_empty_nodes_make_no_majority(nodes: InProcessCluster) -> None:
-    """The survivor may lack acknowledged writes: only an operator may decide to go on."""
+    """Empty nodes are not filled automatically if only a minority survives, because it may lack acknowledged writes."""
     empty_node(nodes, at=nodes[3])
     empty_node(nodes, name="n2", at=nodes[2])
     nodes.tick(80)
@@ -104,7 +104,7 @@ def test_empty_nodes_make_no_majority(nodes: InProcessCluster) -> None:
 
 
 def test_next_leader_invites_a_successor_again(nodes: InProcessCluster) -> None:
-    """The catalog's leader dies between the change of the metadata and the invitation."""
+    """If the catalog's leader dies before inviting a successor, the next leader sends the invitation."""
     nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
     new = empty_node(nodes, at=nodes[3])
     nodes.until(lambda: bool(nodes.held), "the invitation")
@@ -115,7 +115,7 @@ def test_next_leader_invites_a_successor_again(nodes: InProcessCluster) -> None:
 
 
 def test_successor_is_invited_again_after_its_job_has_ended(nodes: InProcessCluster) -> None:
-    """A node whose replicas were healed is replaced at once, whether or not the first invitation arrives."""
+    """A successor that missed its invitation is invited again, even if the replacement job has already ended."""
     healed = nodes.add()
     join(nodes, healed, nodes[1])
     nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
@@ -126,7 +126,7 @@ def test_successor_is_invited_again_after_its_job_has_ended(nodes: InProcessClus
 
 
 def test_successor_that_loses_its_disk_is_replaced_in_turn(nodes: InProcessCluster) -> None:
-    """The moves to it would wait for ever."""
+    """A successor that loses its disk while it is being filled is itself replaced."""
     first = empty_node(nodes, at=nodes[3])
     until_moving(nodes)
     second = empty_node(nodes, at=first)
@@ -136,7 +136,9 @@ def test_successor_that_loses_its_disk_is_replaced_in_turn(nodes: InProcessClust
 
 @pytest.mark.parametrize("late", [False, True])
 def test_disk_that_was_not_mounted_for_a_while_gets_its_place_back(nodes: InProcessCluster, late: bool) -> None:
-    """The node ran on the empty mount point, and returns during its replacement or after it."""
+    """A node that ran on an empty mount point gets its place back when its disk returns, during or after the
+    replacement.
+    """
     old = nodes[3]
     new = empty_node(nodes, at=old)
     if late:
@@ -171,7 +173,7 @@ def test_one_call_replaces_a_node_with_many_shards() -> None:
 
 
 def test_running_leader_is_replaced(nodes: InProcessCluster) -> None:
-    """It leads the catalog, so it carries out the beginning of its own replacement."""
+    """A running node that leads the catalog can be replaced."""
     new = nodes.add()
     join(nodes, new, nodes[1])
     administer(nodes, nodes[1].administration.node_replace([nodes[1].node], new.address, force=True))
@@ -179,7 +181,7 @@ def test_running_leader_is_replaced(nodes: InProcessCluster) -> None:
 
 
 def test_working_member_is_replaced_only_by_force(nodes: InProcessCluster) -> None:
-    """The operator has named the wrong node, and the refusal names the one that is down."""
+    """Replacing a working member is refused without force, and the refusal names the node that is down."""
     nodes[3].crash()
     with pytest.raises(PreconditionFailed, match=r"n2 is a working member.*down: n3.*--force"):
         administer(nodes, nodes[1].administration.node_replace([nodes[2].node], nodes.add().address))
@@ -187,7 +189,7 @@ def test_working_member_is_replaced_only_by_force(nodes: InProcessCluster) -> No
 
 
 def test_working_member_is_no_successor(nodes: InProcessCluster) -> None:
-    """It shares no shard with the lost node, so only the fact that it holds replicas shows the mistaken address."""
+    """A member that holds replicas is refused as a successor, even if it shares no shard with the lost node."""
     lost = nodes.add()
     join(nodes, lost, nodes[1])
     change(nodes, nodes[1], "move", nodes[3], lost)
@@ -198,13 +200,13 @@ def test_working_member_is_no_successor(nodes: InProcessCluster) -> None:
 
 
 def test_node_with_the_same_shards_is_no_successor(nodes: InProcessCluster) -> None:
-    """The shards would end with a replica less."""
+    """A member with the same shards is refused as a successor, because they would lose a replica."""
     with pytest.raises(PreconditionFailed, match="name an empty node"):
         administer(nodes, nodes[1].administration.node_replace([nodes[3].node], nodes[2].address))
 
 
 def test_replacements_that_would_wait_for_ever_are_refused(nodes: InProcessCluster) -> None:
-    """A second successor waits behind the moves to the first, and one successor cannot take two replicas of a shard."""
+    """A second successor for one node, and one successor for two replicas of a shard, are refused."""
     first, second, asked = nodes.add(), nodes.add(), nodes[1].administration
     nodes.hold_snapshots = True
     administer(nodes, asked.node_replace([nodes[3].node], first.address, force=True))
@@ -221,7 +223,7 @@ def test_replacements_that_would_wait_for_ever_are_refused(nodes: InProcessClust
 
 
 def test_member_of_another_cluster_is_no_successor(nodes: InProcessCluster) -> None:
-    """It would never accept the invitation."""
+    """A member of another cluster is refused as a successor."""
     metadata, new = nodes[1].engine.metadata, nodes.add()
     entry = NodeMetadata(new.node, new.name, new.address, "", "")
     found = NodeIdentity(new.address, entry, ClusterId(metadata.cluster + 1), metadata.feature_level)
@@ -230,7 +232,7 @@ def test_member_of_another_cluster_is_no_successor(nodes: InProcessCluster) -> N
 
 
 def test_wiped_node_is_not_ready_before_it_votes_again(nodes: InProcessCluster) -> None:
-    """Kubernetes would stop the next pod, and leave each shard one voter of three."""
+    """A wiped node is not ready until its replicas vote again, so that Kubernetes does not stop the next pod."""
     new = empty_node(nodes, at=nodes[3])
 
     def ready(node: InProcessNode) -> bool:

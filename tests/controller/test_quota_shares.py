@@ -25,7 +25,9 @@ def fill(limit: int, claims: list[QuotaClaim], busy: int, *, evicts: bool) -> No
 @pytest.mark.slow
 @given(st.integers(1, 10_000), st.lists(st.integers(1, 9000), min_size=1, max_size=6), st.booleans(), st.integers())
 def test_shards_never_hold_more_than_the_limit(limit: int, slots: list[int], evicts: bool, seed: int) -> None:
-    """Though steps reach only some shards, and shards write between their report and their new share."""
+    """Shards never hold more than the limit, even if new shares reach only some of them and writes continue
+    meanwhile.
+    """
     claims, draw = fresh(limit, slots), random.Random(seed)
     for _ in range(30):
         assert limit == sum(ideal_shares(limit, claims, evicts=evicts))
@@ -40,14 +42,14 @@ def test_shards_never_hold_more_than_the_limit(limit: int, slots: list[int], evi
 @pytest.mark.parametrize(("evicts", "least"), [(False, 100_000), (True, 95_000)])
 @pytest.mark.parametrize("shards", [2, 64])
 def test_a_lone_shard_borrows_the_whole_limit(shards: int, evicts: bool, least: int) -> None:
-    """With eviction the others keep a little, or they would evict their first keys."""
+    """The only busy shard borrows the whole limit, except for a little that the others keep under eviction."""
     claims = fresh(100_000, [256] * shards)
     fill(100_000, claims, 1, evicts=evicts)
     assert claims[0].used >= least
 
 
 def test_with_eviction_lenders_get_their_part_back_and_shares_come_to_rest() -> None:
-    """When all shards are full, slots decide."""
+    """With eviction and all shards full, the shares settle in proportion to the shards' slots."""
     claims = fresh(100_000, [1, 1, 2])
     fill(100_000, claims, 1, evicts=True)
     fill(100_000, claims, 3, evicts=True)

@@ -49,7 +49,9 @@ def required(node: InProcessNode) -> int:
 
 
 def test_level_is_raised_once_and_everywhere(nodes: InProcessCluster) -> None:
-    """Every node learns it, and has promised before that no older release starts on its data."""
+    """Raising the feature level reaches every node, and each has first locked older releases out of its data
+    directory.
+    """
     assert {BASE} == {required(node) for node in nodes}
     assert "would be raised" in raise_level(nodes, dry_run=True)
     assert {BASE} == {required(node) for node in nodes}
@@ -60,7 +62,7 @@ def test_level_is_raised_once_and_everywhere(nodes: InProcessCluster) -> None:
 
 
 def test_node_that_is_down_holds_the_level(nodes: InProcessCluster) -> None:
-    """It may come back with any release. It is named; the others may still go back to theirs."""
+    """A node that is down blocks raising the feature level and is named, and the others can still be downgraded."""
     nodes.away(nodes[3])
     with pytest.raises(PreconditionFailed, match=r"node n3 \(3\) does not answer"):
         raise_level(nodes)
@@ -71,7 +73,7 @@ def test_node_that_is_down_holds_the_level(nodes: InProcessCluster) -> None:
 
 
 def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The asked node may still pause between two dials: it was refused while the other one was down."""
+    """Raising the feature level waits for a node that has just started and is not connected yet."""
     refusals = iter([Unavailable("connection refused")] * 3)
     ask = PeerClient.call
 
@@ -85,7 +87,7 @@ def test_node_that_has_just_started_is_waited_for(nodes: InProcessCluster, monke
 
 
 def test_node_that_cannot_promise_holds_the_level(nodes: InProcessCluster) -> None:
-    """Its disk is full, or it was just restarted with the older release: the metadata stays as it is."""
+    """The feature level is not raised if a node cannot record it, because of a full disk or an older release."""
     nodes.hold_calls = lambda call: call.kind == REQUIRE_FEATURE_LEVEL.number and call.target == 3
     with pytest.raises(Unavailable, match=r"stays 1, because of node n3 \(3\)"):
         raise_level(nodes)
@@ -96,7 +98,7 @@ def test_node_that_cannot_promise_holds_the_level(nodes: InProcessCluster) -> No
 
 @pytest.mark.interpreted
 def test_new_operation_waits_for_its_level(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Replicas of an older release would stop at it. A transaction that holds it is refused as well."""
+    """An operation of a newer feature level is refused until the level is raised, also inside a transaction."""
 
     class NewPut(Put):
         """An operation that this release brings."""
@@ -115,7 +117,7 @@ def test_new_operation_waits_for_its_level(nodes: InProcessCluster, monkeypatch:
 
 
 def test_release_promises_no_level_that_it_does_not_know(nodes: InProcessCluster) -> None:
-    """It would lock itself out of its own data. The cluster is asked by a newer release, just after this node went back."""
+    """A node refuses to require a feature level that its release does not know."""
     host = nodes[1].server
     assert host is not None
     with pytest.raises(UnsupportedVersion, match="upgrade it"):
@@ -124,7 +126,7 @@ def test_release_promises_no_level_that_it_does_not_know(nodes: InProcessCluster
 
 
 def test_node_of_an_older_release_holds_the_level() -> None:
-    """It is named with its release."""
+    """A node of an older release blocks raising the feature level, and is named with its release."""
     info = ClusterInfo(ClusterId(7), 1, feature_level=BASE)
     for number, (version, level) in enumerate((("0.5.0", NEXT_LEVEL), ("0.4.0", BASE)), 1):
         info.nodes.append(NodeInfo(number, f"n{number}", "", "", "", True, version, feature_level=level))  # type: ignore[arg-type]
@@ -132,7 +134,7 @@ def test_node_of_an_older_release_holds_the_level() -> None:
 
 
 def test_node_that_joins_while_the_level_is_raised_is_asked_first() -> None:
-    """Its promise is missing: the change of the metadata fails, and the operator asks again."""
+    """Raising the feature level fails, and can be repeated, if a node joins before the metadata is changed."""
     entries = [NodeMetadata(number, f"n{number}", "", "", "") for number in (1, 2)]  # type: ignore[arg-type]
     metadata = initial_metadata(ClusterId(7), entries, 1, feature_level=BASE)
     with pytest.raises(Unavailable, match="joined meanwhile"):
@@ -143,7 +145,7 @@ def test_node_that_joins_while_the_level_is_raised_is_asked_first() -> None:
 
 
 def test_node_that_returns_after_the_level_was_raised_promises_it(nodes: InProcessCluster) -> None:
-    """It was removed, so nobody asked it; its data directory is still that of the cluster."""
+    """A removed node that rejoins after the feature level was raised records the new level in its data directory."""
     absent = nodes.add()
     for change in ("node_join", "node_remove"):
         who = absent.address if change == "node_join" else absent.node
@@ -155,7 +157,7 @@ def test_node_that_returns_after_the_level_was_raised_promises_it(nodes: InProce
 
 
 def test_older_release_cannot_join_a_cluster_that_needs_a_newer_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Refused before the metadata lists it, with what to do."""
+    """`join` refuses a node whose release is below the cluster's feature level, before the metadata lists it."""
     nodes = InProcessCluster(3, init=False)
     nodes.init(1, feature_level=NEXT_LEVEL)
     fresh = nodes.add()
@@ -166,7 +168,7 @@ def test_older_release_cannot_join_a_cluster_that_needs_a_newer_one(monkeypatch:
 
 
 def test_new_cluster_begins_with_what_all_its_nodes_know(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One node of an older release among the first keeps it at that release's level."""
+    """A new cluster begins at the highest feature level that all its first nodes know."""
     for known in (BASE, NEXT_LEVEL):
         monkeypatch.setattr("raftcache.node.node.NEWEST", known)
         nodes = InProcessCluster(3, init=False)

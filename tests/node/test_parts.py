@@ -1,4 +1,4 @@
-"""Single parts of a node, with nothing but the surroundings and the parts that they take: no engine, no other node."""
+"""Single parts of a node, given only an `Env` and the parts that they depend on: no engine and no other node."""
 
 from __future__ import annotations
 
@@ -28,33 +28,33 @@ HERE = NodeId(1)
 
 
 @dataclass
-class Asked:
-    """A request to another node that the test answers."""
+class SentRequest:
+    """A request to another node, to which the test responds."""
 
     node: NodeId
     kind: int
     answer: OnReply
 
 
-class Questions:
-    """The part of a network that asks other nodes."""
+class FakePeerClient:
+    """A fake peer client that records its requests."""
 
     def __init__(self) -> None:
-        self.asked: list[Asked] = []
+        self.asked: list[SentRequest] = []
 
     def request(self, node: NodeId, kind: int, payload: bytes, on_reply: OnReply, deadline_ns: int) -> None:
         del payload, deadline_ns
-        self.asked.append(Asked(node, kind, on_reply))
+        self.asked.append(SentRequest(node, kind, on_reply))
 
     def connected(self, node: NodeId) -> bool:
         return node != HERE
 
 
-def surroundings(questions: Questions, scheduler: Scheduler | None = None) -> Env:
+def make_env(peer_client: FakePeerClient, scheduler: Scheduler | None = None) -> Env:
     def nothing(*_: object) -> None:
         raise AssertionError("this part uses no disk, and cannot end the process")
 
-    clock, observer, network = ManualClock(), Recorder(), cast(Network, questions)
+    clock, observer, network = ManualClock(), Recorder(), cast(Network, peer_client)
     return Env(
         settings=EngineSettings(),
         limits=KvLimits(),
@@ -72,13 +72,13 @@ def surroundings(questions: Questions, scheduler: Scheduler | None = None) -> En
     )
 
 
-def directory() -> ClusterMetadata:
+def make_metadata() -> ClusterMetadata:
     """Three nodes, each with a replica of the one shard."""
     return initial_metadata(ClusterId(7), [NodeMetadata(NodeId(n), f"n{n}", "", "", "") for n in (1, 2, 3)], 1)
 
 
 def replica(number: int, commit: int = 0) -> Replica:
-    """What these parts see of one."""
+    """Returns a stand-in with the fields of a replica that these parts use."""
     return cast(
         Replica,
         SimpleNamespace(replica_id=ReplicaId(number), raft=SimpleNamespace(commit=commit), unquiesce=lambda: None),
@@ -87,45 +87,47 @@ def replica(number: int, commit: int = 0) -> Replica:
 
 @pytest.mark.interpreted
 def test_turn_is_asked_for_once_until_it_runs() -> None:
-    """However many replicas are touched: the event loop is not flooded."""
+    """The ready queue schedules one event-loop callback at a time, however many replicas are added."""
     scheduler, turns = Scheduler(), []
 
     def turn() -> None:
-        agenda.on_turn_started()
-        turns.append(list(agenda.now))
-        agenda.now.clear()
+        queue.on_turn_started()
+        turns.append(list(queue.now))
+        queue.now.clear()
 
-    agenda = ReadyQueue(scheduler, turn)
+    queue = ReadyQueue(scheduler, turn)
     for _ in range(2):
-        agenda.add(replica(1))
-        agenda.add(replica(2))
-        agenda.schedule_turn()
+        queue.add(replica(1))
+        queue.add(replica(2))
+        queue.schedule_turn()
         while scheduler.step():
             pass
     assert [[1, 2], [1, 2]] == turns
 
 
 def test_replica_that_is_replaced_is_forgotten_wherever_it_waits() -> None:
-    """Its old object would displace the new one of its id, whose work nobody would do."""
-    agenda, old = ReadyQueue(Scheduler(), lambda: None), replica(1)
-    for waiting in (agenda.now, agenda.after_sync, agenda.next_turn):
+    """A replaced replica object is removed from every queue, so that it cannot displace the new one with its id."""
+    queue, old = ReadyQueue(Scheduler(), lambda: None), replica(1)
+    for waiting in (queue.now, queue.after_sync, queue.next_turn):
         waiting[old.replica_id] = old
-    agenda.remove(old.replica_id)
-    assert ({}, {}, {}) == (agenda.now, agenda.after_sync, agenda.next_turn)
+    queue.remove(old.replica_id)
+    assert ({}, {}, {}) == (queue.now, queue.after_sync, queue.next_turn)
 
 
 def test_leader_that_nobody_knows_is_asked_for_once_at_a_time() -> None:
-    """A thousand requests for its shard make one question; an answer that names nobody is no news."""
-    questions, found = Questions(), list[ShardId]()
-    places = ReplicaRegistry(directory().nodes[HERE], directory(), surroundings(questions))
+    """A thousand requests for a shard with an unknown leader cause one lookup, and a response without a leader changes
+    nothing.
+    """
+    peer_client, found = FakePeerClient(), list[ShardId]()
+    registry = ReplicaRegistry(make_metadata().nodes[HERE], make_metadata(), make_env(peer_client))
     for expected in (None, NodeId(3)):
         for _ in range(3):
-            places.update_leader_hint(SHARD, None, found.append)
-        (asked,) = questions.asked
+            registry.update_leader_hint(SHARD, None, found.append)
+        (asked,) = peer_client.asked
         assert FIND_LEADER.number == asked.kind
-        questions.asked.clear()
+        peer_client.asked.clear()
         asked.answer(FIND_LEADER.response.encode(expected))
-        assert expected == places.remote_leader(SHARD)
+        assert expected == registry.remote_leader(SHARD)
     assert [SHARD] == found
 
 
@@ -140,22 +142,22 @@ def test_leader_that_nobody_knows_is_asked_for_once_at_a_time() -> None:
     ],
 )
 def test_replica_leaves_by_the_word_of_a_leader_that_knows_as_much(groups: list[GroupMembers], left: bool) -> None:
-    """A leader that was replaced without noticing may never have heard of it."""
-    questions, news = Questions(), list[bool]()
-    places = ReplicaRegistry(directory().nodes[HERE], directory(), surroundings(questions))
-    places.replicas[ReplicaId(5)] = replica(5, commit=9)
-    env = surroundings(questions)
-    departures = ReplicaGc(env, places, on_left=lambda: news.append(True))
-    departures.start_timers()
+    """A replica is collected only on the report of a leader that has committed at least as much as the replica."""
+    peer_client, news = FakePeerClient(), list[bool]()
+    registry = ReplicaRegistry(make_metadata().nodes[HERE], make_metadata(), make_env(peer_client))
+    registry.replicas[ReplicaId(5)] = replica(5, commit=9)
+    env = make_env(peer_client)
+    replica_gc = ReplicaGc(env, registry, on_left=lambda: news.append(True))
+    replica_gc.start_timers()
     unlisted = {ReplicaId(5): SHARD}
-    assert [] == departures.collectable(unlisted)
+    assert [] == replica_gc.collectable(unlisted)
     assert [(2, GROUP_MEMBERS.number), (3, GROUP_MEMBERS.number)] == [
-        (asked.node, asked.kind) for asked in questions.asked
+        (asked.node, asked.kind) for asked in peer_client.asked
     ]
-    questions.asked[0].answer(Unavailable("it is down"))
-    questions.asked[1].answer(GROUP_MEMBERS.response.encode(groups))
-    assert (departures.collectable(unlisted), news) == (([5], [True]) if left else ([], []))
-    questions.asked.clear()
+    peer_client.asked[0].answer(Unavailable("it is down"))
+    peer_client.asked[1].answer(GROUP_MEMBERS.response.encode(groups))
+    assert (replica_gc.collectable(unlisted), news) == (([5], [True]) if left else ([], []))
+    peer_client.asked.clear()
     for _ in range(POLL_EVERY_TICKS):
         env.timers.tick()
-    assert left == (not questions.asked), "nobody is asked again about what is settled"
+    assert left == (not peer_client.asked), "nobody is asked again about what is settled"

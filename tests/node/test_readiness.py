@@ -17,7 +17,7 @@ def unmet(node: InProcessNode) -> list[str]:
 @pytest.mark.parametrize("resource", ["disk_free", "memory_free"])
 @pytest.mark.parametrize("share", [2, 100], ids=["below its reserve", "nearly used up"])
 def test_a_full_cluster_stays_ready(resource: str, share: int, restarted: bool) -> None:
-    """Replicas fill up together, and a load balancer without a ready node would pass on neither reads nor deletes."""
+    """Nodes stay ready when all of them are full, so that a load balancer still passes on reads and deletes."""
     nodes = InProcessCluster(3)
     nodes.put(nodes.lead(), b"k")
     reserve = nodes.settings.disk_free_bytes_min if resource == "disk_free" else nodes.settings.memory_reserve_bytes
@@ -35,7 +35,7 @@ def test_a_full_cluster_stays_ready(resource: str, share: int, restarted: bool) 
 
 
 def test_a_full_node_among_others_serves_every_request() -> None:
-    """It forwards to leaders that have room, so there is no reason to keep clients away from it."""
+    """A full node stays ready and serves every request by forwarding it to leaders with free space."""
     nodes = InProcessCluster(3)
     full = nodes.lead()
     full.disk_free = nodes.settings.disk_free_bytes_min // 2

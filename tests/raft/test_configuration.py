@@ -60,7 +60,7 @@ def relevant(current: Configuration, change: ConfigurationChange) -> Configurati
 @settings(max_examples=200, deadline=None)
 @given(configurations(), changes())
 def test_a_change_ends_where_single_steps_would(current: Configuration, change: ConfigurationChange) -> None:
-    """Simple or joint, the outcome is each named replica in its new place and all others where they were."""
+    """After a simple or joint change, each named replica has its new role and all others keep theirs."""
     change = relevant(current, change)
     voters = {*current.voters, *change.add_voters} - {*change.add_learners, *change.remove}
     learners = {*current.learners, *change.add_learners} - {*change.add_voters, *change.remove}
@@ -112,7 +112,7 @@ def test_damaged_bytes_are_refused_or_another_legal_configuration(current: Confi
 
 
 def test_newer_version_of_a_configuration_is_named() -> None:
-    """Bytes of a newer release say so, and are not taken for damage."""
+    """A configuration of a newer version raises `UnsupportedVersion`, not `Corruption`."""
     with pytest.raises(UnsupportedVersion, match="version 9"):
         decode_configuration(b"\x09" + encode_configuration(THREE)[1:])
 
@@ -137,7 +137,7 @@ def test_empty_configuration_of_a_newcomer_is_legal() -> None:
         (ConfigurationChange(add_voters=ids(0)), "start at 1"),
     ],
 )
-def test_senseless_change_is_refused_with_its_reason(change: ConfigurationChange, reason: str) -> None:
+def test_invalid_change_is_refused_with_its_reason(change: ConfigurationChange, reason: str) -> None:
     """A contradiction, a change that is none, and an empty group are refused before anything is appended."""
     with pytest.raises(PreconditionFailed, match=reason):
         change_configuration(THREE, change)

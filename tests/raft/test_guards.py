@@ -61,7 +61,7 @@ GUARDS = [
     ),
     Guard(
         "a vote leaves only when it is durable",
-        "core.test_ready::test_promises_wait_and_the_rest_leaves_at_once",
+        "core.test_ready::test_votes_and_acknowledgements_wait_for_the_disk_and_the_rest_does_not",
         (
             (
                 "self._output.messages_after_persist.append(\n            VoteReply(candidate,",
@@ -97,8 +97,8 @@ GUARDS = [
         (("if self._campaign_write == ready.number:", "if True:"),),
     ),
     Guard(
-        "a voter answers once",
-        "core.test_elections::test_voter_that_answers_twice_counts_once",
+        "a voter counts once",
+        "core.test_elections::test_voter_that_responds_twice_counts_once",
         (("self._votes.setdefault(voter, granted)", "self._votes[voter] = granted"),),
     ),
     Guard(
@@ -172,7 +172,7 @@ GUARDS = [
     ),
     Guard(
         "a replica that got its state back knows its group",
-        "core.test_snapshots::test_healed_replicas_elect_a_leader",
+        "core.test_snapshots::test_repaired_replicas_elect_a_leader",
         (("self._configurations = [(meta.index, meta.configuration), *later]", "pass"),),
     ),
     Guard(
@@ -253,7 +253,7 @@ GUARDS = [
         module="progress",
     ),
     Guard(
-        "the window of unanswered messages is bounded",
+        "the window of unacknowledged messages is bounded",
         "core.test_flow_control::test_pipelined_messages_are_bounded_by_count",
         (("return len(self._window) >= self._messages_max or self._bytes >= self._bytes_max", "return False"),),
         module="progress",
@@ -303,7 +303,7 @@ GUARDS = [
         ),
     ),
     Guard(
-        "a read needs a quorum's answers",
+        "a read needs responses from a quorum",
         "core.test_reads::test_read_waits_for_a_quorum_of_heartbeat_responses",
         (("self._reads.confirm(self._quorum_position())", "self._reads.confirm(self._reads.position)"),),
     ),
@@ -319,18 +319,18 @@ GUARDS = [
         (("self._timeout_now_sent = True", "pass"),),
     ),
     Guard(
-        "a restart ends no promise",
-        "core.test_leases::test_restarted_voter_keeps_what_it_may_have_promised",
+        "a restart does not end the vote embargo",
+        "core.test_leases::test_restarted_voter_observes_the_vote_embargo",
         (("self._leader_contact_ns = now_ns", "self._leader_contact_ns = now_ns - 10**12"),),
     ),
     Guard(
-        "a new term ends no promise",
-        "core.test_leases::test_new_term_does_not_end_the_promise",
+        "a new term does not end the vote embargo",
+        "core.test_leases::test_new_term_does_not_end_the_vote_embargo",
         (("granted = not self._in_vote_embargo()", "pass"),),
     ),
     Guard(
         "a campaign begins with a vote that may be given",
-        "core.test_leases::test_voter_keeps_its_promise_to_itself",
+        "core.test_leases::test_voter_does_not_campaign_during_the_vote_embargo",
         (("or not self.promotable() or self._in_vote_embargo():", "or not self.promotable():"),),
     ),
     Guard(
@@ -505,7 +505,7 @@ def test_guard_that_has_moved_is_noticed() -> None:
 
 
 def test_every_guard_names_a_test_of_its_own_rule() -> None:
-    """Rules are told once, their tests exist, and their patches still fit the source."""
+    """The rules of the guards are unique, their tests exist, and their patches still fit the source."""
     rules = [guard.rule for guard in GUARDS]
     assert len(rules) == len(set(rules))
     assert len(rules) >= 15
@@ -518,7 +518,7 @@ def test_every_guard_names_a_test_of_its_own_rule() -> None:
 
 
 def test_own_vote_of_an_earlier_campaign() -> None:
-    """Two campaigns while the disk is slow: the first write's end is not the second campaign's vote."""
+    """With two campaigns on a slow disk, the first write does not count as the second campaign's vote."""
     shell = cluster_module.Shell(1, voters=(1, 2), pre_vote=False)
     shell.stalled = True
     shell.call("campaign")
@@ -535,7 +535,7 @@ def test_own_vote_of_an_earlier_campaign() -> None:
 
 
 def test_figure_8_script() -> None:
-    """The script of Figure 8, by its expectations alone."""
+    """The `expect` lines of the Figure 8 script hold."""
     from tests.framework.raft.script import Script
 
     path = Path(__file__).parent / "scripts" / "figure_8_old_entries_are_not_committed_by_counting.txt"

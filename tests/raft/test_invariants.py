@@ -1,4 +1,4 @@
-"""The checkers prove themselves: for each invariant a sound value that passes, and a broken one that trips exactly it."""
+"""Tests of the invariant checkers: each accepts a legal value, and a broken value violates exactly that invariant."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -139,7 +139,7 @@ BROKEN_STEPS: dict[str, list[Step]] = {
 
 @pytest.mark.parametrize("state", [LEADER, FOLLOWER, CANDIDATE], ids=["leader", "follower", "candidate"])
 def test_sound_state_passes(state: State) -> None:
-    """A legal observation trips nothing."""
+    """A legal state and a legal step violate no invariant."""
     check_state(state)
     check_step(step_of(state, state))
 
@@ -321,14 +321,14 @@ def test_broken_history_trips_its_invariant(name: str) -> None:
 
 
 def test_every_invariant_has_its_broken_values() -> None:
-    """No invariant is without a proof that it can fail."""
+    """Every invariant has at least one example that violates it."""
     assert {invariant.__name__ for invariant in STATE_INVARIANTS} == set(BROKEN_STATES)
     assert {invariant.__name__ for invariant in STEP_INVARIANTS} == set(BROKEN_STEPS)
     assert set(GROUP_INVARIANTS) == set(TRIPS)
 
 
 def test_quorum_needs_a_majority_of_each_half() -> None:
-    """The checker's own idea of a quorum, by example."""
+    """The checker's `is_quorum` needs a majority of each half and ignores non-members."""
     assert is_quorum(THREE, ids(1, 2))
     assert not is_quorum(THREE, ids(1))
     assert not is_quorum(Configuration(voters=ids(1, 2, 3, 4)), ids(1, 2))

@@ -120,7 +120,9 @@ OPERATIONS = st.one_of(
 @settings(max_examples=200, deadline=None)
 @given(st.lists(OPERATIONS, min_size=20, max_size=60), st.sampled_from([2, 1 << 20]))
 def test_what_the_log_calls_durable_survives_any_crash(operations: list[tuple[object, ...]], recent_max: int) -> None:
-    """Appends, truncations, snapshots and late writes in any order: the log reads right, and never promises too much."""
+    """After any order of appends, truncations, snapshots and late writes, the log matches a model and its durable part
+    survives a crash.
+    """
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(log_module, "RECENT_BYTES_MAX", recent_max)
         bench = Bench()
@@ -136,7 +138,9 @@ def test_what_the_log_calls_durable_survives_any_crash(operations: list[tuple[ob
 
 
 def test_entry_appended_again_with_its_old_term_is_not_durable_by_the_old_write() -> None:
-    """The ABA case: 2 is written, truncated, and appended again in the same term before the first write is done."""
+    """An entry that is truncated and appended again in the same term (the ABA case) is not made durable by its first
+    write.
+    """
     bench = Bench()
     bench.append(2, 1)
     bench.take(also=False)
@@ -174,7 +178,7 @@ def test_pages_of_committed_entries_neither_skip_nor_repeat() -> None:
 
 
 def test_truncation_of_committed_entries_is_a_bug() -> None:
-    """State-machine safety: the assertion names both numbers."""
+    """Truncating a committed entry fails an assertion that names both indexes."""
     log = RaftLog(Storage(entries=[entry(1, 1), entry(2, 1)]), applied=Index(0))
     log.commit_to(Index(2))
     with pytest.raises(AssertionError, match="truncate at 2 what is committed through 2"):
@@ -182,7 +186,7 @@ def test_truncation_of_committed_entries_is_a_bug() -> None:
 
 
 def test_commit_is_at_least_what_is_compacted() -> None:
-    """Whatever was compacted was committed; a state that begins before it is lost."""
+    """The commit index starts at the last compacted entry, and a state machine that is behind it counts as lost."""
     log = RaftLog(Storage(start=5, term=2, entries=[entry(6, 2)]), applied=Index(3))
     assert (Index(5), True) == (log.commit, log.state_lost)
     assert not log.can_apply()
@@ -193,7 +197,9 @@ def test_commit_is_at_least_what_is_compacted() -> None:
     [(9, 9, (9, 4)), (9, 3, (6, 3)), (6, 3, (6, 3)), (5, 2, (4, 2)), (9, 1, (3, 1)), (9, 0, (2, 0)), (1, 5, (1, 0))],
 )
 def test_conflict_search_goes_down_to_the_term(index: int, term: int, expected: tuple[int, int]) -> None:
-    """The largest index at or below whose term fits; below the first known one, the term is unknown (0)."""
+    """`find_conflict_by_term` returns the highest index with at most the given term, and term 0 below the log's
+    start.
+    """
     terms = {4: 2, 5: 3, 6: 3, 7: 4, 8: 4, 9: 4}
     log = RaftLog(Storage(start=3, term=1, entries=[entry(i, t) for i, t in terms.items()]), applied=Index(3))
     assert expected == log.find_conflict_by_term(Index(index), Term(term))
@@ -217,7 +223,9 @@ def test_state_brought_back_keeps_the_log() -> None:
 
 
 def test_newer_snapshot_takes_the_place_of_one_on_its_way() -> None:
-    """Only the last snapshot received lets applying go on."""
+    """When a second snapshot arrives before the first is written, the log stays in restore until the second is
+    written.
+    """
     bench = Bench()
     bench.restore(4, 1)
     bench.take(also=False)

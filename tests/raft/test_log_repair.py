@@ -1,4 +1,6 @@
-"""Repair without a leader: what is fetched, what the core takes, and what it no longer believes after damage."""
+"""Log repair without a leader: which entries are fetched, which the core accepts, and what it distrusts after
+damage.
+"""
 
 import pytest
 
@@ -9,7 +11,7 @@ from tests.framework.raft.single_replica import TIMEOUT, Solo, heartbeat, lost_t
 
 
 def spans(terms: str, after: int = 0) -> list[TermSpan]:
-    """Of a log whose entries from index 1 on have these terms."""
+    """Returns the term spans of a log whose entries from index 1 on have these terms, one digit each."""
     return spans_of(lambda index: Term(int(f"0{terms}"[index])), after=Index(after), last=Index(len(terms)))
 
 
@@ -28,13 +30,15 @@ def spans(terms: str, after: int = 0) -> list[TermSpan]:
 def test_the_next_fetch_leads_to_the_best_reachable_entry(
     own: str, offered: list[TermSpan], floor: tuple[Term, Index] | None, fetched: tuple[int, int] | None
 ) -> None:
-    """Logs are written as the terms of their entries."""
+    """`next_fetch` picks the next range towards the best entry that can be reached from the replica's own log."""
     fetch = next_fetch((Term(0), Index(0)), spans(own), {ReplicaId(2): offered}, floor)
     assert fetched == (fetch and (fetch.span.first, fetch.span.last))
 
 
 def test_a_heartbeat_does_not_commit_entries_that_may_have_come_back() -> None:
-    """The leader remembers the acknowledgement of other entries at these indexes."""
+    """A replica with an incomplete log ignores a heartbeat's commit index, because it may have acknowledged other
+    entries there.
+    """
     solo = lost_tail()
     before = solo.raft.commit
     solo.step(heartbeat(3, commit=5))
@@ -43,14 +47,16 @@ def test_a_heartbeat_does_not_commit_entries_that_may_have_come_back() -> None:
 
 @pytest.mark.parametrize(("end", "floor"), [((2, 7), (3, OPEN_END)), ((3, 7), (3, 7)), ((4, 7), (3, OPEN_END))])
 def test_only_the_leader_of_its_term_lowers_a_floor(end: tuple[Term, Index], floor: tuple[int, int]) -> None:
-    """An earlier one does not know what was acknowledged since."""
+    """Only the leader of the replica's current term lowers the vote floor, because others do not know what it
+    acknowledged.
+    """
     solo = Solo(term=3, vote_floor=(3, OPEN_END))
     solo.raft.lower_vote_floor(end)
     assert floor == solo.raft.vote_floor
 
 
 def test_a_replica_with_an_incomplete_log_forgets_a_silent_leader() -> None:
-    """Otherwise its node would seem ready."""
+    """A replica with an incomplete log forgets a silent leader, so that its node does not report itself ready."""
     solo = lost_tail()
     solo.step(heartbeat(3))
     for _ in range(2 * TIMEOUT):
@@ -59,7 +65,9 @@ def test_a_replica_with_an_incomplete_log_forgets_a_silent_leader() -> None:
 
 
 def test_repair_raises_the_term_and_acknowledges_nothing() -> None:
-    """Entries that follow another predecessor are ignored."""
+    """Log repair ignores entries with the wrong predecessor, and appends matching ones with a raised term and no
+    message.
+    """
     solo = lost_tail()
     for _ in range(2 * TIMEOUT):
         solo.tick()
@@ -70,7 +78,7 @@ def test_repair_raises_the_term_and_acknowledges_nothing() -> None:
 
 
 def test_repair_replaces_no_entry_of_a_log_that_reaches_its_floor() -> None:
-    """The entries may have been asked for while its log was still incomplete."""
+    """Once the log reaches its vote floor, a late repair response replaces no entry."""
     solo = lost_tail()
     for _ in range(2 * TIMEOUT):
         solo.tick()

@@ -1,4 +1,4 @@
-"""The leaves at their boundaries, against naive twins: the log's view, progress, the in-flight window, quorums."""
+"""Boundary cases of the log, progress, the in-flight window and quorums, compared with naive models."""
 
 from itertools import product
 
@@ -39,7 +39,7 @@ def test_term_of_an_index_is_known_exactly_from_the_base_to_the_end(index: int, 
     [(4, 3, True), (4, 4, True), (4, 5, True), (2, 3, False), (2, 9, False), (3, 3, False), (3, 4, True), (3, 5, True)],
 )
 def test_up_to_date_compares_terms_first(last_term: int, last_index: int, up_to_date: bool) -> None:
-    """A log that ends at (4, term 3), compared with others."""
+    """`is_up_to_date` compares the last terms first, and the last indexes only if the terms are equal."""
     log = log_of(1, 2, 3)
     assert log.is_up_to_date(last_term=Term(last_term), last_index=Index(last_index)) is up_to_date
 
@@ -56,14 +56,14 @@ def test_up_to_date_compares_terms_first(last_term: int, last_index: int, up_to_
     ],
 )
 def test_conflict_hint_skips_terms(terms: tuple[int, ...], index: int, term: int, expected: tuple[int, int]) -> None:
-    """The largest index at or below with a term at or below."""
+    """The conflict hint is the highest index, at or below the given one, whose term is at most the given term."""
     assert log_of(*terms).find_conflict_by_term(Index(index), Term(term)) == expected
 
 
 @given(st.lists(st.integers(1, 5), max_size=8), st.integers(1, 9), st.integers(1, 6))
 @settings(max_examples=80, deadline=None)
 def test_conflict_hint_equals_its_definition(steps: list[int], index: int, term: int) -> None:
-    """Against the sentence that defines it, for logs with ascending terms."""
+    """For random logs, the conflict hint equals that of a naive search."""
     terms = sorted(steps)
     log = log_of(*terms)
     full = {1: 1, **{2 + offset: t for offset, t in enumerate(terms)}}
@@ -77,7 +77,7 @@ def test_conflict_hint_equals_its_definition(steps: list[int], index: int, term:
     ("lo", "hi", "bytes_max", "count"), [(2, 6, 10**6, 4), (2, 6, 1, 1), (2, 6, 7, 2), (4, 6, 3, 1), (3, 4, 0, 1)]
 )
 def test_entries_are_paged_with_at_least_one(lo: int, hi: int, bytes_max: int, count: int) -> None:
-    """Half-open, bounded, and never empty; entries here have three bytes each."""
+    """`entries` returns a half-open range, bounded by bytes but never empty."""
     log = log_of()
     log.append([entry(1, index, b"abc") for index in range(2, 6)])
     assert [e.index for e in log.entries(Index(lo), Index(hi), bytes_max)] == list(range(lo, lo + count))
@@ -85,7 +85,7 @@ def test_entries_are_paged_with_at_least_one(lo: int, hi: int, bytes_max: int, c
 
 @pytest.mark.parametrize("index", [1, 2, 3])
 def test_truncating_what_is_committed_is_impossible(index: int) -> None:
-    """The assertion that guards state-machine safety."""
+    """Truncating at or below the commit index fails an assertion."""
     log = log_of(1, 1, 1)
     log.commit_to(Index(3))
     with pytest.raises(AssertionError):
@@ -95,7 +95,7 @@ def test_truncating_what_is_committed_is_impossible(index: int) -> None:
 
 
 def test_commit_neither_goes_back_nor_beyond_the_log() -> None:
-    """Both ends are guarded."""
+    """Moving the commit index back or beyond the log fails an assertion."""
     log = log_of(1, 1)
     log.commit_to(Index(3))
     for index in (2, 4):
@@ -230,7 +230,7 @@ def progress(match: int, next_: int, state: ProgressState) -> Progress:
     [(2, False, 3, 5), (3, False, 3, 5), (4, True, 4, 5), (5, True, 5, 6), (9, True, 9, 10)],
 )
 def test_acknowledgement_moves_match_and_pulls_next(index: int, news: bool, match: int, next_: int) -> None:
-    """From match 3, next 5: old ones are no news; newer ones move match, and next only where it must."""
+    """An old acknowledgement changes nothing, and a newer one advances `match` and keeps `next` above it."""
     member = progress(3, 5, ProgressState.PROBE)
     assert member.maybe_update(Index(index)) is news
     assert (member.match, member.next) == (match, next_)
@@ -243,7 +243,7 @@ def test_acknowledgement_moves_match_and_pulls_next(index: int, news: bool, matc
         (ProgressState.REPLICATE, 5, 10, 5, 5, False, 10),
         (ProgressState.REPLICATE, 5, 10, 4, 4, False, 10),
         (ProgressState.REPLICATE, 5, 10, 9, 9, True, 6),
-        # While probing: only the answer to the last probe counts, and the hint bounds the fall.
+        # While probing: only the response to the last probe counts, and the hint bounds the fall.
         (ProgressState.PROBE, 0, 10, 7, 7, False, 10),
         (ProgressState.PROBE, 0, 10, 5, 5, False, 10),
         (ProgressState.PROBE, 0, 10, 9, 9, True, 9),
@@ -254,7 +254,7 @@ def test_acknowledgement_moves_match_and_pulls_next(index: int, news: bool, matc
 def test_refusal_moves_next_back_but_never_to_match(
     state: ProgressState, match: int, next_: int, rejected: int, hint: int, news: bool, expected: int
 ) -> None:
-    """A table of refusals."""
+    """A current rejection lowers `next`, but never to `match` or below, and a stale one is ignored."""
     member = progress(match, next_, state)
     assert member.maybe_decrease(rejected=Index(rejected), hint=Index(hint)) is news
     assert (member.match, member.next) == (match, expected)
@@ -271,7 +271,9 @@ def test_refusal_moves_next_back_but_never_to_match(
         (ProgressState.SNAPSHOT, True, True, True),
     ],
 )
-def test_who_is_paused(state: ProgressState, paused: bool, full: bool, expected: bool) -> None:
+def test_progress_is_paused_according_to_its_state(
+    state: ProgressState, paused: bool, full: bool, expected: bool
+) -> None:
     """Probing pauses after one message, pipelining when the window is full, a snapshot always."""
     member = progress(3, 5, state)
     member.paused = paused
@@ -282,7 +284,7 @@ def test_who_is_paused(state: ProgressState, paused: bool, full: bool, expected:
 
 
 def test_probing_after_a_snapshot_starts_behind_it() -> None:
-    """What was sent as a snapshot is the best guess; without one it is what was acknowledged."""
+    """After a snapshot, probing starts behind the snapshot's index, and replication starts behind `match`."""
     member = progress(1, 1 + 1, ProgressState.SNAPSHOT)
     member.become_snapshot(Index(10))
     member.become_probe()
@@ -296,7 +298,7 @@ def test_probing_after_a_snapshot_starts_behind_it() -> None:
 )
 @settings(max_examples=80, deadline=None)
 def test_window_equals_a_plain_list(steps: list[tuple[str, int]]) -> None:
-    """Count and bytes of the window against a list of what is in it."""
+    """The window's count and bytes agree with a plain list of its messages."""
     window = Inflights(messages_max=4, bytes_max=100)
     twin: list[tuple[int, int]] = []
     last = 0
@@ -323,7 +325,7 @@ HALVES = st.sets(st.integers(1, 7), max_size=5)
 def test_committed_index_is_the_largest_that_a_quorum_has(
     voters: set[int], outgoing: set[int], acknowledged: dict[int, int]
 ) -> None:
-    """Against trying every index in turn and counting who has it."""
+    """`joint_index` equals the highest index found by trying every index and counting who has it."""
     configuration = Configuration(voters=ids(*voters), voters_outgoing=ids(*outgoing))
     tried = [
         index
@@ -339,13 +341,13 @@ def test_committed_index_is_the_largest_that_a_quorum_has(
 def test_vote_is_decided_exactly_when_the_missing_cannot_change_it(
     voters: set[int], outgoing: set[int], votes: dict[int, bool]
 ) -> None:
-    """Against playing through every answer that is still missing."""
+    """`joint_vote` agrees with trying every combination of the missing votes."""
     configuration = Configuration(voters=ids(*voters), voters_outgoing=ids(*outgoing))
     everyone = sorted(voters | outgoing)
     missing = [v for v in everyone if v not in votes]
     outcomes = set()
-    for answers in product((True, False), repeat=len(missing)):
-        final = {**votes, **dict(zip(missing, answers, strict=True))}
+    for missing_votes in product((True, False), repeat=len(missing)):
+        final = {**votes, **dict(zip(missing, missing_votes, strict=True))}
         outcomes.add(is_quorum(configuration, [ReplicaId(v) for v in everyone if final[v]]))
     found = joint_vote(
         configuration.voters, configuration.voters_outgoing, {ReplicaId(v): granted for v, granted in votes.items()}

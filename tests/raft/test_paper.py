@@ -69,7 +69,7 @@ def append(
     ids=lambda message: type(message).__name__,
 )
 def test_higher_term_makes_any_role_a_follower(role: Role, message: Message) -> None:
-    """§5.1: whoever sees a newer term adopts it and follows."""
+    """§5.1: a replica that sees a newer term adopts it and becomes a follower."""
     shell = shell_in(role)
     shell.deliver(message)
     assert (shell.raft.role, shell.raft.term) == (Role.FOLLOWER, 5)
@@ -119,7 +119,9 @@ def test_leader_sends_empty_heartbeats_to_all_each_interval() -> None:
 
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE], ids=["follower", "candidate"])
 def test_election_timeout_opens_a_new_term_and_asks_everyone(role: Role) -> None:
-    """§5.2: who hears no leader for a timeout raises its term, votes for itself and asks all voters; again if undecided."""
+    """§5.2: on an election timeout, a follower or candidate raises its term, votes for itself and requests all
+    votes.
+    """
     shell = shell_in(role)
     requests: list[RequestVote] = []
     for _ in range(2 * ELECTION_TICKS):
@@ -133,18 +135,18 @@ def test_election_timeout_opens_a_new_term_and_asks_everyone(role: Role) -> None
 
 @pytest.mark.parametrize("size", [1, 2, 3, 4, 5])
 def test_election_outcome_follows_the_votes(size: int) -> None:
-    """§5.2: a majority of yes wins, a majority of no (or any other impossibility) loses, all else stays open."""
+    """§5.2: a candidate wins with a majority, loses when a majority is out of reach, and otherwise waits."""
     voters = tuple(range(1, size + 1))
-    for answers in product((True, False, None), repeat=size - 1):
+    for votes in product((True, False, None), repeat=size - 1):
         shell = Shell(1, voters=voters, pre_vote=False).become_candidate()
-        for peer, answer in zip(voters[1:], answers, strict=True):
-            if answer is not None and shell.raft.role is Role.CANDIDATE:
-                shell.deliver(VoteReply(ONE, ReplicaId(peer), Term(2), granted=answer))
-        yes, no = 1 + answers.count(True), answers.count(False)
+        for peer, granted in zip(voters[1:], votes, strict=True):
+            if granted is not None and shell.raft.role is Role.CANDIDATE:
+                shell.deliver(VoteReply(ONE, ReplicaId(peer), Term(2), granted=granted))
+        yes, no = 1 + votes.count(True), votes.count(False)
         majority = size // 2 + 1
         expected = Role.LEADER if yes >= majority else Role.FOLLOWER if no > size - majority else Role.CANDIDATE
-        # Answers arrive in order, so an election that is decided early stays decided.
-        assert shell.raft.role is expected, f"{size} voters, answers {answers}"
+        # Votes arrive in order, so an election that is decided early stays decided.
+        assert shell.raft.role is expected, f"{size} voters, answers {votes}"
         assert shell.raft.term == 2
 
 

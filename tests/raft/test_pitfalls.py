@@ -39,12 +39,12 @@ ONE, TWO, THREE, FOUR = ids(1, 2, 3, 4)
 
 
 def adding(*voters: int) -> ConfigurationChange:
-    """These become voters."""
+    """Returns a change that makes these replicas voters."""
     return ConfigurationChange(add_voters=ids(*voters))
 
 
 def removing(*voters: int) -> ConfigurationChange:
-    """These leave."""
+    """Returns a change that removes these replicas."""
     return ConfigurationChange(remove=ids(*voters))
 
 
@@ -59,10 +59,10 @@ def removing(*voters: int) -> ConfigurationChange:
 def test_pitfall_01_interleaved_changes_of_two_leaders(
     voters: int, first: ConfigurationChange, second: ConfigurationChange
 ) -> None:
-    """Ongaro's three schedules (2015): leader 1 appends a change that stays alone with it, leader 2 makes another, 1 is back.
+    """Membership changes of two successive leaders never give disjoint majorities (Ongaro's three schedules, 2015).
 
-    Without a committed entry of the own term the two configurations could have majorities that do not meet. The second
-    leader has such an entry on a majority of the common configuration, so the first cannot come back with its own.
+    The second leader must first commit an entry of its own term in the common configuration, so the first leader cannot
+    come back with its uncommitted change.
     """
     cluster = Cluster(voters)
     cluster.elect(1)
@@ -154,7 +154,7 @@ def test_pitfall_04_slow_apply_does_not_delay_a_configuration() -> None:
 
 
 def test_pitfall_04_truncated_configuration_is_rolled_back() -> None:
-    """AppendEntries-time configurations go when their entry goes, at a leader that lost its majority and at its follower."""
+    """A configuration is rolled back when its entry is truncated, both on the deposed leader and on its follower."""
     cluster = Cluster(5)
     cluster.elect(1)
     cluster.tick()
@@ -169,7 +169,9 @@ def test_pitfall_04_truncated_configuration_is_rolled_back() -> None:
 
 
 def test_pitfall_05_shrinking_with_the_removed_member_dead() -> None:
-    """3 -> 2 -> 1 with the member dead at each step: the removal itself needs only the members that remain."""
+    """A group shrinks from 3 voters to 1 although each removed member is dead, because a removal needs only the
+    remaining ones.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -184,7 +186,7 @@ def test_pitfall_05_shrinking_with_the_removed_member_dead() -> None:
 
 @pytest.mark.parametrize("knows", [True, False], ids=["knows of its removal", "does not know"])
 def test_pitfall_06_removed_replica_disrupts_nobody(knows: bool) -> None:
-    """It runs on for ten election timeouts; leader and term of the group stay."""
+    """A removed replica that runs on for ten election timeouts changes neither the group's leader nor its term."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -198,7 +200,9 @@ def test_pitfall_06_removed_replica_disrupts_nobody(knows: bool) -> None:
 
 
 def test_pitfall_07_removed_leader_does_not_count_itself() -> None:
-    """Of {1,2,3,4} without 1 three remain: 1's own disk and one follower's are no majority; then 1 steps down."""
+    """A leader that removes itself from four voters cannot commit with one follower, and steps down after the
+    commit.
+    """
     cluster = Cluster(4)
     cluster.elect(1)
     cluster.tick()
@@ -215,7 +219,7 @@ def test_pitfall_07_removed_leader_does_not_count_itself() -> None:
 
 
 def test_pitfall_08_isolated_follower_does_not_raise_the_term() -> None:
-    """Thirty election timeouts alone, then back: the term has not moved."""
+    """A follower that returns after thirty election timeouts of isolation does not change the term."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -240,7 +244,7 @@ def test_pitfall_09_lower_term_and_longer_log_against_higher_term(pre_votes: Seq
 
 
 def test_pitfall_10_bridge_partition_does_not_stop_the_group() -> None:
-    """{1,2,3} connected, 4 only to 2, 5 only to 3, leader on the edge: progress within twenty timeouts, and no livelock."""
+    """A group in which 4 reaches only 2, and the leader 5 only 3, makes progress within twenty election timeouts."""
     cluster = Cluster(5)
     cluster.elect(5)
     cluster.tick()
@@ -256,7 +260,9 @@ def test_pitfall_10_bridge_partition_does_not_stop_the_group() -> None:
 @pytest.mark.parametrize("pre", [True, False], ids=["pre-vote", "vote"])
 @pytest.mark.parametrize("transfer", [True, False])
 def test_pitfall_11_leader_cannot_be_stolen_while_it_is_heard(pre: bool, transfer: bool) -> None:
-    """Whoever heard the leader within an election timeout refuses both kinds of vote, but for the leader's own wish."""
+    """A replica that heard from its leader within an election timeout ignores vote and pre-vote requests, except for a
+    leader transfer.
+    """
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     shell.tick(ELECTION_TICKS - 1)
@@ -306,7 +312,7 @@ def test_pitfall_13_read_waits_for_the_first_commit_of_the_term() -> None:
 
 
 def test_pitfall_14_reads_do_not_survive_a_change_of_leader() -> None:
-    """A paused leader with a pending read: by the time it resumes another has written; its read fails or is fresh."""
+    """A read that is pending on a deposed leader is dropped, and its retry on the new leader gets a current index."""
     cluster = Cluster(3, check_quorum=False)
     cluster.elect(1)
     cluster.tick()
@@ -315,7 +321,7 @@ def test_pitfall_14_reads_do_not_survive_a_change_of_leader() -> None:
     cluster.isolate(1)
     cluster.elect(3)
     cluster.propose(3, b"new")
-    # Retried at the new leader under the same number: the answers are of different positions and must not mix.
+    # Retried at the new leader under the same number: the responses are for different positions and must not mix.
     cluster[3].read(context)
     cluster.settle()
     cluster.heal()
@@ -328,7 +334,7 @@ def test_pitfall_14_reads_do_not_survive_a_change_of_leader() -> None:
 
 
 def test_pitfall_14_late_response_does_not_meet_a_new_request() -> None:
-    """A follower's read is retried in the next term; the old leader's answer, delayed, matches nothing."""
+    """A delayed response from the old leader does not complete a follower's read that was retried in the next term."""
     cluster = Cluster(3, check_quorum=False)
     cluster.elect(1)
     cluster.tick()
@@ -361,7 +367,7 @@ def test_pitfall_15_read_index_may_be_ahead_of_apply() -> None:
 
 
 def test_pitfall_17_superseded_leader_serves_nothing() -> None:
-    """In a partition the old leader's read waits for ever, or until it knows that it was superseded."""
+    """A superseded leader in a minority partition serves no read, and drops the reads when the partition heals."""
     cluster = Cluster(5, check_quorum=False)
     cluster.elect(1)
     cluster.tick()
@@ -424,7 +430,7 @@ def test_pitfall_20_nothing_is_promised_before_it_is_durable() -> None:
 
 
 class HastyShell(Shell):
-    """A broken shell, for canaries: promises leave before the disk has what they speak of."""
+    """A broken shell for canaries, which sends votes and acknowledgements before they are durable."""
 
     def take(self):  # type: ignore[no-untyped-def]
         ready = super().take()
@@ -522,7 +528,9 @@ def test_pitfall_24_snapshot_carries_term_and_configuration() -> None:
 
 @pytest.mark.parametrize("reached", [0, 1, 2])
 def test_pitfall_25_crash_at_each_step_of_an_installation(reached: int) -> None:
-    """Snapshot, then entries behind it, in separate writes: whatever reached the disk, the replica is old or new, not mixed."""
+    """After a crash at any point of a snapshot installation, the replica has the old state or the new one, and
+    converges.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.crash(3)
@@ -542,7 +550,7 @@ def test_pitfall_25_crash_at_each_step_of_an_installation(reached: int) -> None:
 
 
 def test_pitfall_26_truncated_entries_do_not_come_back() -> None:
-    """1..5 of term 1, from 3 on overwritten in term 2, compacted at 4, restarted: the log ends at (4, term 2)."""
+    """Entries that were overwritten do not come back after a compaction and a restart."""
     shell = Shell(1, log=(1, 1, 1, 1), term=1)
     shell.deliver(AppendEntries(ONE, TWO, Term(2), Index(2), Term(1), Index(4), [entry(2, 3), entry(2, 4)]))
     shell.compact(4)
@@ -555,7 +563,7 @@ def test_pitfall_26_truncated_entries_do_not_come_back() -> None:
 
 
 def test_pitfall_27_snapshots_do_not_come_in_storms() -> None:
-    """A follower slower than the compaction: one snapshot at a time, and it catches up as a trailing log is kept."""
+    """A follower that is slower than compaction gets one snapshot at a time, and catches up."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.crash(3)
@@ -580,7 +588,7 @@ def test_pitfall_27_snapshots_do_not_come_in_storms() -> None:
 
 
 def test_pitfall_28_slow_follower_costs_bounded_memory_and_no_latency() -> None:
-    """One follower answers nothing for a long time: what is in flight to it stays bounded, and commits go on each time."""
+    """One follower is silent for a long time: what is in flight to it stays bounded, and commits go on each time."""
     cluster = Cluster(3, inflight_messages_max=4)
     cluster.elect(1)
     cluster.tick()
@@ -630,7 +638,7 @@ def test_pitfall_30_big_entries_do_not_starve_heartbeats() -> None:
 
 
 def test_pitfall_34_promoted_learner_votes_before_it_knows() -> None:
-    """The promotion is committed by the others; its leader dies before the learner hears: the learner's vote elects."""
+    """A learner that has not heard of its committed promotion casts the vote that elects the next leader."""
     cluster = Cluster(3, learners=(4,))
     cluster.elect(1)
     cluster.tick()
@@ -647,9 +655,8 @@ def test_pitfall_34_promoted_learner_votes_before_it_knows() -> None:
 
 
 def test_pitfall_35_canary_wiped_disk_loses_committed_entries() -> None:
-    """Why a lost disk must come back as a new member: with the old id it helps to elect a leader without the entries.
-
-    The invariants notice. (That a node refuses to start so is the node's test.)
+    """A replica that rejoins under its old id with a wiped disk helps elect a leader without committed entries, and the
+    invariants notice.
     """
     cluster = Cluster(3)
     cluster.elect(1)
@@ -711,7 +718,9 @@ def with_floor(shell: Shell, floor: tuple[Term, Index]) -> None:
 
 
 def test_pitfall_38_canary_damaged_log_without_vote_floor_is_noticed() -> None:
-    """The same damage without the vote floor: a leader without an acknowledged entry is elected, and noticed."""
+    """Without the vote floor, a damaged log helps elect a leader that lacks an acknowledged entry, and the invariants
+    notice.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -801,7 +810,7 @@ def cold_election(seed: int) -> int:
 
 
 def test_pitfall_04_configuration_entry_of_a_deposed_leader_reaches_nobody() -> None:
-    """Votes and quorums of a joint configuration that only a minority ever saw decide nothing after it is cut."""
+    """A joint configuration whose entry was truncated has no effect on later elections."""
     shell = Shell(1, pre_vote=False)
     joint = Configuration(voters=ids(1, 4, 5), voters_outgoing=ids(1, 2, 3))
     data = encode_configuration(joint)

@@ -116,7 +116,7 @@ def names_in(path: str) -> frozenset[str]:
 
 @pytest.mark.slow
 def test_every_named_test_exists() -> None:
-    """No row promises a test that is not there."""
+    """Every test that the document names exists."""
     named = TEST_NAME.findall(DOCUMENT.read_text())
     assert len(named) > 200
     missing = [f"{path}::{name}" for path, name in named if not (ROOT / path).exists() or name not in names_in(path)]
@@ -137,7 +137,7 @@ def test_every_property_of_the_source_list_is_mapped() -> None:
 
 
 def test_every_pitfall_is_mapped() -> None:
-    """Each number stands in the core's table, or in the table of those that other layers hold, or in both."""
+    """Every pitfall has a row with a test, in the Raft core's table or in that of the other layers."""
     found = sections()
     here = rows(found["Known pitfalls that concern the Raft core"])
     elsewhere = rows(found["Pitfalls tested elsewhere"])
@@ -160,7 +160,7 @@ def test_every_pitfall_test_is_listed_under_its_number() -> None:
 
 
 def test_every_theme_test_is_listed() -> None:
-    """No test of the themes is without its property in the document."""
+    """Every test of the core's theme files is named in the document."""
     named = {name for _, name in TEST_NAME.findall(DOCUMENT.read_text())}
     core = "flow_control elections replication check_quorum reads snapshots membership leader_transfer ready"
     for file in ("test_paper", "test_log_tables", *(f"core/test_{theme}" for theme in core.split())):

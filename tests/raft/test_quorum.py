@@ -1,4 +1,4 @@
-"""Quorum arithmetic against a twin that counts."""
+"""Quorum arithmetic, compared with naive counting."""
 
 from collections.abc import Sequence
 
@@ -28,7 +28,7 @@ def naive_index(acknowledged: Sequence[int]) -> int:
 @settings(max_examples=200, deadline=None)
 @given(INDEXES)
 def test_majority_index_is_what_more_than_half_have_reached(acknowledged: list[int]) -> None:
-    """The sorted position and the count agree for every group size."""
+    """`majority_index` agrees with naive counting for every group size."""
     assert naive_index(acknowledged) == majority_index(acknowledged)
 
 
@@ -45,7 +45,7 @@ def test_joint_index_needs_both_halves(incoming: list[int], outgoing: list[int])
 def test_election_is_decided_exactly_when_the_missing_votes_cannot_change_it(
     voters: list[ReplicaId], votes: dict[ReplicaId, bool]
 ) -> None:
-    """Won or lost only when it would stay so however the silent voters answer."""
+    """An election is won or lost only when the missing votes cannot change the result."""
     granted = sum(1 for voter in voters if votes.get(voter) is True)
     silent = sum(1 for voter in voters if voter not in votes)
     wins_without_them = not voters or 2 * granted > len(voters)

@@ -271,6 +271,6 @@ class Schedule:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
-def test_random_schedule_keeps_every_promise_and_converges(seed: int) -> None:
+def test_random_schedule_keeps_every_invariant_and_converges(seed: int) -> None:
     """Whatever happens in whatever order, no invariant breaks, and a healed group converges."""
     Schedule(seed).run()

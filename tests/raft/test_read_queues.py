@@ -25,7 +25,7 @@ def test_reads_of_one_turn_share_a_round() -> None:
 
 
 def test_later_position_confirms_all_earlier_rounds() -> None:
-    """Who echoed a later position did so after every earlier round was opened."""
+    """Confirming a round of reads confirms all earlier rounds too."""
     queue = ReadQueue()
     for context in range(3):
         queue.add(NO_REPLICA, context)
@@ -45,7 +45,7 @@ def test_position_is_never_used_twice() -> None:
 
 
 def test_dropping_names_the_own_reads_in_order() -> None:
-    """Reads of followers are theirs to give up."""
+    """`drop` returns the contexts of the local reads in order, and leaves out those of followers."""
     queue = ReadQueue()
     queue.add(NO_REPLICA, 1)
     queue.add(ReplicaId(3), 99)
@@ -56,7 +56,9 @@ def test_dropping_names_the_own_reads_in_order() -> None:
 
 
 def test_forwarded_reads_are_answered_by_position() -> None:
-    """An answer to an unknown position, such as one of the previous life, answers nothing; a repeated one neither."""
+    """A response completes the forwarded reads of its position once, and one with an unknown position completes
+    none.
+    """
     reads = ForwardedReads(first_position=1_000)
     reads.add(1)
     reads.add(2)
@@ -83,7 +85,7 @@ def test_forwarded_reads_expire() -> None:
 
 
 def test_followers_reads_share_one_request_and_expire_unanswered() -> None:
-    """All reads of a turn go as one request under a fresh position; without an answer they are dropped, not leaked."""
+    """A follower's reads of one `Ready` share one request, and are dropped if no response comes."""
     solo = Solo()
     solo.step(heartbeat(1))
     solo.raft.read_index(1)

@@ -1,7 +1,7 @@
-"""The golden scenes: each script runs, and tells what it told when it was last read by a human.
+"""Golden scripts: each script in `scripts/` must produce the output that is recorded in it.
 
-`RAFTCACHE_REWRITE=1 pytest tests/raft/test_scripts.py` writes what really happened into the files; read the difference
-before you keep it. The `expect` lines hold in any case.
+`RAFTCACHE_REWRITE=1 pytest tests/raft/test_scripts.py` records the actual output; review the diff before you keep it.
+The `expect` lines must hold in either case.
 """
 
 import os
@@ -16,8 +16,8 @@ SCRIPTS_MIN = 14
 
 
 @pytest.mark.parametrize("path", scripts(), ids=lambda path: path.stem)
-def test_script_tells_its_golden_story(path: Path) -> None:
-    """The scene happens as it is told."""
+def test_script_matches_its_golden_output(path: Path) -> None:
+    """Each script produces the output that is recorded in its file."""
     text = path.read_text()
     told = Script(text).render()
     if REWRITE:
@@ -36,24 +36,24 @@ def test_script_explains_itself_and_expects_something(path: Path) -> None:
 
 
 def test_all_scripts_are_there() -> None:
-    """The directory was found, and holds the agreed number of scenes."""
+    """The scripts directory holds at least `SCRIPTS_MIN` scripts."""
     assert len(scripts()) >= SCRIPTS_MIN
 
 
 def test_script_runs_the_same_way_twice() -> None:
-    """Nothing in a scene depends on anything but its text."""
+    """A script gives the same output when it runs twice."""
     for path in scripts()[:3]:
         assert Script(path.read_text()).render() == Script(path.read_text()).render()
 
 
 def test_script_notices_a_wrong_expectation() -> None:
-    """An expectation that does not hold fails the scene, with the command named."""
+    """An `expect` line that does not hold fails the script, and the error quotes it."""
     with pytest.raises(AssertionError, match="at `expect term 1 = 7`"):
         Script("nodes 3\nexpect term 1 = 7\n").render()
 
 
-def test_script_notices_a_changed_story() -> None:
-    """A golden line that does not happen is not repeated in what is told."""
+def test_script_notices_changed_output() -> None:
+    """A script's output shows what really happened, not the recorded lines."""
     told = Script("nodes 3\ncampaign 1\n    1 does something else\n").render()
     assert "1 does something else" not in told
     assert "1 leads term 2" in told

@@ -29,12 +29,12 @@ def test_offset_shifts_the_calls_within_the_period() -> None:
 
 
 def test_late_timer_keeps_step_with_the_others() -> None:
-    """Periods count from the node's first tick, not from the registration."""
+    """A timer's period counts from the node's first tick, not from its registration."""
     assert [10] == ticks_of_calls(5, registered_at=7)
 
 
 def test_timers_of_one_tick_run_in_the_order_of_registration() -> None:
-    """The order does not depend on the periods."""
+    """Timers that are due in the same tick run in the order of registration, whatever their periods."""
     timers, calls = Timers(), list[str]()
     for name, period_ticks in (("a", 2), ("b", 1), ("c", 2)):
         timers.every(period_ticks, partial(calls.append, name))
@@ -44,7 +44,7 @@ def test_timers_of_one_tick_run_in_the_order_of_registration() -> None:
 
 
 def test_is_due_agrees_with_every() -> None:
-    """A step inside a more frequent method runs in the same ticks as a timer of its own would."""
+    """`is_due` is true in the same ticks in which a timer of that period runs."""
     timers, due = Timers(), []
     for _ in range(12):
         timers.tick()
@@ -55,6 +55,6 @@ def test_is_due_agrees_with_every() -> None:
 
 @pytest.mark.parametrize(("period_ticks", "offset_ticks"), [(0, 0), (1, 1), (5, -1)])
 def test_timer_that_could_never_run_is_refused(period_ticks: int, offset_ticks: int) -> None:
-    """The offset must lie within the period."""
+    """A timer whose offset is outside its period fails an assertion."""
     with pytest.raises(AssertionError):
         Timers().every(period_ticks, lambda: None, offset_ticks=offset_ticks)

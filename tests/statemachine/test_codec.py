@@ -1,4 +1,4 @@
-"""Operations, batches and results survive their bytes, and no other bytes are taken for them."""
+"""Operations, batches and results round-trip through their encoding, and malformed bytes are refused."""
 
 import struct
 
@@ -50,27 +50,27 @@ ENTRY = KeyEntry(b"k", b"v", 2, Revision(3), Revision(5))
 @pytest.mark.slow
 @given(st.lists(COMMANDS, max_size=6), st.integers(0, INTEGER_MAX))
 @example([], INTEGER_MAX)
-def test_a_batch_survives_its_bytes(commands: list[Command], proposed_ms: int) -> None:
+def test_a_batch_round_trips(commands: list[Command], proposed_ms: int) -> None:
     """Decoding gives back the commands, their slots and stamps, and the time."""
     data = encode_batch(commands, proposed_ms=proposed_ms)
     assert (proposed_ms, commands) == (decode_batch(data)[0], commands_in(data))
 
 
 def test_a_time_that_leaves_no_space_for_a_ttl_is_refused() -> None:
-    """The first one past the limit."""
+    """A batch whose time is too large to add a TTL to is refused as malformed."""
     with pytest.raises(MalformedBytes, match="too late to add a TTL"):
         decode_batch(encode_batch([], proposed_ms=INTEGER_MAX + 1))
 
 
-def test_neighbours_of_one_session_survive_their_bytes() -> None:
-    """Puts are put together only where nothing but the number goes on: what each one acknowledges is part of the state."""
+def test_neighbours_of_one_session_round_trip() -> None:
+    """Adjacent puts keep their exact session stamps through encoding, whether or not they are merged into a run."""
     stamps = [(9, 1, 1), (9, 2, 1), (9, 3, 1), (9, 4, 3), (9, 5, 3), (9, 5, 3), (8, 6, 3), (8, 7, 3), (8, 9, 3)]
     commands = [Command(Put(b"k", b"v"), Slot(1), SessionStamp(*stamp)) for stamp in stamps]
     assert commands == commands_in(encode_batch(commands, proposed_ms=1))
 
 
-def test_puts_by_column_survive_their_bytes() -> None:
-    """Between others, with one stamp for all; the stamp stays that of the first."""
+def test_puts_by_column_round_trip() -> None:
+    """A run of puts between other commands decodes unchanged, and its puts have consecutive stamps."""
     run = put_run_of(PutMany([b"a", b"bb"], [b"", b"1"]), SessionStamp(7, 5, 2))
     batch = [
         Command(Put(b"k", b"v"), slot_of(b"k")),
@@ -84,8 +84,8 @@ def test_puts_by_column_survive_their_bytes() -> None:
 
 
 @given(OPERATIONS)
-def test_an_operation_survives_its_bytes(operation: Operation) -> None:
-    """Reads and writes alike."""
+def test_an_operation_round_trips(operation: Operation) -> None:
+    """Every read and write operation decodes to what was encoded."""
     assert operation == decode_operation(encode_operation(operation))
 
 
@@ -104,14 +104,14 @@ def test_an_operation_survives_its_bytes(operation: Operation) -> None:
         CompareAndSwap(b"a", b"", b"1"),
     ],
 )
-def test_what_is_asked_for_survives_its_bytes_and_nothing_else_is(operation: Operation) -> None:
-    """Each flag by itself, and none."""
+def test_each_flag_of_an_operation_round_trips(operation: Operation) -> None:
+    """An operation with one flag set, or none, decodes with exactly that flag."""
     assert operation == decode_operation(encode_operation(operation))
 
 
 @given(RESULTS)
-def test_a_result_survives_its_bytes(result: Result) -> None:
-    """Every result, entries with reserved fields included."""
+def test_a_result_round_trips(result: Result) -> None:
+    """Every result decodes to what was encoded, including the reserved fields of its entries."""
     assert result == decode_result(encode_result(result))
 
 
@@ -119,10 +119,10 @@ def test_a_result_survives_its_bytes(result: Result) -> None:
 @pytest.mark.parametrize("deleted", [True, False])
 @pytest.mark.parametrize("previous", [None, ENTRY])
 @pytest.mark.parametrize("current", [None, ENTRY])
-def test_what_a_write_did_survives_its_bytes_and_nothing_else_does(
+def test_each_flag_of_a_write_result_round_trips(
     succeeded: bool, deleted: bool, previous: KeyEntry | None, current: KeyEntry | None
 ) -> None:
-    """Each flag by itself, and none: what did not succeed never comes out as if it had."""
+    """A `WriteResult` decodes unchanged for every combination of its flags and entries."""
     result = WriteResult(Revision(7), succeeded, previous, current, deleted)
     assert result == decode_result(encode_result(result))
 
@@ -141,7 +141,7 @@ def test_damaged_batches_are_refused_or_are_other_batches(commands: list[Command
 
 @given(OPERATIONS, st.data())
 def test_damaged_operations_are_refused_or_are_other_operations(operation: Operation, draw: st.DataObject) -> None:
-    """As for batches."""
+    """A damaged operation is refused, or decodes to one that encodes to exactly the damaged bytes."""
     data = damaged(encode_operation(operation), draw)
     try:
         decoded = decode_operation(data)
@@ -152,7 +152,7 @@ def test_damaged_operations_are_refused_or_are_other_operations(operation: Opera
 
 @given(RESULTS, st.data())
 def test_damaged_results_raise_nothing_unexpected(result: Result, draw: st.DataObject) -> None:
-    """A damaged reply from another node is one of two errors, or another outcome."""
+    """Decoding a damaged result raises nothing but `MalformedBytes` or `UnsupportedVersion`."""
     data = damaged(encode_result(result), draw)
     for decode in (decode_result, decode_outcome):
         try:
@@ -163,7 +163,7 @@ def test_damaged_results_raise_nothing_unexpected(result: Result, draw: st.DataO
 
 @given(st.binary(max_size=60), st.sampled_from([0, 1, 1, 1, 2, 255]))
 def test_random_bytes_raise_nothing_unexpected(data: bytes, version: int) -> None:
-    """Noise, with and without a version in front, never raises anything but the two errors."""
+    """Decoding random bytes raises nothing but `MalformedBytes` or `UnsupportedVersion`."""
     for noise in (data, bytes([version]) + data, bytes([1]) + bytes(8) + struct.pack(">I", 1) + data):
         for decode in (decode_batch, decode_operation, decode_result, decode_outcome):
             try:
@@ -215,7 +215,7 @@ def test_what_fits_no_field_cannot_be_encoded(operation: Put | Increment) -> Non
 
 
 def test_a_result_that_fits_no_field_cannot_be_encoded() -> None:
-    """It is refused, and not cut short."""
+    """A result with a number that does not fit its field raises `ValueError` instead of being truncated."""
     with pytest.raises(ValueError, match="a IncrementResult cannot be encoded"):
         encode_result(IncrementResult(Revision(1), 2**63))
 
@@ -251,14 +251,14 @@ def test_errors_travel_between_nodes(kind: type[RaftCacheError]) -> None:
 
 
 def test_every_reason_belongs_to_one_class() -> None:
-    """Otherwise an error would come out of the wire as another."""
+    """No two error classes share a reason, so an error always decodes to its own class."""
     reasons = [kind.reason for kind in error_classes()]
     assert sorted(set(reasons)) == sorted(reasons)
 
 
 @pytest.mark.parametrize(("definite", "expected"), [(True, Unavailable), (False, OutcomeUnknown)])
 def test_an_unknown_reason_keeps_whether_it_is_definite(definite: bool, expected: type[RaftCacheError]) -> None:
-    """A newer peer's error becomes the one that promises no more than it did."""
+    """An error with an unknown reason decodes to `Unavailable` if it is definite, and to `OutcomeUnknown` if not."""
 
     class Later(RaftCacheError):
         reason = "LATER"
@@ -270,14 +270,14 @@ def test_an_unknown_reason_keeps_whether_it_is_definite(definite: bool, expected
 
 
 def test_an_error_is_no_result() -> None:
-    """Where only a result can stand, an error is malformed."""
+    """`decode_result` refuses an encoded error as malformed."""
     with pytest.raises(MalformedBytes, match="NOT_LEADER"):
         decode_result(encode_outcome(NotLeader("elsewhere")))
 
 
 @pytest.mark.parametrize("at", [2, 3], ids=["flags", "number"])
 def test_an_error_with_what_no_release_wrote_is_refused(at: int) -> None:
-    """A flag that is unknown here, or a number where none belongs, is not passed over."""
+    """An encoded error with an unknown flag or an unexpected number is refused as malformed."""
     data = bytearray(encode_outcome(NotLeader("elsewhere")))
     data[at] |= 0x80
     with pytest.raises(MalformedBytes, match="error with flags"):

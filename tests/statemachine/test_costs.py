@@ -1,4 +1,4 @@
-"""What a request costs is what entries and payloads are filled by: never less than its encoding."""
+"""`request_bytes`, which bounds the size of entries and payloads, is never less than an operation's encoding."""
 
 from dataclasses import fields
 
@@ -26,18 +26,18 @@ LONG = b"x" * 10_000
 
 @given(OPERATIONS)
 def test_a_request_costs_at_least_its_encoding(operation: Operation) -> None:
-    """Of every kind of operation, with all that it may carry."""
+    """`request_bytes` of every operation is at least the size of its encoding."""
     assert len(encode_operation(operation)) <= operation.request_bytes()
 
 
 @given(COMMANDS)
 def test_a_command_costs_at_least_what_it_adds_to_an_entry(command: Command) -> None:
-    """The entry's own head is far below the overhead that each command is charged."""
+    """`request_bytes` of a command is at least the size of an entry that holds only that command."""
     assert len(encode_batch([command], proposed_ms=0)) <= command.operation.request_bytes()
 
 
-def test_what_is_compared_counts() -> None:
-    """An expected value and the values of conditions travel too: without them three requests made a 9 MiB entry."""
+def test_compared_values_count_as_request_bytes() -> None:
+    """`request_bytes` includes the expected value of a swap and the values of conditions."""
     mebi = b"x" * (1 << 20)
     assert CompareAndSwap(b"k", mebi, b"").request_bytes() > len(mebi)
     condition = Condition(b"k", ConditionKind.VALUE, Comparison.EQUAL, value=mebi)
@@ -46,19 +46,19 @@ def test_what_is_compared_counts() -> None:
 
 @pytest.mark.interpreted
 @pytest.mark.parametrize("kind", [kind for kind in OPERATION_BY_TAG.values() if issubclass(kind, KeyOperation)])
-def test_everything_long_counts(kind: type[KeyOperation]) -> None:
-    """Also of an operation that is new, and that no other test here names."""
+def test_every_bytes_field_counts_as_request_bytes(kind: type[KeyOperation]) -> None:
+    """`request_bytes` includes every bytes field of every key operation, also of those added later."""
     operation = kind(**{field.name: LONG for field in fields(kind) if field.type in (bytes, bytes | None)})  # type: ignore[arg-type]
     assert len(encode_operation(operation)) <= operation.request_bytes()
 
 
-def test_a_transaction_may_be_answered_by_its_larger_branch() -> None:
-    """Nobody knows before which of them it will be."""
+def test_reply_limit_of_a_transaction_is_that_of_its_larger_branch() -> None:
+    """`reply_bytes_max` of a transaction assumes that its larger branch runs."""
     reads = (Get(b"k"), Get(b"l"), Increment(b"m"))
     assert 20 == Transaction(then=reads).reply_bytes_max(10) == Transaction(otherwise=reads).reply_bytes_max(10)
 
 
 @pytest.mark.parametrize("kind", [kind for kind in OPERATION_BY_TAG.values() if not kind.writes()])
-def test_what_only_reads_adds_nothing(kind: type[Operation]) -> None:
-    """Else it would be refused where a disk is full."""
+def test_read_only_operations_do_not_grow_the_state(kind: type[Operation]) -> None:
+    """No read-only operation counts as growing the state, so a full disk does not refuse it."""
     assert not kind.grows()

@@ -1,4 +1,4 @@
-"""The same log amounts to the same records, to the byte, wherever and however it is applied."""
+"""The same log produces byte-identical records, wherever and however it is applied."""
 
 import ast
 import os
@@ -43,7 +43,7 @@ PROJECT = ("raftcache.statemachine", "raftcache.ids", "raftcache.errors", "raftc
 
 @pytest.mark.slow
 def test_interpreters_with_other_hash_seeds_agree() -> None:
-    """Two processes with different PYTHONHASHSEED write the same records and give the same answers as this one."""
+    """Processes with different values of PYTHONHASHSEED produce the same records and results."""
     expected = amount(sample_log(7), flush_every=0, reload_every=0)
     for hash_seed in ("1", "4242"):
         done = subprocess.run(
@@ -60,7 +60,7 @@ def test_interpreters_with_other_hash_seeds_agree() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_flushes_and_restarts_leave_no_trace(seed: int) -> None:
-    """When a replica flushed or reloaded shows neither in its records nor in its answers."""
+    """A replica's records and results do not depend on when it flushed or reloaded."""
     log = sample_log(seed, entries=60)
     expected = amount(log, flush_every=0, reload_every=0)
     assert expected == amount(log, flush_every=1, reload_every=0)
@@ -68,8 +68,8 @@ def test_flushes_and_restarts_leave_no_trace(seed: int) -> None:
     assert expected == amount(log, flush_every=0, reload_every=1)
 
 
-def test_the_sample_log_meets_what_it_should() -> None:
-    """A log that only fails, or never does, would prove nothing."""
+def test_the_sample_log_covers_results_and_refusals() -> None:
+    """The sample log produces each main kind of result and refusal at least twice."""
     shard = Shard()
     kinds: dict[str, int] = {}
     for data in sample_log(7):
@@ -145,7 +145,7 @@ def findings(source: str) -> list[str]:
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.name)
 def test_nothing_in_the_state_machine_depends_on_the_interpreter(path: Path) -> None:
-    """No clock, randomness, environment, hash order or float anywhere in the state machine."""
+    """The state machine's source uses no clock, randomness, environment, hash order or float."""
     assert ADVISORY.get(path.name, set()) == set(findings(path.read_text(encoding="utf-8")))
 
 
@@ -166,5 +166,5 @@ def test_nothing_in_the_state_machine_depends_on_the_interpreter(path: Path) -> 
     ],
 )
 def test_the_lint_finds_what_it_is_for(source: str) -> None:
-    """A canary for each of its rules."""
+    """The determinism lint flags an example of each of its rules."""
     assert findings(source)

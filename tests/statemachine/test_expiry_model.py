@@ -1,4 +1,4 @@
-"""Every command that knows a TTL, in any order and with time passing, against a dict that forgets."""
+"""All commands with a TTL, in random order and with time passing, compared with a dict whose keys expire."""
 
 from dataclasses import dataclass
 
@@ -195,23 +195,23 @@ TestExpiring.settings = settings(deadline=None, stateful_step_count=30)
 
 @settings(max_examples=10, deadline=None)
 @given(st.randoms(use_true_random=True))
-def test_order_of_many_blocks_is_that_of_a_sorted_set(dice) -> None:  # type: ignore[no-untyped-def]
-    """Blocks are split, emptied at the front, in the middle and at the end, and filled again."""
+def test_order_of_many_blocks_is_that_of_a_sorted_set(rng) -> None:  # type: ignore[no-untyped-def]
+    """`ScoredKeySet` agrees with a sorted set while its blocks are split, emptied and refilled."""
     order, model = ScoredKeySet(), set[tuple[int, bytes]]()
     for _ in range(3):
-        for mark in [(dice.randrange(1, 100), b"%d" % dice.randrange(99)) for _ in range(3 * BLOCK_ITEMS_MAX)]:
+        for mark in [(rng.randrange(1, 100), b"%d" % rng.randrange(99)) for _ in range(3 * BLOCK_ITEMS_MAX)]:
             order.add(*mark)
             model.add(mark)
-        lo = dice.randrange(-30, 70)
+        lo = rng.randrange(-30, 70)
         for mark in [mark for mark in model if lo <= mark[0] < lo + 60] + [(50, b"absent")]:
             order.discard(*mark)
             model.discard(mark)
-        for through, most in ((100, 10_000), (dice.randrange(100), dice.randrange(1_000))):
+        for through, most in ((100, 10_000), (rng.randrange(100), rng.randrange(1_000))):
             assert [key for at, key in sorted(model) if at <= through][:most] == order.first(through, most)
 
 
-def test_index_that_is_collected_misses_no_write_of_that_time() -> None:
-    """Keys before and behind the place that it has reached are changed meanwhile."""
+def test_expiry_index_misses_no_write_while_it_is_rebuilt() -> None:
+    """Writes before and behind the cursor of an expiry index that is being rebuilt all end up in it."""
     shard, keys = Shard(), [b"%05d" % number for number in range(2 * EXTEND_RECORDS)]
     shard.run(PutMany(keys, keys, 100))
     shard.reload()
@@ -224,7 +224,7 @@ def test_index_that_is_collected_misses_no_write_of_that_time() -> None:
 
 
 def test_page_ends_after_many_expired_keys() -> None:
-    """A scan must not hold the event loop while it passes over a million of them."""
+    """A scan ends its page after `EXPIRED_KEYS_MAX` expired keys, so that it does not block the event loop."""
     shard, keys = Shard(), [b"%05d" % number for number in range(EXPIRED_KEYS_MAX + 5)]
     shard.run(PutMany(keys, keys, 1))
     shard.run(Put(b"z", b""), at_ms=1)

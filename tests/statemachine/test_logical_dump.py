@@ -37,7 +37,9 @@ def test_records_survive_the_stream_in_pieces_of_any_size(contents: dict[bytes, 
 
 
 def test_a_shard_survives_the_stream() -> None:
-    """A machine over the loaded records is the machine that was dumped; several chunks, one bigger than a chunk."""
+    """A shard that is dumped in several chunks, with a value larger than a chunk, loads with the same records and
+    hash.
+    """
     shard = Shard()
     shard.open()
     shard.run(*(Put(b"key%d" % number, b"v" * 9000) for number in range(100)), Put(b"big", b"v" * (2 * CHUNK_BYTES)))
@@ -52,7 +54,7 @@ def test_a_shard_survives_the_stream() -> None:
 
 
 def test_tables_can_be_chosen() -> None:
-    """A backup wants the keys, and not the sessions of a cluster that is gone."""
+    """A dump can be limited to some tables, such as the keys without the sessions."""
     shard = Shard()
     shard.open()
     shard.run(Put(b"a", b"1"))
@@ -64,7 +66,7 @@ def test_tables_can_be_chosen() -> None:
 @given(CONTENTS, st.data())
 @settings(max_examples=200)
 def test_a_damaged_stream_is_never_loaded(contents: dict[bytes, bytes], draw: st.DataObject) -> None:
-    """A flipped bit, a cut, or bytes too many: Corruption or UnsupportedVersion, whatever the place."""
+    """A stream with a flipped bit, missing bytes or extra bytes raises `Corruption` or `UnsupportedVersion`."""
     data = bytearray(b"".join(dump(MemoryRecords(contents))))
     action = draw.draw(st.sampled_from(["flip", "cut", "extend", "remove"]))
     at = draw.draw(st.integers(0, len(data) - 1))
@@ -81,7 +83,7 @@ def test_a_damaged_stream_is_never_loaded(contents: dict[bytes, bytes], draw: st
 
 
 def test_a_newer_stream_is_refused_with_both_versions() -> None:
-    """A backup of a newer release is not guessed at."""
+    """A stream of a newer version raises `UnsupportedVersion`, which names both versions."""
     data = bytearray(b"".join(dump(MemoryRecords())))
     data[9] = 2
     with pytest.raises(UnsupportedVersion, match="version 2, and this release knows versions up to 1"):
@@ -89,7 +91,9 @@ def test_a_newer_stream_is_refused_with_both_versions() -> None:
 
 
 def test_a_damaged_version_is_not_taken_for_a_newer_release() -> None:
-    """A checkpoint's digest is checked behind its last block. A node repairs damage, but stays down for a newer release."""
+    """A damaged version field is reported as `Corruption`, which a node repairs, if the stream's digest is wrong
+    too.
+    """
 
     def blocks() -> Iterator[bytes]:
         header, *rest = dump(MemoryRecords())

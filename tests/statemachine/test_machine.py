@@ -1,4 +1,4 @@
-"""What each command does to the state, and what it answers."""
+"""What each command does to the state, and which result it returns."""
 
 import pytest
 
@@ -69,7 +69,7 @@ def test_a_put_creates_and_then_overwrites(shard: Shard) -> None:
 
 
 def test_a_deleted_key_starts_over(shard: Shard) -> None:
-    """Delete answers whether the key was there, and what it was if asked; the next put is version 1 again."""
+    """Delete reports whether the key was there, and what it was if asked; the next put is version 1 again."""
     shard.run(Put(b"a", b"1"), Put(b"a", b"2"))
     result = shard.one(Delete(b"a", return_previous=True))
     previous = entry(b"a", b"2", version=2, create=1, mod=2)
@@ -81,7 +81,7 @@ def test_a_deleted_key_starts_over(shard: Shard) -> None:
 
 
 def test_deleting_an_absent_key_succeeds_and_is_no_revision(shard: Shard) -> None:
-    """Nothing changed, so nothing is counted."""
+    """Deleting an absent key succeeds and does not advance the revision."""
     shard.one(Put(b"a", b"1"))
     assert done(1) == shard.one(Delete(b"b"))
     assert 1 == shard.machine.revision
@@ -141,7 +141,7 @@ def test_a_put_needs_all_its_conditions(shard: Shard) -> None:
 
 
 def test_compare_and_swap_writes_only_over_what_was_expected(shard: Shard) -> None:
-    """Absent, equal, different: what fails says what is there."""
+    """A swap writes only if the key has the expected value or absence, and otherwise returns the current entry."""
     assert done(1) == shard.one(CompareAndSwap(b"k", None, b"1"))
     lost = shard.one(CompareAndSwap(b"k", None, b"2"))
     assert WriteResult(1, False, None, entry(b"k", b"1", version=1, create=1, mod=1)) == lost  # type: ignore[arg-type]
@@ -159,7 +159,7 @@ def test_compare_and_swap_writes_only_over_what_was_expected(shard: Shard) -> No
 
 
 def test_increment_counts_from_the_initial_value(shard: Shard) -> None:
-    """`initial` where the key is absent, then the delta; the value is plain decimal."""
+    """An increment starts from `initial` if the key is absent, and stores a plain decimal number."""
     assert IncrementResult(1, 11) == shard.one(Increment(b"n", 1, 10))  # type: ignore[arg-type]
     assert IncrementResult(2, -9) == shard.one(Increment(b"n", -20, 10))  # type: ignore[arg-type]
     assert b"-9" == shard.value(b"n")
@@ -181,7 +181,7 @@ def test_overflow_is_refused_and_changes_nothing(shard: Shard, start: int, delta
      "١".encode()],
 )  # fmt: skip
 def test_what_is_no_number_is_not_incremented(shard: Shard, value: bytes) -> None:
-    """Only the form that increments write is a number."""
+    """An increment refuses every value that is not a canonical 64-bit decimal number."""
     shard.one(Put(b"n", value))
     failure = shard.refused(Increment(b"n"))
     assert "INVALID_REQUEST" == failure.reason
@@ -189,7 +189,7 @@ def test_what_is_no_number_is_not_incremented(shard: Shard, value: bytes) -> Non
 
 
 def test_the_extreme_numbers_are_numbers(shard: Shard) -> None:
-    """Both ends of 64 bits are reached, and left again."""
+    """An increment can reach the largest 64-bit number and start from the smallest."""
     shard.run(Put(b"n", b"%d" % (2**63 - 2)), Increment(b"n"), Put(b"m", b"%d" % -(2**63)), Increment(b"m"))
     assert (b"%d" % (2**63 - 1), b"%d" % (1 - 2**63)) == (shard.value(b"n"), shard.value(b"m"))
 
@@ -238,7 +238,7 @@ def test_a_transaction_that_writes_nothing_is_no_revision(shard: Shard) -> None:
 
 
 def test_a_refusal_inside_a_transaction_undoes_all_of_it(shard: Shard) -> None:
-    """The writes before the operation that cannot be are not made either."""
+    """If one operation of a transaction is refused, the writes before it are not made either."""
     shard.one(Put(b"{t}n", b"no number"))
     failure = shard.refused(Transaction((), (Put(b"{t}a", b"1"), Delete(b"{t}n"), Increment(b"{t}a"))))
     assert "written twice" in failure.message
@@ -248,7 +248,7 @@ def test_a_refusal_inside_a_transaction_undoes_all_of_it(shard: Shard) -> None:
 
 
 def test_a_lost_swap_inside_a_transaction_leaves_the_rest(shard: Shard) -> None:
-    """It is a result, not a refusal; what must hold for all belongs into the conditions."""
+    """A failed swap inside a transaction is an ordinary result, and the other operations are applied."""
     result = shard.one(Transaction((), (CompareAndSwap(b"{t}a", b"x", b"1"), Put(b"{t}b", b"2"))))
     assert isinstance(result, TransactionResult)
     assert not result.results[0].succeeded  # type: ignore[union-attr]
@@ -257,7 +257,7 @@ def test_a_lost_swap_inside_a_transaction_leaves_the_rest(shard: Shard) -> None:
 
 @pytest.mark.interpreted
 def test_a_transaction_with_too_large_results_is_refused(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What it reads is bounded, before it writes anything."""
+    """A transaction whose results exceed the reply ceiling is refused with BATCH_TOO_LARGE."""
     monkeypatch.setattr("raftcache.statemachine.operations.transaction.TRANSACTION_REPLY_BYTES_CEILING", 10)
     shard.run(Put(b"{t}a", b"v" * 6), Put(b"{t}b", b"v" * 6))
     shard.one(Transaction((), (Get(b"{t}a"), Put(b"{t}c", b""))))
@@ -293,7 +293,7 @@ def test_bad_commands_in_the_log_are_failures(shard: Shard, operation: Operation
 
 
 def test_apply_holds_to_ceilings_and_not_to_settings() -> None:
-    """A node's limits decide no state: nodes with other settings must answer the same."""
+    """`apply` ignores a node's configured limits, so that nodes with different settings reach the same state."""
     shard = Shard(limits=KvLimits(key_bytes_max=1, value_bytes_max=1))
     assert done(1) == shard.one(Put(b"k" * 506, b"v" * 1000))
 
@@ -312,7 +312,7 @@ def test_a_slot_that_is_not_the_keys_is_refused(shard: Shard) -> None:
 
 
 def test_slots_of_others_are_refused_in_writes_and_reads() -> None:
-    """WRONG_SHARD, with shard, slot and epoch, for whatever the shard does not own."""
+    """Reads and writes of a slot that the shard does not own are refused with WRONG_SHARD."""
     shard = Shard(ranges=((FOO_SLOT, Slot(FOO_SLOT + 1)),))
     shard.one(Put(b"foo", b"1"))
     for operation in (Put(b"bar", b"1"), Increment(b"bar"), Transaction((), (Put(b"bar", b""),))):
@@ -324,8 +324,8 @@ def test_slots_of_others_are_refused_in_writes_and_reads() -> None:
     assert isinstance(shard.machine.read(Scan(b""), FOO_SLOT), type(shard.scan(Scan(b""))))
 
 
-def test_many_puts_are_as_many_puts() -> None:
-    """Each has its revision in order, the last one of a key stays, and what is not owned is named and not written."""
+def test_put_many_equals_single_puts() -> None:
+    """`PutMany` leaves the same state as single puts, and reports the keys whose slots the shard does not own."""
     shard = Shard(ranges=((FOO_SLOT, Slot(FOO_SLOT + 1)),))
     other = Shard(ranges=((FOO_SLOT, Slot(FOO_SLOT + 1)),))
     shard.one(Put(b"foo", b"0"))
@@ -341,7 +341,7 @@ def test_many_puts_are_as_many_puts() -> None:
 
 
 def test_a_damaged_record_stops_many_puts(shard: Shard) -> None:
-    """What is overwritten is verified first, as in any write."""
+    """`PutMany` verifies the records that it overwrites, and raises `Corruption` for a damaged one."""
     shard.one(Put(b"foo", b"1"))
     key = DEFAULT_PREFIX + b"foo"
     record = bytearray(shard.records.get(key) or b"")
@@ -352,7 +352,9 @@ def test_a_damaged_record_stops_many_puts(shard: Shard) -> None:
 
 
 def test_ownership_changes_at_a_higher_epoch_only(shard: Shard) -> None:
-    """Repeating it is fine, going back is not, and the revision stays."""
+    """`SetOwnership` is idempotent, refuses other ranges at the same or a lower epoch, and leaves the revision
+    unchanged.
+    """
     mine = ((Slot(0), FOO_SLOT), (Slot(FOO_SLOT + 1), Slot(16384)))
     shard.run(Put(b"foo", b"1"), Put(b"bar", b"1"))
     assert done(2) == shard.one(SetOwnership(mine, 5))
@@ -366,7 +368,9 @@ def test_ownership_changes_at_a_higher_epoch_only(shard: Shard) -> None:
 
 
 def test_keys_of_given_away_slots_disappear_from_scans(shard: Shard) -> None:
-    """Until they are swept the records are there, but nobody reads them; back they are when the slot is."""
+    """Scans hide the keys of a slot that was given away, and show them again if the slot returns before they are
+    swept.
+    """
     shard.run(Put(b"foo", b"1"), Put(b"bar", b"1"))
     shard.one(SetOwnership(((Slot(0), FOO_SLOT),), 2))
     for _ in range(2):
@@ -397,7 +401,7 @@ def test_the_system_namespace_is_apart_and_needs_no_slot() -> None:
 
 
 def test_unknown_namespaces_cannot_be_read(shard: Shard) -> None:
-    """Reserved means refused, also for reads."""
+    """Gets and scans of a reserved namespace are refused."""
     for operation in (Get(b"k", 2), Scan(b"", namespace=2)):
         assert isinstance(shard.machine.read(operation, Slot(-1)), Failure)
 
@@ -426,7 +430,7 @@ def test_scans_page_through_the_range_in_order() -> None:
 
 
 def test_scan_modes_leave_out_what_is_not_asked_for(shard: Shard) -> None:
-    """Keys only has no values, count only has no entries."""
+    """A `keys_only` scan returns no values, and a `count_only` scan no entries."""
     shard.run(Put(b"a", b"1"), Put(b"b", b"2"), Put(b"c", b"3"))
     page = shard.scan(Scan(b"", keys_only=True, limit=2))
     assert [(b"a", b""), (b"b", b"")] == [(found.key, found.value) for found in page.entries]
@@ -447,7 +451,7 @@ def test_a_page_has_at_least_one_entry_and_then_keeps_to_its_bytes(shard: Shard)
 
 
 def test_the_bytes_of_a_page_are_those_of_its_keys_too(shard: Shard) -> None:
-    """Without values they are all that counts; with them they count as well."""
+    """The byte limit of a scan counts keys as well as values."""
     shard.run(Put(b"aaaa", b"1"), Put(b"bbbb", b"2"), Put(b"cccc", b"3"))
     assert [b"aaaa", b"bbbb"] == [found.key for found in shard.scan(Scan(b"", keys_only=True, bytes_max=8)).entries]
     assert [b"aaaa"] == [found.key for found in shard.scan(Scan(b"", keys_only=True, bytes_max=7)).entries]
@@ -469,7 +473,7 @@ def test_bounds_that_no_key_can_have_are_refused(shard: Shard) -> None:
 
 
 def test_shard_time_never_goes_back(shard: Shard) -> None:
-    """The clock is the latest stamp so far, whatever a later leader's clock says."""
+    """The shard's clock is the highest timestamp applied so far, even if a later entry has a lower one."""
     for stamp, expected in ((100, 100), (50, 100), (101, 101)):
         shard.run(at_ms=stamp)
         assert expected == shard.machine.clock_ms
@@ -496,8 +500,8 @@ def test_entries_are_applied_once_and_in_order(shard: Shard) -> None:
     )
 
 
-def test_the_state_survives_its_records(shard: Shard) -> None:
-    """Everything that the machine says of itself is the same after a reload."""
+def test_the_state_survives_a_reload(shard: Shard) -> None:
+    """All properties of the state machine are the same after a reload."""
     shard.run(Put(b"a", b"1"), Put(b"b", b"2"), Delete(b"a"), at_ms=77)
     shard.open()
 
@@ -527,8 +531,8 @@ def test_an_emptied_shard_has_the_hash_of_a_new_one(shard: Shard) -> None:
     assert keys == [key for key, _ in shard.records.scan(b"", None)]
 
 
-def test_nobody_starts_from_a_mixture() -> None:
-    """While records are stored in slices, and afterwards, they are older and newer ones: no state, until a flush is done."""
+def test_half_stored_records_cannot_be_loaded() -> None:
+    """Records that are being stored in slices cannot be loaded as a state until a flush completes."""
     records = MemoryRecords()
     shard = Shard(records=records)
     machine = shard.machine
@@ -573,7 +577,7 @@ def test_restored_keys_are_counted_into_a_new_shard(shard: Shard) -> None:
      Transaction((), (Put(b"k", b"new"),)), Transaction((), (Get(b"k"),))],
 )  # fmt: skip
 def test_no_write_passes_over_a_damaged_record(shard: Shard, operation: Operation) -> None:
-    """The read before an overwrite is a read: Corruption, and the machine goes no further."""
+    """A write to a damaged record raises `Corruption`, and the state machine refuses all further use."""
     shard.one(Put(b"k", b"old"))
     key = DEFAULT_PREFIX + b"k"
     record = bytearray(shard.records.get(key) or b"")
@@ -587,7 +591,9 @@ def test_no_write_passes_over_a_damaged_record(shard: Shard, operation: Operatio
 
 
 def test_every_flipped_bit_of_a_record_is_noticed_by_reads(shard: Shard) -> None:
-    """Each bit of record and key counts; so do a cut, an empty and a misplaced record."""
+    """Gets and scans raise `Corruption` for every flipped bit of a record, and for a truncated, empty or misplaced
+    one.
+    """
     shard.run(Put(b"k", b"value"), Put(b"m", b"other"))
     key = DEFAULT_PREFIX + b"k"
     good = shard.records.get(key) or b""
@@ -605,7 +611,7 @@ def test_every_flipped_bit_of_a_record_is_noticed_by_reads(shard: Shard) -> None
 
 @pytest.mark.parametrize("version", [2, 255])
 def test_records_of_a_newer_release_stop_the_replica(shard: Shard, version: int) -> None:
-    """A downgraded node does not guess: UnsupportedVersion, in reads, writes and at the start."""
+    """A record of a newer version raises `UnsupportedVersion` in reads, in writes and at the start."""
     shard.one(Put(b"k", b"1"))
     key = DEFAULT_PREFIX + b"k"
     record = shard.records.get(key) or b""
@@ -622,7 +628,7 @@ def test_records_of_a_newer_release_stop_the_replica(shard: Shard, version: int)
 
 
 def test_records_with_reserved_fields_are_read_and_overwritten(shard: Shard) -> None:
-    """Lease and expiry have their place in the format of today; a plain put over them drops them."""
+    """A record with lease and expiry fields is read with them, and a plain put drops them."""
     shard.one(Put(b"k", b"1"))
     key = DEFAULT_PREFIX + b"k"
     body = (shard.records.get(key) or b"")[:-8]
@@ -639,7 +645,7 @@ def test_records_with_reserved_fields_are_read_and_overwritten(shard: Shard) -> 
 
 
 def test_a_missing_meta_record_is_corruption(shard: Shard) -> None:
-    """A state without its meta is not a state."""
+    """Loading a state without its state record or ownership record raises `Corruption`."""
     for key in (STATE_KEY, OWNERSHIP_KEY):
         records = shard.records.copy()
         records.delete(key)

@@ -52,7 +52,7 @@ def outcome(data: bytes) -> object:
 @given(st.binary(max_size=80), st.sampled_from([None, 0, 1, 1, 1, 2]))
 @settings(max_examples=60)
 def test_random_bytes_stop_or_apply_alike_on_every_replica(data: bytes, version: int | None) -> None:
-    """Noise as an entry has one of the declared outcomes, twice the same."""
+    """An entry of random bytes has one of the declared outcomes, and the same one on two replicas."""
     if version is not None:
         data = struct.pack(">BQI", version, 5, 1) + data
     assert outcome(data) == outcome(data)
@@ -61,29 +61,33 @@ def test_random_bytes_stop_or_apply_alike_on_every_replica(data: bytes, version:
 @pytest.mark.slow
 @given(st.lists(COMMANDS, min_size=1, max_size=4), st.data())
 @settings(max_examples=60)
-def test_damaged_and_senseless_batches_stop_or_apply_alike(commands: list[Command], draw: st.DataObject) -> None:
-    """Commands that no gateway would let through, whole and damaged, have one of the declared outcomes, twice the same."""
+def test_damaged_and_invalid_batches_stop_or_apply_alike(commands: list[Command], draw: st.DataObject) -> None:
+    """A batch of arbitrary commands, intact or damaged, has one of the declared outcomes, and the same one on two
+    replicas.
+    """
     data = encode_batch(commands, proposed_ms=draw.draw(st.integers(0, 2**64 - 1)))
     for entry in (data, damaged(data, draw)):
         assert outcome(entry) == outcome(entry)
 
 
 def test_misrouted_command_without_keys_is_refused() -> None:
-    """There is no key that the error could name."""
+    """A command for the wrong slot is refused even if it has no key that the error could name."""
     command = Command(OptimisticCommit(slot_of(b"a"), [], [], b""), slot_of(b"b"))
     (result,) = prepared().apply(encode_batch([command], proposed_ms=0))
     assert isinstance(result, Failure)
     assert "another slot" in result.message
 
 
-def test_a_batch_from_the_end_of_time_stops_the_replica() -> None:
-    """No record could hold its expiry."""
+def test_a_batch_with_too_large_a_time_stops_the_replica() -> None:
+    """A batch whose time is too large for any expiry raises `Corruption`."""
     command = Command(Put(b"a", b"2", ttl_ms=1), slot_of(b"a"))
     assert Corruption is outcome(encode_batch([command], proposed_ms=2**64 - 1))
 
 
-def test_a_batch_that_is_none_stops_the_replica() -> None:
-    """Skipping what others may have applied would part the replicas: Corruption, which says where."""
+def test_an_undecodable_batch_stops_the_replica() -> None:
+    """An undecodable entry raises `Corruption` with its position and changes nothing, because skipping it would let
+    replicas diverge.
+    """
     shard = prepared()
     with pytest.raises(Corruption, match=r"index 4, term 1 of shard 7 cannot be decoded"):
         shard.apply(b"\1no batch")

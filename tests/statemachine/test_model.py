@@ -241,13 +241,13 @@ ENTRIES = st.lists(
 
 @given(ENTRIES)
 @settings(max_examples=100)
-def test_the_machine_agrees_with_its_twin(
+def test_the_machine_agrees_with_its_model(
     entries: list[tuple[list[tuple[Operation, SessionStamp | None]], str]],
 ) -> None:
-    """Every result, the keys, the changes, the revision and the sessions are the twin's, whatever is sent, flushed or reloaded."""
+    """Results, keys, changes, revision and sessions agree with the naive model, across flushes and reloads."""
     shard = Shard(limits=LIMITS)
     twin = Twin()
-    picture = ChangeFeedCopy(shard.machine)
+    feed_copy = ChangeFeedCopy(shard.machine)
     opened: list[int] = []
 
     def session_of(number: int) -> int:
@@ -275,10 +275,10 @@ def test_the_machine_agrees_with_its_twin(
         if afterwards == "flush":
             shard.machine.flush()
         elif afterwards == "reload":
-            assert "" == picture.problem()
+            assert "" == feed_copy.problem()
             shard.reload()
-            picture = ChangeFeedCopy(shard.machine)
-    assert "" == picture.problem()
+            feed_copy = ChangeFeedCopy(shard.machine)
+    assert "" == feed_copy.problem()
     assert [twin.keys[key] for key in sorted(twin.keys)] == shard.scan(Scan(b"")).entries
     assert len(twin.sessions) == shard.machine.session_count
     shard.assert_verified()

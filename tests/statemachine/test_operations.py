@@ -51,7 +51,7 @@ class Append(KeyOperation):
 
 
 def test_a_new_operation_needs_its_class_and_its_place_in_the_list(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It goes through the log, under a session, inside a transaction, and between nodes."""
+    """A newly listed operation class works in the log, under a session, in a transaction and between nodes."""
     monkeypatch.setitem(OPERATION_BY_TAG, 200, Append)
     monkeypatch.setitem(TAG_BY_OPERATION, Append, 200)
     shard = Shard()
@@ -68,7 +68,7 @@ def test_a_new_operation_needs_its_class_and_its_place_in_the_list(monkeypatch: 
 
 
 def test_every_operation_is_listed() -> None:
-    """One that is not could be made, and neither logged nor forwarded."""
+    """Every concrete operation class has a tag, without which it could be neither logged nor forwarded."""
     exported = [getattr(operations, name) for name in operations.__all__]
     kinds = {kind for kind in exported if isinstance(kind, type) and issubclass(kind, Operation)}
     assert (

@@ -1,4 +1,4 @@
-"""The pass over a live state finds each kind of damage, and none where entries are applied beside it."""
+"""The scrub of a live state finds each kind of damage, and raises no false alarm while entries are applied."""
 
 import random
 from collections.abc import Callable
@@ -36,14 +36,14 @@ def audit_all(machine: StateMachine, between: Callable[[], object] = lambda: Non
 
 @pytest.mark.parametrize("seed", range(5))
 def test_writes_beside_the_pass_are_no_damage(seed: int) -> None:
-    """Before and behind the cursor, in memory and half stored."""
-    shard, dice = filled(), random.Random(seed)
+    """The scrub reports no damage for concurrent writes, before or behind its cursor, in memory or half stored."""
+    shard, rng = filled(), random.Random(seed)
 
     def write() -> None:
-        for key in dice.sample(KEYS, 100):
-            shard.one(dice.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w", ttl_ms=5)]))
+        for key in rng.sample(KEYS, 100):
+            shard.one(rng.choice([Delete(key), Put(key, b"w"), Put(key + b"x", b"w", ttl_ms=5)]))
         if not shard.machine.storing:
-            dice.choice([shard.machine.begin_storing, shard.machine.begin_flush])()
+            rng.choice([shard.machine.begin_storing, shard.machine.begin_flush])()
         shard.machine.store_some(300)
 
     audit_all(shard.machine, write)
@@ -51,7 +51,7 @@ def test_writes_beside_the_pass_are_no_damage(seed: int) -> None:
 
 
 def test_state_that_was_just_loaded_is_sound_and_compares_equal() -> None:
-    """Its expiry index is incomplete, and it keeps replies in another form (as in etcd#15919)."""
+    """A freshly loaded state passes the scrub and has the same table hashes as a running one (compare etcd#15919)."""
     running, restarted = filled(), filled()
     for shard in (running, restarted):
         session = shard.open()
@@ -63,7 +63,7 @@ def test_state_that_was_just_loaded_is_sound_and_compares_equal() -> None:
 
 
 def test_pass_ends_though_keys_arrive_faster_than_it_reads() -> None:
-    """It would keep the scrub from everything else."""
+    """A scrub pass ends even if keys are added faster than it reads them."""
     shard = filled()
     audit_all(shard.machine, lambda: shard.run(*[Put(b"z%09d" % shard.machine.revision + key, b"") for key in KEYS]))
 
@@ -83,7 +83,7 @@ def test_pass_ends_though_keys_arrive_faster_than_it_reads() -> None:
     ],
 )
 def test_damage_is_found(damage: str, finding: str) -> None:
-    """Without any client asking for the key."""
+    """The scrub finds each kind of damage without any client reading the key."""
     shard = filled()
     session, older = shard.open(), shard.records.get(STORED) or b""
     shard.one(Put(KEY, b"w", ttl_ms=1000))

@@ -150,7 +150,7 @@ def test_transaction_ends_every_expired_lease_that_it_meets() -> None:
 
 
 def test_expired_lease_ends_before_the_next_of_many_puts() -> None:
-    """Its keys expire at the revision of the put that meets it, and not at that of a later put."""
+    """The keys of an expired lease are removed at the revision of the put that finds it, not of a later put."""
     shard, told = with_leases(1), ChangeList()
     shard.machine.subscribe(lambda _, step: told.extend(step))
     revision = shard.machine.revision + 1
@@ -174,7 +174,7 @@ def test_key_of_a_lease_keeps_its_own_expiry_over_a_restart() -> None:
 
 
 def test_keys_of_a_lease_are_listed_without_reading_their_values() -> None:
-    """That also holds for keys with a TTL of their own, which are left out once it has passed."""
+    """`GetLease` reads no values, and leaves out keys whose own TTL has passed."""
     shard = Shard()
     granted = shard.one(GrantLease(KEYS[0], 1_000))
     assert isinstance(granted, LeaseResult)
@@ -187,7 +187,9 @@ def test_keys_of_a_lease_are_listed_without_reading_their_values() -> None:
 
 
 def test_long_put_many_names_the_refused_puts_by_their_place_in_the_whole() -> None:
-    """The gateway sends exactly these puts again, and acknowledges all others."""
+    """A long `PutMany` reports refused puts by their position in the whole batch, so the gateway retries exactly
+    those.
+    """
     slot = slot_of(KEYS[0])
     shard, foreign = Shard(ranges=((slot, Slot(slot + 1)),)), (1, PUTS_AT_ONCE, 2 * PUTS_AT_ONCE + 5)
     keys = [b"elsewhere" if place in foreign else key for place, key in enumerate(KEYS)]
@@ -196,7 +198,9 @@ def test_long_put_many_names_the_refused_puts_by_their_place_in_the_whole() -> N
 
 @pytest.mark.interpreted
 def test_transaction_on_too_many_large_values_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The stored values count, also where the transaction neither carries nor returns them, and the refusal changes nothing."""
+    """A transaction that touches too many bytes of stored values is refused, even if it neither carries nor returns
+    them.
+    """
     monkeypatch.setattr(write_set, "COMMAND_VALUE_BYTES_CEILING", 10 * len(VALUE))
     shard = filled()
     assert BatchTooLarge.reason == shard.refused(Transaction(then=tuple(Delete(key) for key in KEYS[:11]))).reason
@@ -206,7 +210,7 @@ def test_transaction_on_too_many_large_values_is_refused(monkeypatch: pytest.Mon
 
 @pytest.mark.interpreted
 def test_expired_values_count_against_the_limit_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until the leader has removed them, they are read and verified like any other."""
+    """Expired values that are not removed yet count against a transaction's limit of value bytes."""
     monkeypatch.setattr(write_set, "COMMAND_VALUE_BYTES_CEILING", 10 * len(VALUE))
     shard = filled(lambda key: Put(key, VALUE, ttl_ms=5))
     (refusal,) = shard.run(Transaction(then=tuple(Put(key, b"") for key in KEYS[:11])), at_ms=10)
@@ -218,7 +222,7 @@ def test_expired_values_count_against_the_limit_of_a_transaction(monkeypatch: py
     ("maintenance", "at_ms"), [(Expire(TERM, KEYS), 100), (Renew(TERM, KEYS), 50)], ids=["expire", "renew"]
 )
 def test_maintenance_stops_after_its_bytes(maintenance: Operation, at_ms: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A leader chooses keys without knowing their sizes, so each replica stops at the same key."""
+    """`Expire` and `Renew` stop after a fixed number of record bytes, so every replica stops at the same key."""
     monkeypatch.setattr(key_table, "MAINTENANCE_RECORD_BYTES_MAX", 10 * len(VALUE))
     shard, told = filled(lambda key: Put(key, VALUE, ttl_ms=100, ttl_kind=TtlKind.SLIDING)), ChangeList()
     shard.machine.subscribe(lambda _, step: told.extend(step))
@@ -231,7 +235,7 @@ def test_maintenance_stops_after_its_bytes(maintenance: Operation, at_ms: int, m
 def test_scan_without_values_ends_after_the_bytes_that_it_verifies(
     asked: Scan, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A page of keys, or their count, says where to go on when the values behind them have cost enough."""
+    """A keys-only or count-only scan ends its page once the skipped values reach their byte limit."""
     monkeypatch.setattr(scan, "SKIPPED_BYTES_MAX", 10 * len(VALUE))
     page = filled().scan(asked)
     assert (9, True, KEYS[9]) == (page.count, page.more, page.next_key)

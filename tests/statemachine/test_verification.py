@@ -33,7 +33,7 @@ def shard() -> Shard:
 
 
 def test_an_intact_state_has_no_problems(shard: Shard) -> None:
-    """And the verification says what it found."""
+    """`verify` finds no problem in an intact state, and reports its counts and hash."""
     found = verify(shard.records)
     assert (True, []) == (found.ok, found.problems)
     assert (31, 1, 5) == (found.record_count, found.session_count, found.applied_index - 1)
@@ -42,7 +42,7 @@ def test_an_intact_state_has_no_problems(shard: Shard) -> None:
 
 @pytest.mark.slow
 def test_any_flipped_bit_anywhere_is_found(shard: Shard) -> None:
-    """Keys and records of all tables; each flip alone is a problem."""
+    """`verify` finds a single flipped bit in any key or record of any table."""
     rng = random.Random(5)
     everything = list(shard.records.scan(b"", None))
     for key, record in everything:
@@ -59,7 +59,7 @@ def test_any_flipped_bit_anywhere_is_found(shard: Shard) -> None:
 
 @pytest.mark.slow
 def test_any_missing_record_is_found(shard: Shard) -> None:
-    """Each record, taken away, is missed; a missing key is named by its slot."""
+    """`verify` notices every missing record, and names the slot of a missing key."""
     for key, _ in list(shard.records.scan(b"", None)):
         records = shard.records.copy()
         records.delete(key)
@@ -70,7 +70,7 @@ def test_any_missing_record_is_found(shard: Shard) -> None:
 
 
 def test_a_stale_record_is_found(shard: Shard) -> None:
-    """A record that was valid once, back in place of its successor: a lost write, found by the hash of its slot."""
+    """`verify` finds an outdated but well-formed record (a lost write) by the hash of its slot."""
     key = DEFAULT_PREFIX + b"key3"
     older = Shard()
     older.open()
@@ -82,7 +82,9 @@ def test_a_stale_record_is_found(shard: Shard) -> None:
 
 
 def test_damage_that_a_write_meets_is_no_bug() -> None:
-    """A damaged tree may show an older record, with a good checksum. The replica that deletes it is rebuilt, and not stopped."""
+    """Deleting an outdated record with a valid checksum raises `Corruption`, not an assertion, so the replica is
+    rebuilt.
+    """
     shard = Shard()
     shard.one(Put(b"k", b"old"))
     ((record_key, old),) = shard.records.scan(TABLE_DATA, table_end(TABLE_DATA))
@@ -94,7 +96,7 @@ def test_damage_that_a_write_meets_is_no_bug() -> None:
 
 
 def test_a_record_too_many_is_found(shard: Shard) -> None:
-    """A deleted key that came back, sealed and all."""
+    """`verify` finds a deleted key that came back with a valid checksum."""
     key = DEFAULT_PREFIX + b"key29"
     older = Shard()
     older.open()
@@ -104,7 +106,7 @@ def test_a_record_too_many_is_found(shard: Shard) -> None:
 
 
 def test_a_rolled_back_page_of_hashes_is_found(shard: Shard) -> None:
-    """Damage to the book-keeping is damage too."""
+    """`verify` finds a page of hashes whose count is wrong."""
     key = page_key(slot_of(b"key3") // 64)
     page = bytearray((shard.records.get(key) or b"")[:-4])
     page[1 + slot_of(b"key3") % 64 * 24 + 7] += 1
@@ -113,7 +115,7 @@ def test_a_rolled_back_page_of_hashes_is_found(shard: Shard) -> None:
 
 
 def test_a_page_of_hashes_behind_the_last_slot_is_damage(shard: Shard) -> None:
-    """However valid it looks by itself: no slot has it."""
+    """A page of hashes beyond the last slot raises `Corruption`, even if it is well-formed."""
     last, beyond = (page_key(SLOT_COUNT // PAGE_SLOTS - 1), page_key(SLOT_COUNT // PAGE_SLOTS))
     empty = bytes([PAGE_VERSION]) + bytes(PAGE_SLOTS * 24)
     shard.records.put(last, seal(last, empty))
@@ -125,15 +127,15 @@ def test_a_page_of_hashes_behind_the_last_slot_is_damage(shard: Shard) -> None:
 
 
 def test_records_of_no_table_are_problems(shard: Shard) -> None:
-    """What nobody wrote does not belong there."""
+    """`verify` reports a record that belongs to no table."""
     for key in (b"X", b"Mother", b"\0"):
         records = shard.records.copy()
         records.put(key, seal(key, b"\1"))
         assert not verify(records).ok
 
 
-def test_a_ruin_is_reported_and_not_raised() -> None:
-    """Nothing, noise, and more problems than anybody wants to read."""
+def test_empty_or_garbage_state_is_reported_and_not_raised() -> None:
+    """`verify` reports an empty or garbage state without raising, and lists at most `PROBLEMS_MAX` problems."""
     assert not verify(MemoryRecords()).ok
     noise = MemoryRecords({bytes([number % 256, number // 256]): b"noise" for number in range(1000)})
     found = verify(noise)
@@ -141,7 +143,7 @@ def test_a_ruin_is_reported_and_not_raised() -> None:
 
 
 def test_the_hash_is_what_it_is_defined_as(shard: Shard) -> None:
-    """The sum, over all key records, of XXH3-64 of key and body, seeded with the key's length."""
+    """The state hash is the sum, over all key records, of XXH3-64 of key and body, seeded with the key's length."""
     total = 0
     for key, record in shard.records.scan(b"D", b"E"):
         total += xxh3_64_intdigest(key + record[:-8], seed=len(key))
@@ -149,7 +151,7 @@ def test_the_hash_is_what_it_is_defined_as(shard: Shard) -> None:
 
 
 def test_a_page_of_hashes_is_its_slots_one_after_the_other(shard: Shard) -> None:
-    """Checkpoints have these bytes: a version, and for each of 64 slots eight bytes of count and sixteen of hash."""
+    """A stored page of hashes is a version byte, then 8 bytes of count and 16 of hash for each of 64 slots."""
     for number in range(200):
         shard.one(Put(b"key-%d" % number, b"v"))
     shard.machine.flush()
@@ -164,7 +166,7 @@ def test_a_page_of_hashes_is_its_slots_one_after_the_other(shard: Shard) -> None
 
 
 def test_slot_hashes_add_up_to_the_shards(shard: Shard) -> None:
-    """Counts and sums per slot are what a split hands over."""
+    """The counts and hashes of all slots add up to those of the shard."""
     slots = [shard.machine._keys.hashes.of(Slot(slot)) for slot in range(16384)]
     assert shard.machine.record_count == sum(count for count, _ in slots)
     assert shard.machine.state_hash == sum(total for _, total in slots) % 2**128

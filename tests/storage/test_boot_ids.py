@@ -1,4 +1,4 @@
-"""What a data directory knows of its own past, and how a copy of it is told from it."""
+"""A data directory's history of boot ids, and how it tells a stale copy from the original."""
 
 from contextlib import suppress
 from itertools import count
@@ -17,7 +17,7 @@ NUMBERS = count(100)
 
 
 def start(disk: SimulatedDisk) -> tuple[DataDirectory, Wal]:
-    """A start of the node, up to where others may hear of it."""
+    """Starts a node up to the point at which peers could learn its boot id."""
     data = DataDirectory.open(
         disk, "data", process_id=1, new_node_id=lambda: NodeId(1), draw_boot_id=lambda: next(NUMBERS)
     )
@@ -26,7 +26,9 @@ def start(disk: SimulatedDisk) -> tuple[DataDirectory, Wal]:
 
 
 def test_directory_knows_every_boot_id_of_its_own() -> None:
-    """A peer may have slept through any number of restarts, however they ended."""
+    """A data directory recognises every boot id and log position that it ever reported, across any number of
+    crashes.
+    """
     disk, seen = SimulatedDisk(Random(1)), []
     for number in range(20):
         data, wal = start(disk)
@@ -38,7 +40,9 @@ def test_directory_knows_every_boot_id_of_its_own() -> None:
 
 
 def test_crash_loop_does_not_push_out_the_boot_id_that_others_remember(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that cannot start on a full disk for days, or ends right after its start, is not a copy when it is repaired."""
+    """A long crash loop does not push the boot id that peers remember out of the history, so the node is not taken for
+    a copy.
+    """
     monkeypatch.setattr("raftcache.storage.boot_ids.BOOT_IDS_MAX", 10)
     disk = SimulatedDisk(Random(1))
     data, wal = start(disk)
@@ -55,8 +59,8 @@ def test_crash_loop_does_not_push_out_the_boot_id_that_others_remember(monkeypat
     assert start(disk)[0].boot_ids.has_reached(seen)
 
 
-def test_copy_has_not_lived_what_came_after_it() -> None:
-    """Original and copy each know only their own boot ids after the copy was made."""
+def test_copy_does_not_know_the_boots_after_it() -> None:
+    """After a data directory is copied, original and copy each know only their own later boot ids."""
     original = SimulatedDisk(Random(1))
     start(original)
     original.crash(Random(1))
@@ -71,7 +75,9 @@ def test_copy_has_not_lived_what_came_after_it() -> None:
 
 
 def test_copy_of_a_running_disk_does_not_catch_up_by_starting() -> None:
-    """Each start writes to the log; where the last run ended counts as the first one after it found it."""
+    """A copy of a running disk does not reach the original's log position by restarting, although each start writes to
+    the log.
+    """
     original = SimulatedDisk(Random(1))
     data, wal = start(original)
     copy = original.survivor()
@@ -86,7 +92,7 @@ def test_copy_of_a_running_disk_does_not_catch_up_by_starting() -> None:
 
 
 def test_copy_that_was_found_out_does_not_start_again() -> None:
-    """Or it would come in when its original is away for a moment. The reason is what the operator reads."""
+    """A directory that was found to be a copy refuses to start, with the reason, even while its original is down."""
     disk = SimulatedDisk(Random(1))
     data, _ = start(disk)
     data.boot_ids.mark_stale("a copy of node 1; start on an empty directory")
@@ -95,8 +101,8 @@ def test_copy_that_was_found_out_does_not_start_again() -> None:
         start(disk)
 
 
-def test_what_was_staging_does_not_come_back() -> None:
-    """Any directory may enter a realm. Out of it, its log would overrule the original's, and its word would end healthy nodes."""
+def test_directory_cannot_leave_a_realm() -> None:
+    """A data directory can enter a realm but never leave it, because its log would then overrule the original's."""
     disk = SimulatedDisk(Random(1))
     for realm in ("", "staging", "staging"):
         BootHistory(disk, ".", realm=realm).begin(1, 1)
@@ -106,7 +112,7 @@ def test_what_was_staging_does_not_come_back() -> None:
 
 
 def test_damaged_boot_history_is_refused_with_words() -> None:
-    """Without them other nodes would take it for a copy; so nothing is guessed."""
+    """A start with both copies of the boot history damaged raises `Corruption`."""
     disk = SimulatedDisk(Random(1))
     start(disk)
     disk.crash(Random(1))
@@ -117,7 +123,7 @@ def test_damaged_boot_history_is_refused_with_words() -> None:
 
 
 def test_boot_history_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The oldest go first."""
+    """The boot history keeps only the newest `BOOT_IDS_MAX` boot ids."""
     monkeypatch.setattr("raftcache.storage.boot_ids.BOOT_IDS_MAX", 3)
     disk = SimulatedDisk(Random(1))
     for number in range(1, 7):

@@ -60,7 +60,7 @@ def test_identity_is_drawn_once_and_incarnations_count_the_starts(place: tuple[D
 
 
 def test_an_emptied_directory_is_a_new_node(place: tuple[Disk, str]) -> None:
-    """Pitfall 35: whoever wipes the directory gets another node id, never the old one's votes."""
+    """Pitfall 35: a wiped data directory gets a new node id, and so never votes as the old node."""
     disk, path = place
     open_directory(place, 41).close()
     remove_tree(disk, path)
@@ -101,7 +101,9 @@ def test_the_lock_holds_between_processes(tmp_path: Path) -> None:
 
 
 def test_a_directory_of_somebody_else_is_refused_untouched(tmp_path: Path) -> None:
-    """Files without an identity are not ours: the message names some, and nothing is changed but the lock file."""
+    """A non-empty directory without an identity is refused with some of its file names, and only the lock file is
+    written.
+    """
     (tmp_path / "photos").mkdir()
     (tmp_path / "notes.txt").write_text("mine")
     with pytest.raises(ConfigError, match=r"not a raftcache data directory.*notes.txt, photos"):
@@ -123,7 +125,7 @@ def test_a_lost_identity_does_not_become_a_new_one(place: tuple[Disk, str]) -> N
 
 @pytest.mark.parametrize("bit", [0x10, 0x01], ids=["no JSON any more", "another digit"])
 def test_a_damaged_identity_is_refused(place: tuple[Disk, str], bit: int) -> None:
-    """Each changed byte of the identity is noticed, also where it is an identity still, though another one."""
+    """Every changed byte of the identity file is noticed, even if the file still parses."""
     disk, path = place
     open_directory(place, 41).close()
     disk.unlink(f"{path}/identity.json.mirror")
@@ -145,7 +147,7 @@ def test_a_damaged_identity_is_refused(place: tuple[Disk, str], bit: int) -> Non
 
 
 def test_directory_of_a_newer_feature_level_is_refused(place: tuple[Disk, str], next_level: int) -> None:
-    """The promise outlives restarts: a release that does not know the level is sent back to the newer one."""
+    """A data directory that requires a newer feature level is refused at the start by an older release."""
     directory = open_directory(place, 41)
     assert BASE == directory.identity.feature_level, "until the cluster needs more, the last release may start here"
     directory.require_level(next_level)
@@ -173,7 +175,7 @@ def test_an_unusable_path_is_explained(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("error", "expected"), [(13, ConfigError), (30, ConfigError), (28, StorageFull)])
 def test_a_directory_that_cannot_be_written_is_explained(error: int, expected: type[Exception]) -> None:
-    """No permission, a read-only file system, a full disk: each says so, and the lock is released."""
+    """Missing permission, a read-only file system and a full disk each give a clear error and release the lock."""
     disk = SimulatedDisk(Random(0))
     disk.inject("pwrite", error, path_part="identity")
     with pytest.raises(expected, match="data"):
@@ -202,7 +204,7 @@ def test_a_crash_at_any_operation_of_the_first_start_leaves_a_directory_that_sta
 
 
 def test_a_log_that_existed_is_not_created_again(place: tuple[Disk, str]) -> None:
-    """An emptied log directory under a living identity is a loss, and refused."""
+    """A data directory whose log was deleted raises `Corruption` instead of creating a new log."""
     disk, path = place
     directory = open_directory(place, 41)
     directory.open_log(SMALL, fatal=fatal).close()
@@ -213,7 +215,7 @@ def test_a_log_that_existed_is_not_created_again(place: tuple[Disk, str]) -> Non
 
 
 def test_joining_a_cluster_remembers_that_the_log_exists(place: tuple[Disk, str]) -> None:
-    """A log made before the cluster id was written is a log that existed: if it is lost later, it is not made again."""
+    """A log that was created before the node joined a cluster is not created again if it is lost later."""
     disk, path = place
     directory = open_directory(place, 41)
     Wal.open(disk, f"{path}/log", SMALL, (C1, NodeId(41)), fatal=fatal).close()
@@ -224,7 +226,7 @@ def test_joining_a_cluster_remembers_that_the_log_exists(place: tuple[Disk, str]
 
 
 def test_addresses_are_hints(place: tuple[Disk, str]) -> None:
-    """The book comes back after a restart; without one, or with a damaged one, it is empty; a full disk costs nothing."""
+    """The address book survives a restart, is empty if missing or damaged, and is skipped on a full disk."""
     disk, path = place
     directory = open_directory(place, 41)
     assert directory.addresses() == {}
@@ -270,7 +272,7 @@ def test_replica_directories_of_removed_replicas_are_deleted(place: tuple[Disk, 
 def test_directory_of_another_format_is_refused_untouched(
     tmp_path: Path, found: int, advice: str, start_over: bool
 ) -> None:
-    """The message says what to do, and the release that wrote the directory finds it as it left it."""
+    """A data directory of another format is refused with advice, and left unchanged."""
     identity = seal({"format_version": found, "cluster": 7, "node": 41, "incarnation": 3, "log_created": True})
     (tmp_path / "identity.json").write_bytes(identity)
     with pytest.raises(UnsupportedVersion, match=f"has format {found}, .*{advice}"):
@@ -281,7 +283,9 @@ def test_directory_of_another_format_is_refused_untouched(
 
 @pytest.mark.parametrize("newer", ["identity.json", "identity.json.mirror"])
 def test_a_newer_format_in_one_copy_of_the_identity_is_refused(tmp_path: Path, newer: str) -> None:
-    """A newer release was interrupted between the two copies, or the disk lost the write of one."""
+    """A data directory is refused if only one copy of its identity has a newer format, as after an interrupted
+    upgrade.
+    """
     for name in ("identity.json", "identity.json.mirror"):
         facts = {"feature_level": BASE, "cluster": 7, "node": 41, "incarnation": 3, "log_created": False}
         (tmp_path / name).write_bytes(seal({"format_version": DATA_FORMAT + (name == newer), **facts}))

@@ -41,14 +41,14 @@ def live(disk: SimulatedDisk, *, stale: bool = False) -> DataDirectory:
 
 @pytest.fixture
 def disk() -> SimulatedDisk:
-    """Empty."""
+    """An empty simulated disk."""
     return SimulatedDisk(Random(1))
 
 
 @pytest.mark.parametrize("damage", ["flipped", "empty", "gone", "old"])
 @pytest.mark.parametrize("name", [IDENTITY, IDENTITY + MIRROR, BOOT_IDS, BOOT_IDS + MIRROR])
 def test_one_damaged_copy_of_a_small_file_costs_nothing(disk: SimulatedDisk, name: str, damage: str) -> None:
-    """The node is who it was, knows its last boot id, and has two good copies again."""
+    """With one copy of a small file damaged, the node keeps its identity and last boot id, and restores the copy."""
     path = f"data/{name}"
     live(disk)
     old = read_file(disk, path)
@@ -67,7 +67,7 @@ def test_one_damaged_copy_of_a_small_file_costs_nothing(disk: SimulatedDisk, nam
 
 
 def test_damaged_address_book_accuses_nobody(disk: SimulatedDisk) -> None:
-    """With a wrong digit, a healthy peer would be told that it is a copy."""
+    """An address book with any flipped bit is ignored, so that no healthy peer is taken for a copy."""
     data, path, progress = start(disk), f"data/{ADDRESSES}", {OLD: (123, 456, 789)}
     data.save_addresses({}, {}, progress)
     assert progress == data.peer_progress()
@@ -80,7 +80,7 @@ def test_damaged_address_book_accuses_nobody(disk: SimulatedDisk) -> None:
 
 @pytest.mark.parametrize("name", [IDENTITY, BOOT_IDS])
 def test_directory_starts_over_if_both_copies_are_damaged(disk: SimulatedDisk, name: str) -> None:
-    """It cannot prove who it is."""
+    """If both copies of a small file are damaged, the data is quarantined and the node starts with a new identity."""
     live(disk)
     for copy in (name, name + MIRROR):
         disk.flip_bit(f"data/{copy}", 20, 1)
@@ -109,7 +109,9 @@ def test_starting_over_survives_a_power_cut_at_every_step(disk: SimulatedDisk) -
 
 
 def test_old_data_is_kept_until_its_cluster_has_replaced_it(disk: SimulatedDisk) -> None:
-    """Not while the old node is listed, nor by the word of another cluster or of a lost directory; and `init` does not hide it."""
+    """Quarantined data is discarded only when its own cluster no longer lists the old node, and `init` does not hide
+    it.
+    """
     live(disk, stale=True)
     home = DiskNodeFiles(disk, start(disk), SMALL, fatal)
     with pytest.raises(PreconditionFailed, match="raftcache recover"):
@@ -123,7 +125,9 @@ def test_old_data_is_kept_until_its_cluster_has_replaced_it(disk: SimulatedDisk)
 
 
 def test_directory_without_mirrors_is_never_quarantined(disk: SimulatedDisk) -> None:
-    """It is another program's, or an older release's, whose cluster would not fill it again."""
+    """A directory without mirror files is never quarantined, because it belongs to another program or an older
+    release.
+    """
     disk.mkdir("data")
     for name in (IDENTITY, "log"):
         write_file_atomically(disk, f"data/{name}", b"{}")
@@ -133,7 +137,7 @@ def test_directory_without_mirrors_is_never_quarantined(disk: SimulatedDisk) -> 
 
 
 def test_identity_of_another_node_overwrites_nothing(disk: SimulatedDisk) -> None:
-    """Taken for the newer copy, that of an empty node would have the next invitation delete the log."""
+    """An identity copy from another node is never taken for the newer copy, which could get the log deleted."""
     live(disk)
     facts = unseal(read_file(disk, f"data/{IDENTITY}"), dict)
     write_file_atomically(disk, f"data/{IDENTITY}", seal(facts | {"node": 7, "cluster": 0, "incarnation": 9}))
@@ -142,7 +146,7 @@ def test_identity_of_another_node_overwrites_nothing(disk: SimulatedDisk) -> Non
 
 
 def test_discarding_follows_no_link_to_another_volume(tmp_path: Path) -> None:
-    """The new node's log may be there."""
+    """Discarding quarantined data does not follow symbolic links, because the new node's log may be behind them."""
     data, segment = tmp_path / "data", tmp_path / "volume/1.wal"
     (data / "replicas").mkdir(parents=True)
     segment.parent.mkdir()
@@ -154,7 +158,7 @@ def test_discarding_follows_no_link_to_another_volume(tmp_path: Path) -> None:
 
 
 def test_second_start_over_keeps_the_first_data(disk: SimulatedDisk) -> None:
-    """The successor may fail before it is filled."""
+    """A second quarantine gets its own directory and keeps the first one."""
     for _ in range(2):
         live(disk, stale=True)
     start(disk)
@@ -162,7 +166,9 @@ def test_second_start_over_keeps_the_first_data(disk: SimulatedDisk) -> None:
 
 
 def test_lost_write_of_the_identity_takes_nothing_back(disk: SimulatedDisk, next_level: int) -> None:
-    """Cluster and feature level change within one incarnation."""
+    """If one copy of the identity misses a write, the cluster id and feature level are still read from the newer
+    copy.
+    """
     data = start(disk)
     before = read_file(disk, f"data/{IDENTITY}")
     data.set_cluster(CLUSTER)
@@ -172,7 +178,7 @@ def test_lost_write_of_the_identity_takes_nothing_back(disk: SimulatedDisk, next
 
 
 def test_start_finishes_an_interrupted_discard(disk: SimulatedDisk) -> None:
-    """The rest would fill the disk, and block the next discard."""
+    """A start removes the remains of a discard that was interrupted."""
     live(disk, stale=True)
     start(disk).close()
     disk.rename(QUARANTINED, "data/quarantine/leaving")
@@ -182,7 +188,7 @@ def test_start_finishes_an_interrupted_discard(disk: SimulatedDisk) -> None:
 
 @pytest.mark.parametrize("name", ["log", "replicas"])
 def test_mount_point_leaves_the_directory_whole(disk: SimulatedDisk, name: str) -> None:
-    """`recover` can still read it, and the old identity does not run again."""
+    """If a mount point prevents the quarantine, the start fails and moves no file."""
     live(disk, stale=True)
     before = disk.paths()
     disk.inject("rename", errno.EBUSY, path_part=f"/{name}")
@@ -194,7 +200,7 @@ def test_mount_point_leaves_the_directory_whole(disk: SimulatedDisk, name: str) 
 
 @pytest.mark.parametrize("names", list(combinations([IDENTITY, BOOT_IDS + MIRROR, ADDRESSES], 2)))
 def test_swapped_small_files_count_as_damaged(disk: SimulatedDisk, names: tuple[str, str]) -> None:
-    """Their checksums are right."""
+    """Two small files whose contents are swapped count as damaged, although their checksums are right."""
     live(disk).save_addresses({})
     paths = [f"data/{name}" for name in names]
     for path, content in zip(paths, [read_file(disk, path) for path in reversed(paths)], strict=True):

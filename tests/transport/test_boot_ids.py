@@ -1,4 +1,4 @@
-"""A node and a copy of its data directory: who is let in, who ends itself, and who need not notice."""
+"""A node and a copy of its data directory: which of them peers accept, and which one exits."""
 
 from dataclasses import replace
 from random import Random
@@ -26,7 +26,7 @@ ONE, TWO = NodeId(1), NodeId(2)
 
 
 async def meet(one: Node, two: Node) -> None:
-    """Both have linked to each other."""
+    """Waits until the two nodes have links to each other."""
     await one.beat_until(two.number, lambda: one.network.connected(two.number) and bool(two.messages))
     await two.beat_until(one.number, lambda: two.network.connected(one.number) and bool(one.messages))
 
@@ -37,7 +37,7 @@ async def end(net: Rig, node: Node) -> None:
 
 
 async def test_restored_data_directory_ends_itself_before_it_says_anything() -> None:
-    """A copy lacks the boot id of the start after it: the node learns that when it dials, and no Raft message of it arrives."""
+    """A restored copy learns that it is one when it dials a peer, and exits before any of its Raft messages arrives."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         copy = two.disk.survivor()
@@ -58,7 +58,7 @@ async def test_restored_data_directory_ends_itself_before_it_says_anything() -> 
 
 
 async def test_restored_data_directory_is_left_by_those_who_dial_it() -> None:
-    """Whoever met the node later gets no answer but that one of the two is old, and is not accused itself."""
+    """A node that dials a restored copy refuses the link, and is not itself taken for a copy."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         copy = two.disk.survivor()
@@ -75,7 +75,7 @@ async def test_restored_data_directory_is_left_by_those_who_dial_it() -> None:
 
 @pytest.mark.parametrize(("log", "votes", "known"), [(499, 7, False), (500, 6, False), (500, 7, True), (900, 9, True)])
 async def test_copy_of_the_boot_that_was_seen_is_known_by_its_log(log: int, votes: int, known: bool) -> None:
-    """An image of a running disk has the boot id, but the node went on and reported a later position."""
+    """An image of a running disk has the current boot id, and is recognised as a copy by its older log position."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         await meet(one, two)
@@ -87,8 +87,10 @@ async def test_copy_of_the_boot_that_was_seen_is_known_by_its_log(log: int, vote
         assert known == restored.network.connected(ONE) == (restored.copies == [])
 
 
-async def test_how_far_a_disk_is_arrives_no_later_than_the_messages_that_rely_on_it() -> None:
-    """The peer knows it when it gets the next message, without waiting for a round of housekeeping."""
+async def test_log_position_arrives_no_later_than_the_messages_that_rely_on_it() -> None:
+    """A peer learns a node's durable log position together with the next message, not at the next housekeeping
+    round.
+    """
     settings = replace(FAST, housekeeping_ms=60_000, idle_timeout_ms=180_000)
     async with rig() as net:
         one, two = await net.node(1, settings), await net.node(2, settings)
@@ -99,7 +101,7 @@ async def test_how_far_a_disk_is_arrives_no_later_than_the_messages_that_rely_on
 
 @pytest.mark.slow
 async def test_second_process_of_a_node_is_kept_out_while_the_first_is_heard() -> None:
-    """A clone that is as far as its original has forgotten nothing, and is one too many all the same. It ends itself."""
+    """An up-to-date clone is refused while its original is connected, and exits."""
     settings = replace(FAST, idle_timeout_ms=200, housekeeping_ms=10, ping_interval_ms=20)
     async with rig() as net:
         one, two = await net.node(1, settings), await net.node(2, settings)
@@ -115,32 +117,34 @@ async def test_second_process_of_a_node_is_kept_out_while_the_first_is_heard() -
 
 
 async def test_node_is_let_in_again_when_its_last_process_ended_silently() -> None:
-    """After a power cut the old connection stays open for a while: it misses its pings, and makes place."""
+    """After a power cut, a node is accepted again once its old connection has missed its pings."""
     async with rig() as net:
         one = await net.node(1)
         old = await net.dial(one, manual_identity(2, boot_position=(7, 1, 1)))
         await old.read_kind(FrameType.HELLO_REPLY)
         await one.until(lambda: one.heard("connected", 2) == 1)
         disk = SimulatedDisk(Random(2))
-        lives = BootHistory(disk, ".", lambda: 7)
-        lives.begin(1, 1)
+        boot_ids = BootHistory(disk, ".", lambda: 7)
+        boot_ids.begin(1, 1)
         again = await net.node(2, disk=disk)
         await again.beat_until(1, lambda: bool(one.messages))
         assert again.copies == []
 
 
 async def test_node_that_starts_lets_no_member_in() -> None:
-    """Before its log is open it cannot tell whether it is itself."""
+    """A starting node accepts no member until its log is open, because it cannot yet tell whether it is a copy."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
-        lives, one.network._local.boot_ids = one.network._local.boot_ids, None
+        boot_ids, one.network._local.boot_ids = one.network._local.boot_ids, None
         await two.beat_until(1, lambda: "node 1 is starting" in two.reported("peer_unreachable"))
-        one.network._local.boot_ids = lives
+        one.network._local.boot_ids = boot_ids
         await two.beat_until(1, lambda: bool(one.messages))
 
 
 async def test_node_at_a_new_address_waits_while_its_original_may_be_starting() -> None:
-    """Nobody has met either since the copy was made. The one that is where it always was comes first; then the other is known."""
+    """A node at a new address waits while its original may still start at the old one, and is then recognised as a
+    copy.
+    """
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         await meet(one, two)
@@ -158,7 +162,7 @@ async def test_node_at_a_new_address_waits_while_its_original_may_be_starting() 
 
 
 async def test_copies_in_another_realm_are_another_cluster() -> None:
-    """Staging is a cluster of its own, whatever anybody remembers."""
+    """Nodes in another realm talk to each other, and are refused by the original cluster as another cluster."""
     async with rig() as net:
         one = await net.node(1)
         two, three = await net.node(2, realm="staging"), await net.node(3, realm="staging")
@@ -168,7 +172,7 @@ async def test_copies_in_another_realm_are_another_cluster() -> None:
 
 
 async def test_copy_of_an_earlier_start_hears_what_it_is() -> None:
-    """The number of its start gives it away already; it ends all the same, and does not wait to be let in."""
+    """A copy with an older incarnation is told that it is a copy and exits, instead of waiting to be accepted."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2, incarnation=1)
         copy = two.disk.survivor()
@@ -181,7 +185,9 @@ async def test_copy_of_an_earlier_start_hears_what_it_is() -> None:
 
 
 async def test_machine_that_was_set_back_with_its_memory_is_known() -> None:
-    """A snapshot of a virtual machine may hold the running process: it goes on with the same boot id, and has forgotten all the same."""
+    """A virtual machine that was rolled back with its memory is recognised as a copy, although it has the same boot
+    id.
+    """
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         await meet(one, two)
@@ -195,7 +201,7 @@ async def test_machine_that_was_set_back_with_its_memory_is_known() -> None:
 
 
 async def test_duplicate_that_is_dialed_is_dropped_while_the_node_is_connected() -> None:
-    """It said nothing first, so nobody refused it: the dialer looks as well, or two processes would answer for one node."""
+    """A dialer drops its link to a second process of a node while the first process is connected."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         await two.beat_until(1, lambda: two.network.connected(ONE))
@@ -205,26 +211,28 @@ async def test_duplicate_that_is_dialed_is_dropped_while_the_node_is_connected()
 
 
 async def test_node_is_known_before_it_has_anything_to_say() -> None:
-    """One that leads nothing and follows others sends nothing first; a copy of it must not be taken for it."""
+    """A node that has sent no message yet is already known to its peers, so a copy of it is not accepted in its
+    place.
+    """
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         two.network.connect_to([ONE])
         await one.until(lambda: one.last_seen.get(TWO) == (two.boot_ids.boot_id, *two.durable))
 
 
-async def test_how_far_a_disk_is_never_goes_back() -> None:
-    """Both links of a pair tell it, and the older word may come later: by it a copy would pass."""
+async def test_reported_log_position_never_goes_back() -> None:
+    """An older log position that arrives late over the other link does not replace the newer one."""
     async with rig() as net:
         one = await net.node(1)
-        for life in ((7, 500, 9), (7, 499, 8), (7, 400, 10)):
-            one.network._local.record_position(TWO, life)
+        for boot_id in ((7, 500, 9), (7, 499, 8), (7, 400, 10)):
+            one.network._local.record_position(TWO, boot_id)
         assert one.last_seen == {TWO: (7, 500, 10)}
         one.network._local.record_position(TWO, (8, 1, 1))
         assert one.last_seen == {TWO: (8, 1, 1)}, "another life has another log"
 
 
 async def test_node_is_taken_for_a_duplicate_only_if_it_is_kept_out_all_the_time() -> None:
-    """Refused for a moment now and then, each time until its previous process is forgotten, it must not end itself."""
+    """Brief, occasional refusals as a duplicate do not make a node exit; only continuous ones do."""
     refuses = [True, False, True, True]
 
     async def play(peer: ManualPeer) -> None:

@@ -1,4 +1,4 @@
-"""Every Raft message survives the wire, and nothing else does."""
+"""Every Raft message round-trips through the wire format, and malformed bytes are refused."""
 
 import typing
 
@@ -19,7 +19,7 @@ def wire_order(message: tuple[ShardId, Message]) -> int:
 
 
 def test_every_kind_of_message_has_a_strategy() -> None:
-    """A message that is added to the core must be added to the wire, and to these tests."""
+    """Every Raft message class has a Hypothesis strategy here, so a new one cannot go untested."""
     assert set(MESSAGES) == set(typing.get_args(Message))
 
 
@@ -43,7 +43,7 @@ def test_section_comes_out_with_heartbeats_first_and_the_rest_in_order(
 
 
 def test_entry_data_goes_into_the_frame_by_reference() -> None:
-    """The bytes that the log has are the bytes that are joined: they are encoded once, for every peer."""
+    """Entry data is put into the frame by reference, without a copy for each peer."""
     data = bytes(1 << 16)
     entry = LogEntry(Term(1), Index(8), EntryKind.COMMANDS, data)
     message = AppendEntries(ReplicaId(1), ReplicaId(2), Term(1), Index(7), Term(1), Index(7), [entry])
@@ -53,7 +53,7 @@ def test_entry_data_goes_into_the_frame_by_reference() -> None:
 
 
 def test_append_with_a_gap_is_a_bug() -> None:
-    """Indexes are not on the wire, so entries that do not follow `previous_index` must not pass."""
+    """Encoding an append whose entries do not follow `previous_index` is a bug, because indexes are not on the wire."""
     entry = LogEntry(Term(1), Index(9), EntryKind.COMMANDS, b"")
     message = AppendEntries(ReplicaId(1), ReplicaId(2), Term(1), Index(7), Term(1), Index(7), [entry])
     with pytest.raises(AssertionError, match="append after 7 starts at 9"):
@@ -70,7 +70,7 @@ def test_cut_section_is_refused(section: list[tuple[ShardId, Message]], data: st
 
 @given(sections, st.binary(min_size=1, max_size=60))
 def test_trailing_bytes_are_refused(section: list[tuple[ShardId, Message]], more: bytes) -> None:
-    """What follows the announced messages is not ignored."""
+    """A section with bytes after its last message is refused."""
     with pytest.raises(ProtocolError):
         decode_section(encode(*section) + more)
 
@@ -111,7 +111,7 @@ def test_count_without_bytes_allocates_nothing() -> None:
 
 
 def test_newer_section_is_refused_with_both_versions() -> None:
-    """A message of a newer release is not guessed at."""
+    """A section of a newer format raises `UnsupportedVersion`, which names both versions."""
     encoded = encode((ShardId(1), TimeoutNow(ReplicaId(1), ReplicaId(2), Term(3))))
     with pytest.raises(UnsupportedVersion, match="format 2; this release reads up to 1"):
         decode_section(bytes([SECTION_VERSION + 1]) + encoded[1:])

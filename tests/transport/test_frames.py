@@ -1,4 +1,4 @@
-"""A stream falls into the same frames however it is cut, and a damaged one into none."""
+"""A byte stream parses into the same frames however it is split, and damage never yields a frame."""
 
 import pytest
 from hypothesis import given
@@ -41,14 +41,14 @@ def parse(parser: FrameParser, chunks: list[bytes]) -> list[tuple[FrameType, byt
 
 @given(frames)
 def test_byte_by_byte_gives_the_same_frames(contents: list[tuple[FrameType, bytes]]) -> None:
-    """The slowest of all networks changes nothing."""
+    """A stream that arrives byte by byte gives the same frames."""
     stream = write(contents)
     assert parse(FrameParser(), [stream[i : i + 1] for i in range(len(stream))]) == contents
 
 
 @given(frames, st.data())
 def test_any_split_gives_the_same_frames(contents: list[tuple[FrameType, bytes]], data: st.DataObject) -> None:
-    """Chunks that hold parts of frames, or many of them, change nothing."""
+    """A stream that is split into arbitrary chunks gives the same frames."""
     stream = write(contents)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(stream)), max_size=10)))
     chunks = [stream[lo:hi] for lo, hi in zip([0, *cuts], [*cuts, len(stream)], strict=True)]
@@ -57,7 +57,7 @@ def test_any_split_gives_the_same_frames(contents: list[tuple[FrameType, bytes]]
 
 @given(frames.filter(bool), st.data())
 def test_flipped_bit_is_never_a_frame(contents: list[tuple[FrameType, bytes]], data: st.DataObject) -> None:
-    """After one flipped bit the frames before it come out, and then an error, or a wait for what never comes."""
+    """After a flipped bit the parser returns the frames before it, and then raises or waits for more bytes."""
     stream = bytearray(write(contents))
     bit = data.draw(st.integers(0, len(stream) * 8 - 1))
     stream[bit // 8] ^= 1 << bit % 8
@@ -78,7 +78,7 @@ def test_flipped_bit_is_never_a_frame(contents: list[tuple[FrameType, bytes]], d
 
 @given(st.binary(min_size=HEADER_BYTES, max_size=100))
 def test_noise_is_not_a_frame(noise: bytes) -> None:
-    """Another protocol on this port is refused, or waits; it is never believed."""
+    """Random bytes are refused or left waiting, and never parsed as a frame."""
     parser = FrameParser()
     parser.receive(noise)
     try:
@@ -88,7 +88,7 @@ def test_noise_is_not_a_frame(noise: bytes) -> None:
 
 
 def test_too_long_frame_is_refused_by_its_header_alone() -> None:
-    """Nobody makes us buffer more than is allowed: the announcement is enough to refuse."""
+    """A frame above the size limit is refused from its header, before its body is buffered."""
     parser = FrameParser(100)
     parser.receive(bytes(encode_frame(FrameType.RAFT, bytes(100))))
     assert read(parser) == (FrameType.RAFT, bytes(100))
@@ -98,7 +98,7 @@ def test_too_long_frame_is_refused_by_its_header_alone() -> None:
 
 
 def test_http_request_is_refused_with_a_hint() -> None:
-    """The message says what is likely wrong, since it will be a wrong port or one-sided TLS."""
+    """An HTTP request on the peer port is refused with a hint at a wrong port or one-sided TLS."""
     parser = FrameParser()
     parser.receive(b"GET / HTTP/1.1\r\n\r\n")
     with pytest.raises(ProtocolError, match="not a raftcache peer port, or one side speaks TLS"):
@@ -106,7 +106,7 @@ def test_http_request_is_refused_with_a_hint() -> None:
 
 
 def test_newer_frame_is_refused_with_both_versions() -> None:
-    """The frame's layout has a version of its own, checked before anything else of it is."""
+    """A frame of a newer version is refused with both versions, before anything else in it is checked."""
     frame = encode_frame(FrameType.RAFT, b"")
     frame[5] = FRAME_VERSION + 1
     parser = FrameParser()

@@ -1,4 +1,4 @@
-"""Who may speak to whom: every way in which two nodes can be the wrong ones for each other."""
+"""The peer handshake: which identities and versions are accepted, and the reason for each refusal."""
 
 from dataclasses import replace
 
@@ -44,7 +44,7 @@ identities = st.builds(
 
 
 def test_right_node_of_the_right_cluster_is_welcome() -> None:
-    """The usual case: the reply carries the acceptor's own identity."""
+    """A HELLO from the right node and cluster is accepted, and the reply carries the acceptor's identity."""
     assert check_hello(HELLO, MINE, newest_incarnation=3) == HelloReply(MINE, PROTOCOL_VERSION_MAX)
     assert check_hello_reply(HelloReply(THEIRS, PROTOCOL_VERSION_MAX), MINE, NodeId(2), newest_incarnation=3) is None
 
@@ -93,12 +93,12 @@ def test_wrong_dialer_is_refused_with_the_reason(hello: Hello, why: HelloRefusal
     ids=["cluster", "node", "incarnation", "newer version", "older version"],
 )
 def test_wrong_acceptor_is_left(reply: HelloReply, error: type) -> None:
-    """The dialer checks too: an acceptor that checks nothing gets no Raft messages either."""
+    """The dialer checks the acceptor's identity too, and refuses a wrong one."""
     assert type(check_hello_reply(reply, MINE, NodeId(2), newest_incarnation=3)) is error
 
 
 def test_newer_incarnation_of_a_node_is_welcome() -> None:
-    """A restart is not a mismatch."""
+    """A HELLO with a newer incarnation of a known node is accepted."""
     assert isinstance(check_hello(HELLO, MINE, newest_incarnation=0), HelloReply)
 
 
@@ -118,7 +118,9 @@ def test_release_with_an_older_peer_protocol_is_refused() -> None:
 
 
 def test_release_below_the_feature_level_is_refused() -> None:
-    """Both ends refuse it, and say what to do; the one that knows the level passes, as does whoever has no cluster yet."""
+    """Dialer and acceptor both refuse a release below the cluster's feature level, with advice, unless there is no
+    cluster yet.
+    """
     newer = replace(THEIRS, feature_level=2)
     for theirs, fits in ((THEIRS, False), (newer, True), (replace(THEIRS, cluster=NO_CLUSTER), True)):
         hello = decode_hello(encode_hello(replace(HELLO, identity=theirs)))
@@ -136,14 +138,14 @@ def test_release_below_the_feature_level_is_refused() -> None:
 
 
 def test_release_without_a_common_version_is_told_before_the_rest_is_read() -> None:
-    """Even if the newer HELLO is laid out otherwise behind its versions."""
+    """A HELLO without a common protocol version is refused before the rest of it is parsed."""
     with pytest.raises(UnsupportedVersion, match="speaks the protocol 8 to 9"):
         decode_hello(b"\x08\x00\x09\x00whatever")
 
 
 @pytest.mark.parametrize(("mine", "theirs"), [(NO_CLUSTER, 70), (70, NO_CLUSTER), (NO_CLUSTER, NO_CLUSTER)])
 def test_node_without_a_cluster_may_only_bootstrap(mine: int, theirs: int) -> None:
-    """It is let in, for `init` and `join`, but the two do not count as one cluster."""
+    """A node without a cluster is accepted for `init` and `join`, but not as a member."""
     me, them = replace(MINE, cluster=ClusterId(mine)), replace(THEIRS, cluster=ClusterId(theirs))
     hello = Hello(them, ANY_NODE, ConnectionPurpose.ONE_SHOT)
     assert isinstance(check_hello(hello, me, newest_incarnation=0), HelloReply)
@@ -152,7 +154,7 @@ def test_node_without_a_cluster_may_only_bootstrap(mine: int, theirs: int) -> No
 
 
 def test_refusals_become_the_errors_that_the_dialer_reports() -> None:
-    """The class survives the wire as well as the words."""
+    """Each refusal reason decodes to its error class, with the original message."""
     for why, error in (
         (HelloRefusalReason.VERSION, UnsupportedVersion),
         (HelloRefusalReason.BUSY, Overloaded),

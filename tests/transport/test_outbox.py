@@ -1,4 +1,4 @@
-"""What leaves first, what waits, and what is dropped."""
+"""A link's outbox: which messages are sent first, which wait, and which are dropped."""
 
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, Message, VoteReply
@@ -30,7 +30,7 @@ def vote(number: int) -> VoteReply:
 
 
 def test_one_flush_of_small_messages_is_one_frame() -> None:
-    """The usual turn: heartbeats of all shards, acknowledgements and small appends share one frame."""
+    """Heartbeats of all shards, acknowledgements and small appends of one flush share one frame."""
     outbox = Outbox()
     for shard in range(64):
         assert outbox.add_message(ShardId(shard), heartbeat())
@@ -44,7 +44,7 @@ def test_one_flush_of_small_messages_is_one_frame() -> None:
 
 
 def test_heartbeats_leave_before_the_appends_that_came_earlier() -> None:
-    """64 MiB of appends wait; what is urgent is nevertheless the first frame of the next write, and of the one after."""
+    """Heartbeats go in the first frame of every write, even if 64 MiB of appends are waiting."""
     outbox = Outbox(bulk_bytes_max=80 * MIB)
     for index in range(1, 65):
         assert outbox.add_message(ShardId(1), append(index, MIB))
@@ -63,7 +63,7 @@ def test_heartbeats_leave_before_the_appends_that_came_earlier() -> None:
 
 
 def test_newer_heartbeat_replaces_one_that_still_waits() -> None:
-    """A peer that does not read for an hour is owed one heartbeat per shard, not 36,000."""
+    """At most one heartbeat per shard waits for a peer that does not read."""
     outbox = Outbox()
     for commit in range(1000):
         outbox.add_message(ShardId(1), heartbeat(commit=commit))
@@ -88,14 +88,14 @@ def test_full_bulk_lane_drops_appends_and_nothing_else() -> None:
 
 
 def test_append_larger_than_the_lane_passes_alone() -> None:
-    """A bound must not stop progress for ever."""
+    """An append that exceeds the bulk lane's limit is accepted if the lane is empty."""
     outbox = Outbox(bulk_bytes_max=1000)
     assert outbox.add_message(ShardId(1), append(1, 5000))
     assert not outbox.add_message(ShardId(1), append(2, 10))
 
 
 def test_full_urgent_lane_drops() -> None:
-    """Votes and acknowledgements are bounded as well."""
+    """The urgent lane drops votes and acknowledgements beyond `URGENT_BYTES_MAX`."""
     outbox = Outbox()
     taken = 0
     while outbox.add_message(ShardId(1), vote(taken)):
@@ -105,7 +105,7 @@ def test_full_urgent_lane_drops() -> None:
 
 
 def test_message_larger_than_a_frame_is_refused() -> None:
-    """The peer would have to refuse it, and the connection with it."""
+    """A message larger than a frame is not queued, because the peer would close the connection."""
     outbox = Outbox()
     outbox.frame_bytes_max = 2000
     assert not outbox.add_message(ShardId(1), append(1, 2000))
@@ -150,7 +150,9 @@ def test_calls_and_appends_take_turns() -> None:
 
 
 def test_cancelled_call_never_leaves_and_a_taken_one_says_so() -> None:
-    """`sent` is what makes an outcome indefinite; a call that was withdrawn in time stays definite."""
+    """An RPC that is cancelled in time is never sent, and one that was taken is marked `sent`, which makes its outcome
+    indefinite.
+    """
     outbox = Outbox()
     calls = [RpcFrame(FrameType.REQUEST, [b"x"]) for _ in range(3)]
     for call in calls:
@@ -163,14 +165,14 @@ def test_cancelled_call_never_leaves_and_a_taken_one_says_so() -> None:
 
 
 def test_full_call_lane_refuses() -> None:
-    """Requests are refused, not dropped: their owner is told at once."""
+    """An RPC that does not fit into its lane is refused at once instead of being dropped."""
     outbox = Outbox(rpc_bytes_max=1000)
     assert outbox.add_rpc_frame(RpcFrame(FrameType.REQUEST, [bytes(900)]))
     assert not outbox.add_rpc_frame(RpcFrame(FrameType.REQUEST, [bytes(200)]))
 
 
 def test_control_frames_come_first() -> None:
-    """A ping measures the network, not our own queue."""
+    """A ping is sent before waiting Raft messages, so that it measures the network and not the queue."""
     outbox = Outbox()
     outbox.add_message(ShardId(1), heartbeat())
     outbox.add_control(FrameType.PING, bytes(8))

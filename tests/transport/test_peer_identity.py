@@ -1,4 +1,4 @@
-"""Real connections on loopback: who gets in, and who is turned away with which words."""
+"""Identity checks over real loopback connections: which peers are accepted, and the reason for each refusal."""
 
 import re
 from dataclasses import replace
@@ -38,7 +38,7 @@ TWO = NodeId(2)
 
 
 async def test_wrong_cluster_is_refused_and_said() -> None:
-    """Both sides report it; no message passes."""
+    """A node of another cluster is refused, both sides report it, and no message passes."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2, cluster=ClusterId(8))
         one.network.send(TWO, ShardId(1), heartbeat())
@@ -62,7 +62,7 @@ async def test_address_of_somebody_else_is_refused() -> None:
 
 
 async def test_node_that_dials_a_former_owner_of_the_address_has_no_problem() -> None:
-    """Every member does so after a node has lost its disk. `status` must not call it an old copy when it stops later."""
+    """Dialing an address that now belongs to another node is not recorded as a sign of a stale copy."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         net.book[NodeId(3)] = two.address
@@ -72,7 +72,9 @@ async def test_node_that_dials_a_former_owner_of_the_address_has_no_problem() ->
 
 
 async def test_node_that_was_taken_for_another_learns_where_the_dialer_is() -> None:
-    """All nodes may have exchanged their addresses: each finds a stranger wherever it dials. Only who was met before is believed."""
+    """A node that is dialed by mistake learns the dialer's address if it has met the dialer before, so swapped
+    addresses resolve.
+    """
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         net.book[NodeId(3)] = two.address
@@ -83,7 +85,7 @@ async def test_node_that_was_taken_for_another_learns_where_the_dialer_is() -> N
 
 
 async def test_own_address_under_another_name_is_refused() -> None:
-    """A successor dials its predecessor at its own address, which is no sign of a copied data directory."""
+    """A node that dials its predecessor at its own address is refused, and not taken for a copy."""
     async with rig() as net:
         one = await net.node(1)
         net.book[NodeId(3)] = one.address
@@ -97,7 +99,7 @@ async def test_own_address_under_another_name_is_refused() -> None:
 
 
 async def test_older_incarnation_of_a_node_is_refused() -> None:
-    """A data directory restored from a copy has voted already; it must not come back as the same node."""
+    """A node with an older incarnation is refused, because it was restored from a copy and may have voted since."""
     async with rig() as net:
         one = await net.node(1)
         newer = await net.dial(one, manual_identity(2, incarnation=5))
@@ -110,7 +112,7 @@ async def test_older_incarnation_of_a_node_is_refused() -> None:
 
 
 async def test_older_incarnation_is_refused_by_the_dialer_too() -> None:
-    """Whoever dials it finds it out as well."""
+    """The dialer refuses an acceptor with an older incarnation, and reports it as restored from a copy."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
@@ -128,7 +130,7 @@ async def test_older_incarnation_is_refused_by_the_dialer_too() -> None:
 
 
 async def test_newer_release_is_refused_with_both_versions() -> None:
-    """The dialer's report carries the acceptor's words."""
+    """The dialer reports the acceptor's explanation of a version mismatch."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.read_kind(FrameType.HELLO)
@@ -162,7 +164,7 @@ async def test_something_else_on_the_port_is_reported() -> None:
 
 
 async def test_acceptor_that_says_nothing_is_given_up() -> None:
-    """A dial, handshake included, has a limit."""
+    """A dial fails after `dial_timeout_ms` if the acceptor never completes the handshake."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.read_to_the_end()
@@ -192,8 +194,10 @@ async def test_uninitialised_nodes_exchange_bootstrap_requests_only() -> None:
 
 
 @pytest.mark.parametrize("kind", [ECHO_RPC, IDENTIFY_RPC])
-async def test_member_guards_its_own_door(kind: int) -> None:
-    """Even a dialer that does not hold back gets no answer, and no Raft message in, without a cluster."""
+async def test_member_refuses_requests_and_messages_from_a_node_without_a_cluster(kind: int) -> None:
+    """A member serves no ordinary request and takes no Raft message from a dialer without a cluster, even if it sends
+    them.
+    """
     async with rig() as net:
         one = await net.node(1)
         peer = await net.dial(one, manual_identity(2, cluster=NO_CLUSTER))
@@ -208,7 +212,7 @@ async def test_member_guards_its_own_door(kind: int) -> None:
 
 
 async def test_node_that_joins_is_linked_to_as_a_member() -> None:
-    """With the cluster id set, old bootstrap connections make place for real ones."""
+    """Once a node has a cluster id, its bootstrap connections are replaced by member links."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2, cluster=NO_CLUSTER)
         await one.ask(2, b"join", rpc_number=IDENTIFY_RPC)
@@ -219,23 +223,25 @@ async def test_node_that_joins_is_linked_to_as_a_member() -> None:
 
 
 async def test_request_by_address_reaches_any_node_there() -> None:
-    """`init` and `join` know addresses only; the connection is for that one request."""
+    """A request by address, as `init` and `join` send, reaches whichever node is there, over a connection of its
+    own.
+    """
     async with rig() as net:
         one, two = await net.node(1, cluster=NO_CLUSTER), await net.node(2)
         ask = one.network.request_address
-        answer = await outcome(lambda done: ask(two.address, IDENTIFY_RPC, b"who", done, soon_ns()))
-        assert answer == b"answer to who"
+        response = await outcome(lambda done: ask(two.address, IDENTIFY_RPC, b"who", done, soon_ns()))
+        assert response == b"answer to who"
         assert one.network.status() == []
         for nobody, shown in ((("127.0.0.1", 1), "127.0.0.1:1"), (("::1", 1), "[::1]:1")):
             with pytest.raises(Unavailable, match=re.escape(f"the node at {shown} is not reachable")):
                 await outcome(lambda done, to=nobody: ask(to, IDENTIFY_RPC, b"who", done, soon_ns()))
         assert [] == one.reported("peer_unreachable"), "the caller has the reason, and no member is missing"
-        answer = await outcome(lambda done: ask(one.address, IDENTIFY_RPC, b"me", done, soon_ns()))
-        assert answer == b"answer to me", "`init` names all first members, this node among them"
+        response = await outcome(lambda done: ask(one.address, IDENTIFY_RPC, b"me", done, soon_ns()))
+        assert response == b"answer to me", "`init` names all first members, this node among them"
 
 
 async def test_one_shot_request_to_another_cluster_is_refused_for_good() -> None:
-    """Who asks an address and meets another cluster is told so, and not to come again later."""
+    """A request by address to a node of another cluster fails with an error that is not retryable."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2, cluster=ClusterId(8))
         ask = one.network.request_address

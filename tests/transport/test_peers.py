@@ -38,7 +38,7 @@ TWO = NodeId(2)
 
 
 async def test_first_messages_survive_the_dial() -> None:
-    """What is sent before there is a connection causes it; votes arrive, and each side learns the other's address."""
+    """The first message causes a dial, votes survive the wait, and each side learns the other's address."""
     async with rig() as net:
         one, two = await net.node(1), await net.node(2)
         vote = VoteReply(ReplicaId(2), ReplicaId(1), Term(3), True)
@@ -78,7 +78,7 @@ async def test_link_comes_back_after_the_peer_restarts_elsewhere() -> None:
 
 
 async def test_peer_that_dials_us_ends_our_back_off() -> None:
-    """A node that has just come up is linked to at once, however long the pause was to be."""
+    """When a peer dials this node, this node dials back at once instead of waiting out its backoff."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, backoff_min_ms=3_600_000, backoff_max_ms=3_600_000))
         one.network.send(TWO, ShardId(1), heartbeat())
@@ -91,7 +91,7 @@ async def test_peer_that_dials_us_ends_our_back_off() -> None:
 
 
 async def test_failed_dials_are_reported_once_per_streak() -> None:
-    """A node that is down for a day fills no log."""
+    """Repeated dial failures to one peer are reported at most once."""
     async with rig() as net:
         one, two = await net.pair()
         await two.network.aclose()
@@ -104,7 +104,7 @@ async def test_failed_dials_are_reported_once_per_streak() -> None:
 
 
 async def test_newer_link_replaces_the_older() -> None:
-    """A second link from the same node means that the first is dead at its end."""
+    """A second link from the same node closes the first one."""
     async with rig() as net:
         one = await net.node(1)
         first = await net.dial(one, manual_identity(2))
@@ -120,7 +120,7 @@ async def test_newer_link_replaces_the_older() -> None:
 
 
 async def test_heartbeats_overtake_appends_when_a_stopped_peer_reads_again() -> None:
-    """64 appends of 1 MiB wait for a peer that does not read; its next heartbeats come after little of that, not after all."""
+    """When a peer with 64 MiB of waiting appends reads again, its heartbeats arrive after only a few of them."""
     reading = asyncio.Event()
     done = asyncio.Event()
     received: list[tuple[ShardId, Message]] = []
@@ -193,7 +193,7 @@ async def test_appends_are_dropped_without_a_connection_and_votes_wait() -> None
 
 
 async def test_silent_peer_is_cut_off() -> None:
-    """A peer that accepts and then says nothing is dead, however healthy its kernel is."""
+    """A link is closed when the peer accepts it and then sends nothing."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
@@ -209,7 +209,7 @@ async def test_silent_peer_is_cut_off() -> None:
 
 
 async def test_dialer_that_goes_silent_is_cut_off() -> None:
-    """The accepting side needs no pings of its own: it misses the dialer's."""
+    """The acceptor closes a link on which the dialer's pings stop."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, idle_timeout_ms=60, ping_interval_ms=20))
         peer = await net.dial(one, manual_identity(2))
@@ -218,7 +218,7 @@ async def test_dialer_that_goes_silent_is_cut_off() -> None:
 
 
 async def test_connection_without_handshake_is_cut_off() -> None:
-    """Whoever connects and says nothing does not hold a place for ever."""
+    """A connection that sends no HELLO is closed after `dial_timeout_ms`."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, dial_timeout_ms=60))
         peer = await net.connect(one)
@@ -226,7 +226,7 @@ async def test_connection_without_handshake_is_cut_off() -> None:
 
 
 async def test_too_many_connections_are_refused() -> None:
-    """The bound on accepted connections holds, and those that are there stay."""
+    """A connection beyond `accepted_max` is closed, and the existing ones keep working."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, accepted_max=1))
         first = await net.dial(one, manual_identity(2))
@@ -238,7 +238,7 @@ async def test_too_many_connections_are_refused() -> None:
 
 
 async def test_silent_connections_make_space_for_nodes() -> None:
-    """Whoever says nothing cannot keep a node from its peers."""
+    """At `accepted_max`, a connection without a handshake is closed to admit a real node."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, accepted_max=1))
         silent = await net.connect(one)
@@ -248,7 +248,7 @@ async def test_silent_connections_make_space_for_nodes() -> None:
 
 
 async def test_round_trip_is_measured() -> None:
-    """Pings are echoed; the smoothed time is there for the metrics."""
+    """Pings are echoed, and the link's status shows a round-trip time."""
     async with rig() as net:
         one, _ = await net.pair()
         await one.beat_until(2, lambda: one.network.status()[0].round_trip_ns > 0)
@@ -277,7 +277,7 @@ GOOD_SECTION = section((ShardId(1), heartbeat()))
     ids=["bit", "cut", "trailing", "newer", "response", "hello", "chunk", "request", "ping", "noise"],
 )
 async def test_damaged_frame_closes_the_connection(stream: bytes, words: str) -> None:
-    """What came before it counts, nothing after it does, and the report says what was wrong."""
+    """A damaged frame closes the connection with a report, and only the frames before it are delivered."""
     async with rig() as net:
         one = await net.node(1)
         peer = await net.dial(one, manual_identity(2))
@@ -290,7 +290,7 @@ async def test_damaged_frame_closes_the_connection(stream: bytes, words: str) ->
 
 
 async def test_large_frame_before_the_handshake_is_refused() -> None:
-    """A stranger cannot make us buffer megabytes."""
+    """A frame above 4096 bytes is refused before the handshake."""
     async with rig() as net:
         one = await net.node(1)
         peer = await net.connect(one)
@@ -322,7 +322,9 @@ async def test_close_ends_a_dial_in_progress() -> None:
 
 
 async def test_link_is_not_up_before_the_loop_hands_its_socket_over(monkeypatch: pytest.MonkeyPatch) -> None:
-    """If the dial times out just then, uvloop closes the socket silently, and a write to it would end the node."""
+    """A link is not up until the loop has attached its socket, because uvloop silently closes the socket of a dial that
+    times out.
+    """
     loop = asyncio.get_running_loop()
 
     async def late(*arguments: Any, **options: Any) -> None:
@@ -339,7 +341,7 @@ async def test_link_is_not_up_before_the_loop_hands_its_socket_over(monkeypatch:
 
 
 async def test_forgotten_node_frees_its_link() -> None:
-    """After a node is removed nothing of it is kept."""
+    """`forget` closes the link to a node and drops its status."""
     async with rig() as net:
         one, two = await net.pair()
         one.network.forget(TWO)
@@ -349,13 +351,13 @@ async def test_forgotten_node_frees_its_link() -> None:
 
 
 def test_settings_that_cannot_work_are_a_bug() -> None:
-    """The composition root derives them from checked settings."""
+    """An idle timeout shorter than two ping intervals fails an assertion."""
     with pytest.raises(AssertionError, match="two lost pings"):
         PeerSettings(ping_interval_ms=2000, idle_timeout_ms=3000)
 
 
 async def test_older_release_is_let_in_until_the_feature_level_is_raised() -> None:
-    """Nodes of two releases are one cluster while it uses only what both know."""
+    """A node of an older release is accepted until the cluster's feature level is raised above its own."""
     async with rig() as net:
         one = await net.node(1)
         old = await net.dial(one, manual_identity(2))

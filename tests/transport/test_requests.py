@@ -48,28 +48,28 @@ TWO = NodeId(2)
 
 
 async def test_each_request_gets_its_own_response() -> None:
-    """Many at once, answered in another order than asked."""
+    """Twenty concurrent requests each get their own response, although the responses come in reverse order."""
     async with rig() as net:
         one, two = await net.pair()
         two.responding = False
-        answers: dict[int, bytes | RaftCacheError] = {}
+        responses: dict[int, bytes | RaftCacheError] = {}
         for number in range(20):
 
             def on_reply(result: bytes | RaftCacheError, number: int = number) -> None:
-                answers[number] = result
+                responses[number] = result
                 one.changed.set()
 
             one.network.request(TWO, ECHO_RPC, b"%d" % number, on_reply, soon_ns())
-        assert answers == {}, "nobody is called back from inside request"
+        assert responses == {}, "nobody is called back from inside request"
         await two.until(lambda: len(two.pending) == 20)
         for number in reversed(range(20)):
             two.pending[number](b"re %d" % number)
-        await one.until(lambda: len(answers) == 20)
-        assert answers == {number: b"re %d" % number for number in range(20)}
+        await one.until(lambda: len(responses) == 20)
+        assert responses == {number: b"re %d" % number for number in range(20)}
 
 
 async def test_burst_of_requests_is_handled_over_several_turns() -> None:
-    """Once the turn's time is spent, the other frames wait; they keep their order, and the connection is read again afterwards."""
+    """Frames beyond the time budget of one event-loop iteration wait in order, and reading resumes afterwards."""
     async with rig() as net:
         one, two = await net.pair()
         loop, clock, turns = asyncio.get_running_loop(), ManualClock(), []
@@ -92,7 +92,7 @@ async def test_burst_of_requests_is_handled_over_several_turns() -> None:
 
 
 async def test_request_to_an_unreachable_node_is_definite() -> None:
-    """It never left, so it may safely be sent elsewhere."""
+    """A request to an unreachable node fails definitely, so it can be sent elsewhere."""
     async with rig() as net:
         one = await net.node(1)
         net.book[TWO] = ("127.0.0.1", 1)
@@ -104,7 +104,9 @@ async def test_request_to_an_unreachable_node_is_definite() -> None:
 
 
 async def test_request_that_left_before_a_cut_is_indefinite() -> None:
-    """The peer may have carried it out: the outcome is unknown, and says so. One that had not left is definite."""
+    """When the connection is cut, a request that was sent has an unknown outcome, and an unsent one fails
+    definitely.
+    """
     got_request = asyncio.Event()
 
     async def play(peer: ManualPeer) -> None:
@@ -134,7 +136,7 @@ async def test_request_that_left_before_a_cut_is_indefinite() -> None:
 
 
 async def test_request_without_response_ends_at_its_deadline() -> None:
-    """Indefinite, since it left; an answer that comes later is dropped."""
+    """A sent request without a response raises `OutcomeUnknown` at its deadline, and a late response is dropped."""
     async with rig() as net:
         one, two = await net.pair()
         two.responding = False
@@ -147,7 +149,7 @@ async def test_request_without_response_ends_at_its_deadline() -> None:
 
 
 async def test_request_that_could_not_leave_before_its_deadline_is_definite() -> None:
-    """It waited behind a peer that does not read, and never will leave."""
+    """A request that is still queued at its deadline fails definitely with `DeadlineExpired`."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
@@ -168,7 +170,7 @@ async def test_request_that_could_not_leave_before_its_deadline_is_definite() ->
 
 
 async def test_too_many_requests_in_flight_are_refused() -> None:
-    """At the bound the caller hears of it at once, definitely."""
+    """A request beyond `requests_in_flight_max` is refused at once with `Overloaded`."""
     async with rig() as net:
         one, two = await net.pair(replace(FAST, requests_in_flight_max=2))
         two.responding = False
@@ -181,7 +183,7 @@ async def test_too_many_requests_in_flight_are_refused() -> None:
 
 
 async def test_acceptor_bounds_what_it_takes() -> None:
-    """A dialer that keeps no bound of its own is told that there is one."""
+    """The acceptor responds OVERLOADED to requests beyond its own limit in flight."""
     async with rig() as net:
         one = await net.node(1, replace(FAST, requests_in_flight_max=2))
         one.responding = False
@@ -194,7 +196,7 @@ async def test_acceptor_bounds_what_it_takes() -> None:
 
 
 async def test_request_larger_than_a_frame_is_refused() -> None:
-    """With the limit's name: it is a setting."""
+    """A request larger than a frame raises `BatchTooLarge`, which names the limit."""
     async with rig() as net:
         one, _ = await net.pair(replace(FAST, frame_bytes_max=MIB))
         with pytest.raises(BatchTooLarge, match="larger than a frame of 1048576 bytes"):
@@ -202,7 +204,7 @@ async def test_request_larger_than_a_frame_is_refused() -> None:
 
 
 async def test_lesser_frame_size_of_the_two_counts() -> None:
-    """During a change of the setting the peer may still have the smaller one; it is known after the handshake."""
+    """After the handshake, the smaller frame size limit of the two peers applies."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.accept(2, frame_bytes_max=200_000)
@@ -221,21 +223,21 @@ async def test_lesser_frame_size_of_the_two_counts() -> None:
 
 @pytest.mark.parametrize("more", [-RPC_HEADER_BYTES, 0, 1, 4 * MIB])
 async def test_response_larger_than_a_frame_comes_in_parts(more: int) -> None:
-    """And the others between them."""
-    answers = [bytes([1]) * (MIB + more), b"small", bytes([3]) * (MIB + more)]
+    """Responses larger than a frame arrive in parts, interleaved with other responses."""
+    responses = [bytes([1]) * (MIB + more), b"small", bytes([3]) * (MIB + more)]
     async with rig() as net:
         one, two = await net.pair(replace(FAST, frame_bytes_max=MIB))
         two.responding = False
-        asked = [asyncio.ensure_future(one.ask(2, b"x")) for _ in answers]
-        await two.until(lambda: len(two.pending) == len(answers))
-        for respond, answer in zip(two.pending, answers, strict=True):
-            respond(answer)
-        assert answers == await asyncio.gather(*asked)
+        asked = [asyncio.ensure_future(one.ask(2, b"x")) for _ in responses]
+        await two.until(lambda: len(two.pending) == len(responses))
+        for respond, response in zip(two.pending, responses, strict=True):
+            respond(response)
+        assert responses == await asyncio.gather(*asked)
 
 
 @pytest.mark.interpreted
 async def test_response_larger_than_any_is_an_unknown_outcome(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It was carried out; only the answer does not fit."""
+    """A response above `RESPONSE_BYTES_MAX` is dropped, and the caller gets `OutcomeUnknown`."""
     monkeypatch.setattr(inbound, "RESPONSE_BYTES_MAX", 2 * MIB)
     async with rig() as net:
         one, two = await net.pair(replace(FAST, frame_bytes_max=MIB))
@@ -249,26 +251,26 @@ async def test_response_larger_than_any_is_an_unknown_outcome(monkeypatch: pytes
 
 
 async def test_responses_beyond_what_may_wait_are_dropped_and_the_link_goes_on() -> None:
-    """Here 4 MiB may wait. The link is Raft's, and everybody else's requests': small answers pass, and nothing is cut off."""
-    answers = [bytes(MIB + MIB // 2)] * 5 + [bytes(SMALL_RESPONSE_BYTES)] * 2
+    """Large responses beyond the queue's limit are dropped, while small ones pass and the link stays up."""
+    responses = [bytes(MIB + MIB // 2)] * 5 + [bytes(SMALL_RESPONSE_BYTES)] * 2
     async with rig() as net:
         one, two = await net.pair(replace(FAST, frame_bytes_max=MIB, rpc_bytes_max=MIB))
         two.responding = False
-        asked = [asyncio.ensure_future(one.ask(2, b"x")) for _ in answers]
-        await two.until(lambda: len(two.pending) == len(answers))
-        for respond, answer in zip(two.pending, answers, strict=True):
-            respond(answer)
+        asked = [asyncio.ensure_future(one.ask(2, b"x")) for _ in responses]
+        await two.until(lambda: len(two.pending) == len(responses))
+        for respond, response in zip(two.pending, responses, strict=True):
+            respond(response)
         assert not any(connection.reading_paused for connection in two.network._listener.connections)
         results = await asyncio.gather(*asked, return_exceptions=True)
-        assert answers[:2] == results[:2]
+        assert responses[:2] == results[:2]
         assert [OutcomeUnknown] * 3 == [type(result) for result in results[2:5]]
-        assert answers[5:] == results[5:]
+        assert responses[5:] == results[5:]
         assert not one.heard("disconnected", 2)
 
 
 @pytest.mark.interpreted
 async def test_peer_whose_response_has_no_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Parts are kept, so there is a limit to them."""
+    """A peer whose response parts exceed `RESPONSE_BYTES_MAX` is disconnected."""
     monkeypatch.setattr(requests, "RESPONSE_BYTES_MAX", 1_000)
 
     async def play(peer: ManualPeer) -> None:
@@ -288,7 +290,7 @@ async def test_peer_whose_response_has_no_end_is_cut_off(monkeypatch: pytest.Mon
 
 
 async def test_peer_that_leaves_tells_what_it_did_not_take() -> None:
-    """Requests after the one that its goodbye names are definite; those before are answered still."""
+    """Requests after the one named in a peer's goodbye fail definitely, and earlier ones still get their responses."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
@@ -310,7 +312,7 @@ async def test_peer_that_leaves_tells_what_it_did_not_take() -> None:
 
 
 async def test_node_that_closes_responds_to_what_it_accepted() -> None:
-    """A rolling restart loses no request that had arrived."""
+    """A node that is closing still responds to the requests that it has received."""
     async with rig() as net:
         one, two = await net.pair()
         two.responding = False
@@ -326,7 +328,7 @@ async def test_node_that_closes_responds_to_what_it_accepted() -> None:
 
 
 async def test_peer_that_does_not_read_its_responses_is_no_longer_read() -> None:
-    """Answers are bounded by taking no more requests, and in the end by cutting the peer off."""
+    """A peer that does not read its responses has no more requests accepted, and is finally disconnected."""
     async with rig() as net:
         settings = replace(FAST, rpc_bytes_max=MIB, idle_timeout_ms=300, requests_in_flight_max=1000)
         one = await net.node(1, settings)
@@ -347,7 +349,7 @@ async def test_peer_that_does_not_read_its_responses_is_no_longer_read() -> None
 
 
 async def test_error_of_a_handler_arrives_with_its_class_message_and_metadata() -> None:
-    """It takes the place of the response, and the link stays up."""
+    """A handler's error reaches the caller with its class, message and metadata, and the link stays up."""
     async with rig() as net:
         one, two = await net.pair()
         two.responding = False
@@ -362,5 +364,5 @@ async def test_error_of_a_handler_arrives_with_its_class_message_and_metadata() 
 
 @pytest.mark.parametrize("body", [b"", b"\xff" * 20, b"\1" * 20])
 def test_error_that_cannot_be_read_leaves_the_outcome_unknown(body: bytes) -> None:
-    """Its request has been served in some way."""
+    """An error response that cannot be decoded becomes `OutcomeUnknown`."""
     assert isinstance(decode_error(body), OutcomeUnknown)

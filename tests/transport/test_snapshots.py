@@ -34,7 +34,7 @@ async def one_and_receiver(net: Rig, receiver: Receiver) -> tuple[Node, Node]:
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK_BYTES, 5 * MIB + 17])
 async def test_snapshot_arrives_whole(size: int) -> None:
-    """The bytes, and everything that was said about them at the beginning."""
+    """A snapshot's bytes arrive complete, with its sender, shard, message, size and digest."""
     receiver = Receiver()
     data = bytes(range(256)) * (size // 256 + 1)
     async with rig() as net:
@@ -46,7 +46,7 @@ async def test_snapshot_arrives_whole(size: int) -> None:
 
 
 async def test_snapshot_obeys_a_limit_that_comes_while_it_is_sent() -> None:
-    """The last two of three chunks take their time."""
+    """A rate limit that is set during a snapshot transfer slows the remaining chunks."""
     loop, limits = asyncio.get_running_loop(), iter([0, 10 * CHUNK_BYTES, 10 * CHUNK_BYTES])
     async with rig() as net:
         one, _ = await one_and_receiver(net, Receiver())
@@ -58,7 +58,7 @@ async def test_snapshot_obeys_a_limit_that_comes_while_it_is_sent() -> None:
 
 @pytest.mark.slow
 async def test_a_node_is_reached_by_whichever_of_its_addresses_responds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its name has another one, which swallows packets: for messages and for snapshots (RFC 8305)."""
+    """Messages and snapshots reach a node although one of its addresses drops all packets (RFC 8305)."""
     receiver = Receiver()
     resolve = dial._resolve
     with contextlib.ExitStack() as held:
@@ -81,7 +81,7 @@ async def test_a_node_is_reached_by_whichever_of_its_addresses_responds(monkeypa
 
 
 async def test_receiver_finds_it_damaged() -> None:
-    """The sender is told, so that Raft can try again."""
+    """When the receiver finds a snapshot damaged, the sender's transfer fails with that reason."""
     receiver = Receiver(verdict=False)
     async with rig() as net:
         one, _ = await one_and_receiver(net, receiver)
@@ -105,7 +105,7 @@ async def test_sender_waits_for_the_verification() -> None:
 
 
 async def test_unwanted_snapshot_is_refused_with_the_reason() -> None:
-    """An old term, an unknown replica: the receiver's words reach the sender's report."""
+    """When the receiver refuses a snapshot, such as one of an old term, the sender reports the receiver's reason."""
     receiver = Receiver(refuse=RaftCacheError("there is no replica 21 here"))
     async with rig() as net:
         one, _ = await one_and_receiver(net, receiver)
@@ -114,7 +114,9 @@ async def test_unwanted_snapshot_is_refused_with_the_reason() -> None:
 
 
 async def test_node_that_takes_no_connection_is_known_until_it_accepts_one() -> None:
-    """A refusal is an answer, so a busy receiver is not taken for an unreachable one."""
+    """A node that accepts no snapshot connection is marked until it accepts one, and a busy refusal counts as
+    accepting.
+    """
     async with rig() as net:
         one, two = await one_and_receiver(net, Receiver(refuse=RaftCacheError("not now")))
         for address, drops in ((("127.0.0.1", 1), True), (two.address, False)):
@@ -124,7 +126,7 @@ async def test_node_that_takes_no_connection_is_known_until_it_accepts_one() -> 
 
 
 async def test_full_disk_at_the_receiver_ends_the_transfer() -> None:
-    """It is aborted at once, not after the rest of it was sent for nothing."""
+    """A full disk at the receiver aborts the transfer at once, before the rest is sent."""
     receiver = Receiver(full_after=MIB)
     async with rig() as net:
         one, _ = await one_and_receiver(net, receiver)
@@ -159,7 +161,7 @@ async def test_sender_that_dies_midway_leaves_nothing() -> None:
 
 
 async def test_receiver_that_dies_midway_is_a_failure() -> None:
-    """The sender hears of it by the cut, or by silence."""
+    """A transfer fails when the receiver cuts the connection midway."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
@@ -173,7 +175,9 @@ async def test_receiver_that_dies_midway_is_a_failure() -> None:
 
 
 async def test_connection_may_break_in_any_turn_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """uvloop raises `RuntimeError` at a write to a connection that it has closed, and that ended the node."""
+    """A transfer fails cleanly whenever its connection breaks, although uvloop raises `RuntimeError` on a write after
+    closing.
+    """
     loop, open_connection = asyncio.get_running_loop(), asyncio.open_connection
 
     def after(turns: int, action: Callable[[], None]) -> None:
@@ -201,7 +205,7 @@ async def test_connection_may_break_in_any_turn_of_the_loop(monkeypatch: pytest.
 
 
 async def test_receiver_that_stops_reading_is_a_failure() -> None:
-    """The sender waits until its timeout, and then fails."""
+    """A transfer to a receiver that stops reading fails after `snapshot_stall_ms`."""
 
     async def play(peer: ManualPeer) -> None:
         await peer.accept(2)
@@ -215,7 +219,7 @@ async def test_receiver_that_stops_reading_is_a_failure() -> None:
 
 
 async def test_sender_that_goes_silent_is_cut_off() -> None:
-    """The receiver does not keep half a snapshot for ever."""
+    """The receiver aborts a snapshot whose sender is silent for `snapshot_stall_ms`."""
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, replace(FAST, snapshot_stall_ms=50), begin_snapshot=receiver.begin)
@@ -254,7 +258,7 @@ GOOD_END = (0).to_bytes(4, "little")
     ids=["no begin", "only end", "bad begin", "two begins", "too much", "too little", "bad end", "raft"],
 )
 async def test_malformed_transfer_is_cut_off(frames: list[tuple[FrameType, bytes]]) -> None:
-    """Nothing that is not exactly a snapshot is ever finished."""
+    """A malformed sequence of snapshot frames closes the connection and aborts the snapshot."""
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, begin_snapshot=receiver.begin)
@@ -268,7 +272,7 @@ async def test_malformed_transfer_is_cut_off(frames: list[tuple[FrameType, bytes
 
 
 async def test_wrong_total_checksum_is_refused() -> None:
-    """Chunks that were each good but are not together what was sent."""
+    """A snapshot whose total checksum is wrong is refused and aborted, although each chunk was valid."""
     receiver = Receiver()
     async with rig() as net:
         two = await net.node(2, begin_snapshot=receiver.begin)
@@ -284,7 +288,7 @@ async def test_wrong_total_checksum_is_refused() -> None:
 
 
 async def test_one_snapshot_per_follower_and_a_few_per_node_leave() -> None:
-    """What is beyond the limits fails at once; Raft asks again."""
+    """A second snapshot to the same follower, or one beyond the node's limit, fails at once."""
     receiver = Receiver(verdict=None)
     async with rig() as net:
         one, _ = await one_and_receiver(net, receiver)
@@ -301,7 +305,7 @@ async def test_one_snapshot_per_follower_and_a_few_per_node_leave() -> None:
 
 
 async def test_receiver_takes_a_few_at_once() -> None:
-    """Beyond its limit it says busy in the handshake."""
+    """A receiver at `snapshots_in_max` refuses further snapshots as busy, which the sender reports as deferred."""
     receiver = Receiver(verdict=None)
     async with rig() as net:
         one = await net.node(1)
@@ -314,7 +318,7 @@ async def test_receiver_takes_a_few_at_once() -> None:
 
 
 async def test_newer_snapshot_for_a_replica_replaces_the_older() -> None:
-    """A new leader does not wait for the old one's half-sent snapshot."""
+    """A new snapshot for a replica aborts the half-received one from an earlier leader."""
     receiver = Receiver()
     async with rig() as net:
         one, two = await one_and_receiver(net, receiver)
@@ -328,7 +332,7 @@ async def test_newer_snapshot_for_a_replica_replaces_the_older() -> None:
 
 
 async def test_heartbeats_pass_while_a_snapshot_is_sent() -> None:
-    """It has a connection of its own, and a rate: the link is not in its way."""
+    """A heartbeat arrives while a large snapshot is still being sent, because the snapshot has its own connection."""
     receiver = Receiver(verdict=None)
     async with rig() as net:
         one, two = await one_and_receiver(net, receiver)
@@ -341,7 +345,7 @@ async def test_heartbeats_pass_while_a_snapshot_is_sent() -> None:
 
 
 async def test_shutdown_ends_what_is_on_its_way() -> None:
-    """Both sides are told, and nothing hangs."""
+    """Closing the network during a transfer fails it for the sender and aborts it at the receiver."""
     receiver = Receiver()
     async with rig() as net:
         one, _ = await one_and_receiver(net, receiver)
@@ -355,7 +359,7 @@ async def test_shutdown_ends_what_is_on_its_way() -> None:
 
 @given(shards, install_snapshots, u64, st.binary(max_size=64))
 def test_beginning_survives_the_wire(shard: ShardId, message: InstallSnapshot, size: int, digest: bytes) -> None:
-    """All of it round-trips; cut anywhere, it is refused."""
+    """The first frame of a snapshot round-trips, and is refused if truncated."""
     encoded = encode_begin(shard, message, size=size, digest=digest)
     assert decode_begin(encoded) == (shard, message, size, digest)
     for end in range(0, len(encoded), 7):

@@ -1,4 +1,4 @@
-"""Who gets through the door with which certificate, and what is said to whom who does not."""
+"""TLS on the peer and client ports: which certificates are accepted, and the error for each refusal."""
 
 import shutil
 import ssl
@@ -41,7 +41,7 @@ def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def strangers(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Another authority altogether, with a node."""
+    """A directory with an unrelated authority and one node's certificate."""
     made = tmp_path_factory.mktemp("strangers")
     create_authority(made)
     issue_node(made, "one")
@@ -53,7 +53,7 @@ def files(directory: Path, name: str, *, authority: Path | None = None) -> TlsFi
 
 
 def unchecked_dial(tls_files: TlsFiles) -> ssl.SSLContext:
-    """What somebody dials with who follows none of our rules."""
+    """Returns a client TLS context that skips this project's own certificate checks."""
     dial = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     dial.check_hostname = False
     dial.load_verify_locations(tls_files.authority)
@@ -78,7 +78,7 @@ async def refused_by(two: Node) -> tuple[str, str]:
 
 
 async def test_nodes_with_certificates_of_one_authority_talk(directory: Path) -> None:
-    """Messages, requests and snapshots all pass, encrypted, in both directions."""
+    """Nodes with certificates from one authority exchange messages, requests and snapshots over TLS 1.3."""
     receiver = Receiver()
     async with rig() as net:
         one = await net.node(1, tls=load_peer_tls(files(directory, "node-one")))
@@ -104,7 +104,7 @@ async def test_node_of_another_authority_is_refused(directory: Path, strangers: 
 
 
 async def test_stranger_that_trusts_us_is_refused_all_the_same(directory: Path, strangers: Path) -> None:
-    """Its certificate is of another authority; that it accepts ours does not help it."""
+    """A node with a certificate from another authority is refused, even if it trusts this cluster's authority."""
     async with rig() as net:
         mixed = files(strangers, "node-one", authority=directory)
         tls = load_peer_tls(files(directory, "node-two"))
@@ -119,7 +119,7 @@ async def test_stranger_that_trusts_us_is_refused_all_the_same(directory: Path, 
 
 
 async def test_dialer_without_certificate_is_refused(directory: Path) -> None:
-    """The peer port is always mutual."""
+    """The peer port refuses a dialer without a certificate."""
     async with rig() as net:
         tls = load_peer_tls(files(directory, "node-two"))
         dial = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -133,7 +133,7 @@ async def test_dialer_without_certificate_is_refused(directory: Path) -> None:
 
 
 async def test_client_certificate_does_not_open_the_peer_port(directory: Path) -> None:
-    """It is of the right authority, but no node's: whoever may read keys may not vote."""
+    """The peer port refuses a client's certificate, although it is from the right authority."""
     async with rig() as net:
         tls = load_peer_tls(files(directory, "node-two"))
         dial = unchecked_dial(files(directory, "client-tool"))
@@ -146,7 +146,9 @@ async def test_client_certificate_does_not_open_the_peer_port(directory: Path) -
 
 
 async def test_certificate_that_only_openssl_accepts_ends_no_node(directory: Path, tmp_path: Path) -> None:
-    """Some authorities write `CA:FALSE`, which DER leaves out. Whoever dialed its owner ended with the parser's error."""
+    """A certificate with an explicit `CA:FALSE`, which OpenSSL accepts and strict DER forbids, does not crash the
+    dialer.
+    """
     with pytest.MonkeyPatch.context() as patch:
         explicit = x509.UnrecognizedExtension(x509.ExtensionOID.BASIC_CONSTRAINTS, bytes.fromhex("3003010100"))
         patch.setattr(x509, "BasicConstraints", lambda **_: explicit)
@@ -164,7 +166,7 @@ async def test_certificate_that_only_openssl_accepts_ends_no_node(directory: Pat
 
 
 def test_certificate_of_an_unknown_version_is_described(directory: Path) -> None:
-    """Anybody may show one, and the refusal is logged."""
+    """`describe_certificate` calls a certificate of an unknown version unreadable instead of raising."""
     der = ssl.PEM_cert_to_DER_cert((directory / "node-one.crt").read_text())
     assert describe_certificate(der.replace(bytes.fromhex("a003020102"), bytes.fromhex("a003020107"), 1)).startswith(
         "unreadable"
@@ -176,7 +178,7 @@ def test_certificate_of_an_unknown_version_is_described(directory: Path) -> None
 async def test_plain_dialer_at_a_tls_port_is_refused(
     directory: Path, monkeypatch: pytest.MonkeyPatch, checksum: int
 ) -> None:
-    """One side configured, the other forgotten. A frame begins with its checksum, which OpenSSL takes for a header."""
+    """A dialer without TLS is refused by a port with TLS."""
     monkeypatch.setattr("raftcache.transport.frames.crc32c", lambda *_: checksum)
     async with rig() as net:
         one = await net.node(1)
@@ -187,7 +189,7 @@ async def test_plain_dialer_at_a_tls_port_is_refused(
 
 
 async def test_tls_dialer_at_a_plain_port_is_refused(directory: Path) -> None:
-    """The other way round: the plain side says what is likely wrong."""
+    """A port without TLS refuses a TLS dialer, and reports that only one side speaks TLS."""
     async with rig() as net:
         one = await net.node(1, tls=load_peer_tls(files(directory, "node-one")))
         two = await net.node(2)
@@ -197,7 +199,7 @@ async def test_tls_dialer_at_a_plain_port_is_refused(directory: Path) -> None:
 
 
 async def test_snapshot_sender_checks_certificates_too(directory: Path, strangers: Path) -> None:
-    """A snapshot holds all the data: it goes to nobody who could not be a peer."""
+    """A snapshot is not sent to a node whose certificate is not trusted."""
 
     def begin(from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes) -> SnapshotSink:
         raise AssertionError("nothing may arrive")
@@ -210,7 +212,7 @@ async def test_snapshot_sender_checks_certificates_too(directory: Path, stranger
 
 
 async def test_reloaded_certificates_count_for_new_connections(directory: Path, strangers: Path) -> None:
-    """After a reload with another authority the port stays, old links stay, and who dials anew needs the new one."""
+    """After certificates are reloaded, existing links stay up and new connections need the new authority."""
     async with rig() as net:
         one = await net.node(1, tls=load_peer_tls(files(directory, "node-one")))
         two = await net.node(2, tls=load_peer_tls(files(directory, "node-two")))
@@ -224,34 +226,34 @@ async def test_reloaded_certificates_count_for_new_connections(directory: Path, 
         late = await net.node(4, tls=load_peer_tls(files(directory, "node-one")))
         assert "does not trust the other node's certificate" in await refusal(late)
         ask = one.network.request_address
-        answer = await outcome(lambda done: ask(one.address, 1, b"self", done, soon_ns()))
-        assert answer == b"answer to self"
+        response = await outcome(lambda done: ask(one.address, 1, b"self", done, soon_ns()))
+        assert response == b"answer to self"
 
 
 # --- Errors that say what to do -----------------------------------------------------------------------------------
 
 
 def test_missing_file_is_named(directory: Path) -> None:
-    """With what it was to be, and how to make one."""
+    """The error for a missing TLS file names the file, its purpose and the command that creates it."""
     with pytest.raises(ConfigError, match=r"node-nine\.crt \(certificate chain\) does not exist.*raftcache certs"):
         load_peer_tls(files(directory, "node-nine"))
 
 
 def test_unreadable_file_is_named(directory: Path, tmp_path: Path) -> None:
-    """A wrong owner or mode, or, as here, a directory."""
+    """The error for an unreadable TLS file names its purpose and the cause."""
     with pytest.raises(ConfigError, match=r"\(private key\) cannot be read: Is a directory"):
         load_peer_tls(TlsFiles(directory / "node-one.crt", tmp_path, directory / "ca.crt"))
 
 
 def test_key_of_another_certificate_is_named(directory: Path) -> None:
-    """Both files are named, since either may be the wrong one."""
+    """The error for a key that does not match its certificate names both files."""
     mixed = TlsFiles(directory / "node-one.crt", directory / "node-two.key", directory / "ca.crt")
     with pytest.raises(ConfigError, match=r"node-two\.key is not the key of .*node-one\.crt"):
         load_peer_tls(mixed)
 
 
 def test_file_of_the_wrong_kind_is_named(directory: Path) -> None:
-    """Certificate and key swapped, or an empty authority file."""
+    """The error for a key in place of a certificate, or the reverse, names the file."""
     with pytest.raises(ConfigError, match=r"node-one\.key holds no certificate"):
         load_peer_tls(TlsFiles(directory / "node-one.key", directory / "node-one.crt", directory / "ca.crt"))
     with pytest.raises(ConfigError, match=r"node-one\.crt is not a private key"):
@@ -261,21 +263,21 @@ def test_file_of_the_wrong_kind_is_named(directory: Path) -> None:
 
 
 def test_expired_certificate_is_named_with_its_date(directory: Path) -> None:
-    """At startup, not at the first failed handshake at night."""
+    """An expired certificate is refused when it is loaded, with its expiry date."""
     later = datetime.now(UTC) + timedelta(days=400)
     with pytest.raises(ConfigError, match=r"node-one\.crt: the certificate of CN=one expired at \d{4}-\d\d-\d\d"):
         load_peer_tls(files(directory, "node-one"), now=later)
 
 
 def test_clock_that_is_behind_is_suspected(directory: Path) -> None:
-    """A certificate that is not valid yet usually means a wrong clock."""
+    """The error for a certificate that is not valid yet advises to check the clock."""
     earlier = datetime.now(UTC) - timedelta(days=1)
     with pytest.raises(ConfigError, match="check the clock"):
         load_peer_tls(files(directory, "node-one"), now=earlier)
 
 
 def test_expired_authority_is_named(tmp_path: Path) -> None:
-    """The authority's end is everybody's end."""
+    """A node's certificate counts as expired once its authority has expired."""
     create_authority(tmp_path, days=10)
     issue_node(tmp_path, "one")
     later = datetime.now(UTC) + timedelta(days=11)
@@ -284,7 +286,7 @@ def test_expired_authority_is_named(tmp_path: Path) -> None:
 
 
 def test_replaced_authority_may_end_in_the_file_of_both(tmp_path: Path) -> None:
-    """Or nodes would neither start nor take renewed certificates from the day on which the old one ends."""
+    """An authority file with an old and a new authority is still accepted after the old one has expired."""
     create_authority(tmp_path / "old", days=10)
     create_authority(tmp_path / "new")
     issue_node(tmp_path / "new", "one")
@@ -296,13 +298,13 @@ def test_replaced_authority_may_end_in_the_file_of_both(tmp_path: Path) -> None:
 
 
 def test_client_certificate_is_none_for_a_node(directory: Path) -> None:
-    """Said at startup by the node that was given it."""
+    """A node refuses to load a client's certificate as its own."""
     with pytest.raises(ConfigError, match="is a client's certificate"):
         load_peer_tls(files(directory, "client-tool"))
 
 
 def test_expiry_is_known_for_the_metric(directory: Path) -> None:
-    """`raftcache_cert_expiry_timestamp_seconds` comes from here."""
+    """The loaded TLS settings carry the certificate's expiry, for `raftcache_cert_expiry_timestamp_seconds`."""
     assert load_peer_tls(files(directory, "node-one")).expires > datetime.now(UTC) + timedelta(days=300)
 
 
@@ -323,7 +325,7 @@ def handshake(accept: ssl.SSLContext, dial: ssl.SSLContext, host: str) -> tuple[
 
 
 def test_client_port_is_mutual_and_speaks_h2(directory: Path) -> None:
-    """TLS 1.3, ALPN, and the name that was dialed is checked."""
+    """The client port negotiates mutual TLS 1.3 with ALPN `h2`, and its certificate matches only its own host name."""
     accept = load_client_port_tls(files(directory, "node-one")).context("h2")
     dial = unchecked_dial(files(directory, "client-tool", authority=directory))
     dial.check_hostname = True
@@ -345,13 +347,13 @@ def test_client_port_refuses_strangers(directory: Path, strangers: Path) -> None
 
 
 def test_files_of_the_client_port_are_checked_before_they_are_used(directory: Path) -> None:
-    """A missing file is an error with its name, and not a port that refuses everybody."""
+    """A missing TLS file of the client port is an error that names it, not a port that refuses everybody."""
     with pytest.raises(ConfigError, match="node-nine"):
         load_client_port_tls(files(directory, "node-nine"))
 
 
 def test_issued_files_are_what_the_settings_want(tmp_path: Path) -> None:
-    """What the authority returns can be put into the settings as it is."""
+    """The files returned by `issue_node` load as peer TLS settings unchanged."""
     create_authority(tmp_path)
     issued: IssuedCertificate = issue_node(tmp_path, "one")
     assert load_peer_tls(TlsFiles(issued.certificate, issued.key, issued.authority)).expires == issued.expires.replace(

@@ -25,7 +25,7 @@ from tests.framework.nodes.metadata import ONE, TWO, A, B, C, D, E, cluster, sub
 
 SIZES = {ONE: 100 * MIB, TWO: 100 * MIB}
 REPLICA_BYTES = STATE_COPIES * 100 * MIB
-ROOM_FOR_ONE = REPLICA_BYTES + MIB
+SPACE_FOR_ONE = REPLICA_BYTES + MIB
 
 
 def check(metadata: ClusterMetadata, spec: JobSpec, free_bytes: dict[int, int]) -> None:
@@ -54,7 +54,7 @@ def test_no_job_is_submitted_whose_only_receiver_is_full(command: str, lack: str
 
 
 def test_a_fresh_successor_needs_space_for_the_measured_shards() -> None:
-    """It is no member yet and its disk is not full, but has less room than the lost node's data takes."""
+    """A replacement is refused if the new node has less free space than the lost node's data needs."""
     nodes = running_cluster(spares=0)
     nodes.put(nodes.make_leader(nodes[1]), b"k")
     nodes[3].crash()
@@ -66,8 +66,8 @@ def test_a_fresh_successor_needs_space_for_the_measured_shards() -> None:
 
 
 def test_a_decommission_needs_space_for_all_its_replicas() -> None:
-    """Two nodes with room for one replica each are enough, unless they share a disk."""
-    free_bytes = {D: ROOM_FOR_ONE, E: ROOM_FOR_ONE}
+    """Two nodes with space for one replica each are enough for a decommission, unless they share a disk."""
+    free_bytes = {D: SPACE_FOR_ONE, E: SPACE_FOR_ONE}
     check(cluster(), DecommissionSpec((A,)), free_bytes)
     with pytest.raises(PreconditionFailed, match="shard 2, which take 300 MiB"):
         check(submit(cluster(), LabelSpec((D, E), {"host": "h"})), DecommissionSpec((A,)), free_bytes)
@@ -77,38 +77,38 @@ def test_a_decommission_needs_space_for_all_its_replicas() -> None:
 
 @pytest.mark.parametrize("begun", [False, True])
 def test_space_that_an_older_job_needs_is_not_promised_again(begun: bool) -> None:
-    """The older move counts once, whether it is queued or running."""
+    """Space for an older move is reserved exactly once, whether that move is queued or running."""
     metadata = submit(cluster(), ReplicaChangeSpec(ONE, "move", A, D))
     if begun:
         metadata = advance_jobs(metadata, NodeConditions(2, set(metadata.nodes)))
-    check(metadata, ReplicaChangeSpec(TWO, "move", A, D), {D: REPLICA_BYTES + ROOM_FOR_ONE})
+    check(metadata, ReplicaChangeSpec(TWO, "move", A, D), {D: REPLICA_BYTES + SPACE_FOR_ONE})
     with pytest.raises(PreconditionFailed, match="shard 2"):
-        check(metadata, ReplicaChangeSpec(TWO, "move", A, D), {D: ROOM_FOR_ONE})
+        check(metadata, ReplicaChangeSpec(TWO, "move", A, D), {D: SPACE_FOR_ONE})
 
 
 def test_an_older_job_that_no_longer_fits_does_not_refuse_a_new_one() -> None:
-    """The receiver of a queued move has become full, and the new move goes elsewhere."""
+    """A new move is accepted although the target of an older queued move has become full."""
     check(
         submit(cluster(), ReplicaChangeSpec(ONE, "move", A, D)),
         ReplicaChangeSpec(TWO, "move", A, E),
-        {D: 0, E: ROOM_FOR_ONE},
+        {D: 0, E: SPACE_FOR_ONE},
     )
 
 
 def test_a_job_that_is_being_cancelled_needs_no_space_for_what_it_has_not_begun() -> None:
-    """The decommission is taking back one of its two moves, and will never begin the other."""
+    """A decommission that is being cancelled reserves no space for moves that it has not begun."""
     metadata = submit(cluster(empty=1), DecommissionSpec((A,)))
     metadata = advance_jobs(
-        metadata, replace(NodeConditions(2, set(metadata.nodes)), space=SpaceUsage({D: ROOM_FOR_ONE}, SIZES))
+        metadata, replace(NodeConditions(2, set(metadata.nodes)), space=SpaceUsage({D: SPACE_FOR_ONE}, SIZES))
     )
     (job,) = metadata.open_jobs()
     metadata = cancel_job(metadata, job.id, 3, "")
     assert JobState.CANCELLING is metadata.jobs[job.id].state
-    check(metadata, ReplicaChangeSpec(TWO, "move", B, D), {D: ROOM_FOR_ONE})
+    check(metadata, ReplicaChangeSpec(TWO, "move", B, D), {D: SPACE_FOR_ONE})
 
 
 def test_a_move_in_progress_is_no_lack_of_space() -> None:
-    """Its shard has replicas on all four nodes for the moment."""
+    """A decommission is accepted while a move in progress gives one shard a replica on every node."""
     metadata = submit(cluster(empty=1), ReplicaChangeSpec(ONE, "move", A, D))
     check(
         advance_jobs(metadata, NodeConditions(2, set(metadata.nodes))), DecommissionSpec((B,)), {D: 3 * REPLICA_BYTES}
@@ -116,15 +116,15 @@ def test_a_move_in_progress_is_no_lack_of_space() -> None:
 
 
 def test_a_drain_needs_a_voter_with_space_to_lead() -> None:
-    """A full node accepts no leadership, so the drain would never end."""
+    """A drain is refused if all other voters are out of disk space, because they would accept no leadership."""
     check(cluster(), DrainSpec((A,)), {B: 0, C: 1})
     with pytest.raises(PreconditionFailed, match="shards 0-2 are out of disk space"):
         check(cluster(), DrainSpec((A,)), {B: 0, C: 0})
 
 
 def test_a_running_decommission_fills_no_disk() -> None:
-    """The only receiver has room for one more replica, so the other one waits."""
+    """A decommission starts only as many moves as its target has space for."""
     metadata = submit(cluster(empty=1), DecommissionSpec((A,)))
-    facts = replace(NodeConditions(2, set(metadata.nodes)), space=SpaceUsage({D: ROOM_FOR_ONE}, SIZES))
+    facts = replace(NodeConditions(2, set(metadata.nodes)), space=SpaceUsage({D: SPACE_FOR_ONE}, SIZES))
     shards = advance_jobs(metadata, facts).shards
     assert (D, None) == (shards[ONE].receiving_node(), shards[TWO].receiving_node())

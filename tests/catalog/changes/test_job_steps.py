@@ -41,7 +41,7 @@ def step(metadata: ClusterMetadata, *dead: NodeId, gone: bool = False) -> Cluste
 
 
 def carried_out(metadata: ClusterMetadata) -> ClusterMetadata:
-    """As the leaders of all shards would."""
+    """Returns the metadata after the shards' leaders have completed all changes in progress."""
     for shard in metadata.shards.values():
         if shard.change is not None:
             voters = tuple(sorted(r.replica for r in shard.replicas if r.replica != shard.change.leaving))
@@ -56,7 +56,9 @@ def receivers(metadata: ClusterMetadata) -> list[NodeId]:
 
 
 def test_every_kind_of_job_survives_the_metadata_format() -> None:
-    """With the labels and states that it gives to nodes."""
+    """Metadata with every kind of job, and the labels and node states that they set, round-trips through its
+    encoding.
+    """
     specs = (
         MOVE,
         DrainSpec((B,)),
@@ -71,7 +73,9 @@ def test_every_kind_of_job_survives_the_metadata_format() -> None:
 
 
 def test_a_job_with_a_key_is_submitted_once_even_after_it_was_undone() -> None:
-    """A script's late retry must not drain the node again. Without a key, only an open job is recognised."""
+    """A job with a key is submitted only once, even after it was undone, and one without a key only matches an open
+    job.
+    """
     mine = JobOrigin(key="ticket-7")
     once = submit(cluster(), DrainSpec((A,)), origin=mine)
     assert once is submit(once, DrainSpec((A,)))
@@ -97,7 +101,7 @@ def test_a_job_with_a_key_is_submitted_once_even_after_it_was_undone() -> None:
     ],
 )
 def test_the_second_of_two_operators_is_refused(first: JobSpec, second: JobSpec, why: str) -> None:
-    """Each of the two jobs is fine alone."""
+    """Of two jobs that are each valid alone but conflict, the second is refused."""
     submit(cluster(), second)
     metadata = submit(cluster(), first)
     with pytest.raises(PreconditionFailed, match=why):
@@ -107,14 +111,16 @@ def test_the_second_of_two_operators_is_refused(first: JobSpec, second: JobSpec,
 @pytest.mark.parametrize(
     "spec", [DrainSpec(()), DrainSpec((NodeId(9),)), LabelSpec((A,), {"row": "1"}), LabelSpec((A,), {"zone": "a\n"})]
 )
-def test_nonsense_is_refused(spec: JobSpec) -> None:
-    """Nothing of it reaches the metadata."""
+def test_invalid_job_is_refused(spec: JobSpec) -> None:
+    """An invalid job spec raises `InvalidRequest`."""
     with pytest.raises(InvalidRequest):
         submit(cluster(), spec)
 
 
 def test_decommission_moves_each_replica_once_within_the_limit() -> None:
-    """Three of ten nodes go. The others end level, and no shard has two replicas on a host at any time."""
+    """Decommissioning three of ten nodes leaves the rest balanced, and never puts two replicas of a shard on one
+    host.
+    """
     leaving, host = (A, B, C), (NodeId(9), NodeId(10))
     metadata = submit(cluster(shards=79, full=8), LabelSpec(host, {"host": "h"}), DecommissionSpec(leaving))
     first_replica = metadata.next_replica
@@ -131,7 +137,9 @@ def test_decommission_moves_each_replica_once_within_the_limit() -> None:
 
 
 def test_single_moves_go_first_and_a_stuck_one_blocks_nobody() -> None:
-    """Healing must wait neither for a whole decommission, nor for the very node that has died."""
+    """Single moves get free move slots before a decommission, and a move that is stuck on a dead node blocks no
+    other.
+    """
     metadata = step(submit(with_setting(cluster(), "jobs.moves-max", "1"), DecommissionSpec((C,)), MOVE))
     assert ([D], WAITS_FOR_MOVE_SLOT) == (receivers(metadata), metadata.jobs[1].note)
     metadata = step(metadata, D)
@@ -139,7 +147,7 @@ def test_single_moves_go_first_and_a_stuck_one_blocks_nobody() -> None:
 
 
 def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
-    """A single move ends, and a decommission chooses another node."""
+    """When a move's target is gone, a single move is cancelled and a decommission chooses another node."""
     metadata = step(submit(cluster(), MOVE, DecommissionSpec((C,))), E)
     assert [D, D, D] == receivers(metadata)
     metadata = step(carried_out(step(metadata, D, gone=True)), D, gone=True)
@@ -148,27 +156,27 @@ def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
 
 
 def test_a_queued_job_is_checked_again_when_it_begins() -> None:
-    """Meanwhile its target has left, and another voter has died."""
+    """A queued job fails when it begins if its target has left or another voter has died meanwhile."""
     metadata = step(without_node(submit(cluster(), MOVE, ReplicaChangeSpec(TWO, "remove", A)), D), B)
     assert ["failed", "failed"] == [job.state for job in metadata.jobs.values()]
 
 
 @pytest.mark.interpreted
 def test_build_that_trusts_a_queued_removal_is_caught() -> None:
-    """The canary of the test above."""
+    """`test_a_queued_job_is_checked_again_when_it_begins` fails for a build that ignores dead voters."""
     with broken("queue_ignores_the_dead"), pytest.raises(AssertionError, match="running"):
         test_a_queued_job_is_checked_again_when_it_begins()
 
 
 def test_a_shard_without_a_majority_waits() -> None:
-    """And says so. When it can go on, the dead replica moves first."""
+    """A job waits, with a note, while its shard has no majority, and then moves the dead replica first."""
     metadata = step(submit(cluster(), DecommissionSpec((A, B))), B, C)
     assert ([], "a majority of shard 0 to answer") == (receivers(metadata), metadata.jobs[1].note)
     assert [] == carried_out(step(metadata, B)).shards_on((B,))
 
 
 def test_a_cancelled_decommission_keeps_what_has_moved() -> None:
-    """The node is active at once, and the job ends when its last move is undone."""
+    """A cancelled decommission makes the node active at once, undoes its running move and keeps the finished ones."""
     metadata = submit(with_setting(cluster(), "jobs.moves-max", "1"), DecommissionSpec((A,)))
     metadata = step(cancel_job(step(carried_out(step(metadata))), 1, 3))
     assert ("cancelling", NodeState.ACTIVE) == (metadata.jobs[1].state, metadata.nodes[A].state)
@@ -178,7 +186,7 @@ def test_a_cancelled_decommission_keeps_what_has_moved() -> None:
 
 
 def test_what_cannot_be_taken_back_refuses_a_cancel() -> None:
-    """A removal that has begun, and whatever has ended."""
+    """Cancelling is refused for a removal that has begun, and for a job that has ended."""
     metadata = step(submit(cluster(), ReplicaChangeSpec(ONE, "remove", A)))
     for late, why in ((metadata, "last step"), (carried_out(metadata), "ended already: done")):
         with pytest.raises(PreconditionFailed, match=why):
@@ -186,13 +194,13 @@ def test_what_cannot_be_taken_back_refuses_a_cancel() -> None:
 
 
 def test_a_change_without_a_job_gets_one() -> None:
-    """So operators see a leader's repair, and can cancel it."""
+    """A replica change that a leader began by itself gets a job, so that operators can see and cancel it."""
     metadata = step(with_replica_change(cluster(), ONE, action="move", node=A, target=D))
     assert [(MOVE, "cluster")] == [(job.spec, job.origin.by) for job in metadata.open_jobs()]
 
 
 def test_the_history_is_bounded_and_keeps_what_matters() -> None:
-    """The planner pushes out no job of an operator, and nothing pushes out a cancelled restore, which keeps the cluster closed."""
+    """The job history is bounded, planner jobs push out no operator's job, and a cancelled restore is always kept."""
     metadata = cancel_job(submit(cluster(), RestoreSpec(7, 8, RestoreStage.LOADING)), 1, 0)
     for by in ("operator", "planner"):
         metadata = submit(
@@ -205,13 +213,13 @@ def test_the_history_is_bounded_and_keeps_what_matters() -> None:
 
 
 def test_the_job_of_a_dead_node_overtakes_that_of_a_live_one() -> None:
-    """The planner does not heal a leaving node, so its shards would lack a replica for as long as the older job takes."""
+    """The decommission of a dead node gets move slots before an older one of a live node."""
     metadata = submit(with_setting(cluster(), "jobs.moves-max", "1"), ReplaceSpec(A, D), ReplaceSpec(B, E))
     assert ([D], [E]) == (receivers(step(metadata)), receivers(step(metadata, B)))
 
 
 def test_a_node_that_left_and_joined_again_is_no_part_of_its_old_job() -> None:
-    """The job would move its replicas to itself."""
+    """A node that left and joined again is not decommissioned a second time by its old job."""
     metadata = submit(cluster(), DecommissionSpec((A, D)))
     metadata = with_node(without_node(metadata, D), cluster().nodes[D])
     for _ in range(2):
@@ -220,13 +228,13 @@ def test_a_node_that_left_and_joined_again_is_no_part_of_its_old_job() -> None:
 
 
 def test_an_addition_on_a_node_that_is_gone_is_given_up_unless_it_is_a_repair() -> None:
-    """Its shard could never be healed. A repair is the only record that a voter is missing."""
+    """Adding a replica on a node that is gone is cancelled, unless the job is the repair of a missing voter."""
     metadata = with_replica_change(submit(cluster(), ReplicaChangeSpec(ONE, "add", D)), TWO, action="add", node=D)
     assert ["cancelling", "running"] == [job.state for job in step(step(metadata), D, gone=True).open_jobs()]
 
 
 def test_a_cancelled_drain_leaves_a_later_decommission_alone() -> None:
-    """The node would stay, and the decommission count as done."""
+    """Cancelling a drain leaves the node in the LEAVING state that a later decommission gave it."""
     assert (
         NodeState.LEAVING is cancel_job(submit(cluster(), DrainSpec((A,)), DecommissionSpec((A,))), 1, 2).nodes[A].state
     )
@@ -236,7 +244,7 @@ def test_a_cancelled_drain_leaves_a_later_decommission_alone() -> None:
     "healing", [[ReplicaChangeSpec(ShardId(n), "move", B, E) for n in (2, 3)], [DecommissionSpec((B,))]]
 )
 def test_stuck_moves_leave_one_slot_to_healing(healing: list[JobSpec]) -> None:
-    """A learner that only its leader cannot reach looks healthy to the catalog. A limit of 0 still pauses everything."""
+    """Stuck moves leave one move slot free for healing, unless the limit is 0."""
     stuck = submit(step(submit(with_setting(cluster(shards=3), "jobs.moves-max", "1"), MOVE)), *healing)
     assert 1 == len(receivers(step(stuck)))
     assert 2 == len(receivers(step(step(stuck, B), B)))
@@ -244,20 +252,20 @@ def test_stuck_moves_leave_one_slot_to_healing(healing: list[JobSpec]) -> None:
 
 
 def test_a_job_that_is_being_cancelled_does_not_stand_for_a_new_one() -> None:
-    """The operator would be told that the node leaves, and it would stay."""
+    """Submitting a decommission while an equal one is being cancelled creates a new job."""
     metadata = submit(cancel_job(step(submit(cluster(), DecommissionSpec((A,)))), 1, 3), DecommissionSpec((A,)))
     assert ["cancelling", "queued"] == [job.state for job in metadata.open_jobs()]
     assert NodeState.LEAVING is metadata.nodes[A].state
 
 
 def test_a_restore_that_is_loaded_refuses_a_cancel() -> None:
-    """Some shards may have left their restore."""
+    """A restore cannot be cancelled once it is loaded, because some shards may already be open."""
     with pytest.raises(PreconditionFailed, match="last step"):
         cancel_job(submit(cluster(), RestoreSpec(7, 8, RestoreStage.LOADED)), 1, 2)
 
 
 def test_only_a_move_may_go_to_a_host_that_has_a_replica() -> None:
-    """Its source is that replica. After an addition the host would have two."""
+    """A host that has a replica of a shard may receive that replica by a move, but not a second one by an addition."""
     metadata = submit(cluster(), LabelSpec((A, D), {"host": "h"}))
     assert [D] == receivers(step(submit(metadata, MOVE)))
     with pytest.raises(PreconditionFailed, match="host h has a replica"):
@@ -265,25 +273,25 @@ def test_only_a_move_may_go_to_a_host_that_has_a_replica() -> None:
 
 
 def test_a_drained_node_is_no_space_for_a_decommission() -> None:
-    """It gets no replicas, so the job would never end."""
+    """A decommission is refused if its only possible target is a drained node."""
     with pytest.raises(PreconditionFailed, match="too few hosts"):
         submit(cluster(empty=1), DrainSpec((D,)), DecommissionSpec((A,)))
 
 
 def test_a_move_to_a_node_that_begins_to_leave_is_given_up() -> None:
-    """The replica would be copied twice."""
+    """A move is cancelled when its target begins to be decommissioned."""
     metadata = step(submit(step(submit(cluster(), MOVE)), DecommissionSpec((D,))))
     assert ("cancelling", "node n4 is leaving") == (metadata.jobs[1].state, metadata.jobs[1].note)
 
 
 def test_a_successor_gets_no_replica_that_its_host_has_already() -> None:
-    """Another node takes it."""
+    """In a node replacement, a replica goes to another node if the successor's host already has one of that shard."""
     metadata = step(submit(cluster(), LabelSpec((B, D), {"host": "h"}), ReplaceSpec(A, D)))
     assert [E, E, E] == receivers(metadata)
 
 
 def test_a_queued_job_waits_for_a_repair_of_its_shard() -> None:
-    """The repair began after the job was submitted, and is no reason to fail."""
+    """A queued job waits, instead of failing, while a repair of its shard is in progress."""
     metadata = step(with_replica_change(submit(cluster(), MOVE), ONE, action="add", node=E))
     assert ("queued", "job 2 to finish with shard 1") == (metadata.jobs[1].state, metadata.jobs[1].note)
     assert [D] == receivers(step(carried_out(metadata)))
@@ -291,7 +299,7 @@ def test_a_queued_job_waits_for_a_repair_of_its_shard() -> None:
 
 @pytest.mark.parametrize(("blocked", "reached"), [(D, E), (E, D)])
 def test_a_decommission_chooses_a_receiver_that_the_shards_leader_reaches(blocked: NodeId, reached: NodeId) -> None:
-    """It does not wait for a link to one spare while another one could take the replica."""
+    """A decommission chooses a target that the shard's leader can reach."""
     metadata = submit(cluster(), DecommissionSpec((A,)))
     facts = replace(
         NodeConditions(2, set(metadata.nodes)), blocked={shard: {blocked: "a link"} for shard in metadata.shards}

@@ -1,4 +1,4 @@
-"""Shards that are born while the cluster runs: once, whatever fails meanwhile."""
+"""Shards that are created while the cluster runs: each exactly once, whatever fails meanwhile."""
 
 import errno
 from functools import partial
@@ -21,7 +21,7 @@ from tests.framework.nodes.cluster import CATALOG, InProcessCluster, InProcessNo
 NEW = ShardId(2)
 
 
-def bear(nodes: InProcessCluster, through: InProcessNode, on: list[int]) -> None:
+def create_shard(nodes: InProcessCluster, through: InProcessNode, on: list[int]) -> None:
     outcomes: list[ClusterMetadata | RaftCacheError] = []
     transform = partial(with_new_shard, shard=NEW, nodes=[NodeId(number) for number in on])
     through.engine.replicated_metadata.update(transform, outcomes.append)
@@ -36,16 +36,15 @@ def grown(nodes: InProcessCluster) -> bool:
 
 
 def status(nodes: InProcessCluster) -> ClusterInfo:
-    answers = {node.node: node.server.status() for node in nodes}
-    return cluster_info(nodes[1].engine.metadata, answers)
+    responses = {node.node: node.server.status() for node in nodes}
+    return cluster_info(nodes[1].engine.metadata, responses)
 
 
 def test_new_shard_gets_its_replicas_and_then_its_slots() -> None:
-    """It begins with one voter and ends with three, which nobody needs to worry about: it owns no slots before its leader gives
-    it some."""
+    """A new shard begins with one voter, grows to three, and owns no slots until it is given some."""
     nodes = InProcessCluster(4)
     nodes.lead(CATALOG)
-    bear(nodes, nodes[1], [4, 2, 3])
+    create_shard(nodes, nodes[1], [4, 2, 3])
 
     def grown_in_health() -> bool:
         info = status(nodes)
@@ -65,7 +64,7 @@ def test_new_shard_gets_its_replicas_and_then_its_slots() -> None:
 
 @pytest.mark.slow
 def test_crash_of_the_founder_at_any_step_is_made_good_by_its_restart() -> None:
-    """Its disk stops at the n-th operation, for every n: the shard exists once, and is complete in the end."""
+    """If a new shard's first node crashes at any disk operation, the shard is still created exactly once."""
     crashed = 0
     for step in range(0, 400, 7):
         nodes = InProcessCluster(3)
@@ -73,7 +72,7 @@ def test_crash_of_the_founder_at_any_step_is_made_good_by_its_restart() -> None:
         founder = nodes[2]
         founder.disk.crash_at = founder.disk.operations + step
         try:
-            bear(nodes, nodes[1], [2, 1, 3])
+            create_shard(nodes, nodes[1], [2, 1, 3])
             nodes.until(lambda: grown(nodes), "the shard to be complete", ticks=60)  # noqa: B023 - it returns
         except (AssertionError, SimulatedCrash, ProcessEnded):
             crashed += 1
@@ -89,7 +88,9 @@ def test_crash_of_the_founder_at_any_step_is_made_good_by_its_restart() -> None:
 
 @pytest.mark.interpreted
 def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The process ended between the first state and its log, and a bit of the state flips: that must not end every process after it."""
+    """A damaged first state from an interrupted shard creation is written again, and does not crash every later
+    start.
+    """
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1], CATALOG)
     founder = nodes[2]
@@ -98,7 +99,7 @@ def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch:
         raise ProcessEnded
 
     monkeypatch.setattr(founder.engine.wal, "create", ends)
-    bear(nodes, nodes[1], [2, 1, 3])
+    create_shard(nodes, nodes[1], [2, 1, 3])
     nodes.until(lambda: founder.server is None, "the founder's node to end")
     (header,) = [path for path in founder.disk.paths() if path.endswith("/7/checkpoints/1-1/header.json")]
     founder.disk.flip_bit(header, 100, 3)
@@ -108,18 +109,22 @@ def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch:
 
 @pytest.mark.slow
 def test_founder_without_space_on_its_disk_waits_for_it() -> None:
-    """The node goes on with its other replicas, whichever step of the birth finds the disk full."""
+    """A node whose disk is full at any step of creating a shard waits for space, and keeps serving its other
+    replicas.
+    """
     for operation in ("mkdir", "pwrite", "rename"):
         nodes = InProcessCluster(3)
         nodes.make_leader(nodes[1], CATALOG)
         nodes[2].disk.inject(operation, errno.ENOSPC, path_part="replicas/7", times=5)
-        bear(nodes, nodes[1], [2, 1, 3])
+        create_shard(nodes, nodes[1], [2, 1, 3])
         nodes.until(lambda: grown(nodes), "the shard to be complete")  # noqa: B023 - it returns
         assert 1 == nodes[2].observer.names().count("disk_low")
 
 
 def test_shard_that_cannot_be_is_refused() -> None:
-    """On nobody, or twice on one node."""
+    """A new shard on no node, an unknown node or the same node twice is refused, and a repeated request changes
+    nothing.
+    """
     entries = [NodeMetadata(NodeId(number), f"n{number}", "", "", "") for number in (1, 2, 3)]
     metadata = initial_metadata(ClusterId(7), entries, 1)
     for on in ([], [1, 1], [1, 9]):
@@ -134,7 +139,7 @@ def test_shard_that_cannot_be_is_refused() -> None:
 
 
 def test_founder_is_recorded_once() -> None:
-    """A leader that is late does not end the next change of its shard; no id is ever used again."""
+    """A new shard's first replica is recorded only once, so a late leader cannot end a later change or reuse an id."""
     entries = [NodeMetadata(NodeId(number), f"n{number}", "", "", "") for number in (1, 2, 3)]
     metadata = with_new_shard(initial_metadata(ClusterId(7), entries, 1), NEW, [NodeId(3), NodeId(1)])
     shard = metadata.shards[NEW]
@@ -142,7 +147,7 @@ def test_founder_is_recorded_once() -> None:
     assert isinstance(shard.change, NewShard)
     step = next_step(shard.change, NEW)
     assert isinstance(step, UpdateMetadataStep)
-    born = step.transform(metadata)
-    assert born.shards[NEW].change is None
-    growing = with_replica_change(born, NEW, action="add", node=NodeId(2))
+    created = step.transform(metadata)
+    assert created.shards[NEW].change is None
+    growing = with_replica_change(created, NEW, action="add", node=NodeId(2))
     assert growing is step.transform(growing)

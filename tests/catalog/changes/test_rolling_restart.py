@@ -18,8 +18,8 @@ from tests.framework.nodes.cluster import InProcessCluster
 FIRST, SECOND = RollingRestartSpec("", runner=1, done=(NodeId(1),)), RollingRestartSpec("", runner=2)
 
 
-def record(metadata: ClusterMetadata, roll: RollingRestartSpec, *, finished: bool = False) -> ClusterMetadata:
-    return record_rolling_restart(metadata, roll, note="the restart of n2", finished=finished, now_ms=1)
+def record(metadata: ClusterMetadata, spec: RollingRestartSpec, *, finished: bool = False) -> ClusterMetadata:
+    return record_rolling_restart(metadata, spec, note="the restart of n2", finished=finished, now_ms=1)
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def begun() -> ClusterMetadata:
 
 
 def test_repeated_report_writes_nothing(begun: ClusterMetadata) -> None:
-    """The command reports after every look, and again after a lost answer."""
+    """Reporting the same progress of a rolling restart again leaves the metadata unchanged."""
     assert record(begun, FIRST) is begun
     done = record(begun, FIRST, finished=True)
     assert [JobState.DONE] == [job.state for job in done.jobs.values()]
@@ -38,7 +38,7 @@ def test_repeated_report_writes_nothing(begun: ClusterMetadata) -> None:
 
 
 def test_second_command_is_refused_until_the_first_has_paused(begun: ClusterMetadata) -> None:
-    """Then it continues the same job, and learns which nodes are done."""
+    """A second command is refused until the first has paused, and then continues the same job."""
     with pytest.raises(PreconditionFailed, match="another command drives"):
         record(begun, SECOND)
     [job] = record(record(begun, structs.replace(FIRST, paused=True)), SECOND).jobs.values()
@@ -46,13 +46,13 @@ def test_second_command_is_refused_until_the_first_has_paused(begun: ClusterMeta
 
 
 def test_another_release_supersedes_a_paused_rolling_restart(begun: ClusterMetadata) -> None:
-    """That is the way back from half an upgrade."""
+    """An upgrade to a given release replaces a paused rolling restart, which is how half an upgrade is rolled back."""
     after = record(record(begun, structs.replace(FIRST, paused=True)), RollingRestartSpec("0.3.1", runner=2))
     assert [("upgrade to 0.3.1", 0)] == [(job.what, job.done) for job in after.open_jobs()]
 
 
 def test_upgrade_forgets_a_node_that_runs_the_old_release_again(begun: ClusterMetadata) -> None:
-    """Its progress is what the nodes say now."""
+    """A node that runs the old release again no longer counts as upgraded."""
     upgrade = RollingRestartSpec("0.3.1", runner=2, done=(NodeId(1), NodeId(2)))
     metadata = record(record(begun, FIRST, finished=True), upgrade)
     [job] = record(metadata, structs.replace(upgrade, done=(NodeId(2),))).open_jobs()
@@ -60,7 +60,7 @@ def test_upgrade_forgets_a_node_that_runs_the_old_release_again(begun: ClusterMe
 
 
 def test_cancel_stops_the_command(begun: ClusterMetadata) -> None:
-    """Unless it has nothing left to do."""
+    """A cancelled rolling restart refuses further progress reports, except for the final one."""
     cancelled = cancel_job(begun, min(begun.jobs), 2)
     with pytest.raises(PreconditionFailed, match="was cancelled"):
         record(cancelled, FIRST)
@@ -68,7 +68,7 @@ def test_cancel_stops_the_command(begun: ClusterMetadata) -> None:
 
 
 def test_restarted_node_is_not_ready_before_it_has_caught_up() -> None:
-    """It knows its leaders long before it can stand in for the next node."""
+    """A restarted node that already knows its leaders is not ready until it has caught up."""
     nodes = InProcessCluster(3, sync_inline_below_ns=-1)
     late = nodes[3]
     nodes.lead()
@@ -89,7 +89,9 @@ def test_restarted_node_is_not_ready_before_it_has_caught_up() -> None:
 
 @pytest.mark.interpreted
 def test_long_log_is_applied_in_pages_by_a_replica_that_declines_to_lead(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In one piece it stalled the event loop, and the node lost its other leaderships. `status` holds the next restart back."""
+    """A restarted replica applies a long log in pages and declines to lead meanwhile, and `status` delays the next
+    restart.
+    """
     monkeypatch.setattr("raftcache.shard.replica.replica.UNAPPLIED_ENTRIES_MAX", PAGE_ENTRIES_MAX)
     nodes = InProcessCluster(3)
     leader, late = nodes.make_leader(nodes[1]), nodes[3]

@@ -26,7 +26,9 @@ from tests.framework.nodes.cluster import (
 
 
 def test_the_catalogs_dead_leader_is_healed_and_comes_back_empty() -> None:
-    """Its successor does it, and says why."""
+    """The catalog's next leader heals its dead predecessor's replicas, and that node drops its old ones when it
+    returns.
+    """
     nodes = cluster("heal.after 2s")
     nodes.put(nodes.lead(), b"k")
     nodes[1].crash()
@@ -38,7 +40,7 @@ def test_the_catalogs_dead_leader_is_healed_and_comes_back_empty() -> None:
 
 
 def test_a_replica_that_its_leader_hears_is_not_healed() -> None:
-    """Only the link to the catalog's leader is cut."""
+    """A replica is not healed while its own leader reaches it, even if the catalog's leader does not."""
     nodes = cluster("heal.after 2s")
     nodes.make_leader(nodes[2])
     nodes.cut(nodes[1], nodes[3])
@@ -47,7 +49,7 @@ def test_a_replica_that_its_leader_hears_is_not_healed() -> None:
 
 
 def test_a_pause_of_the_planner_does_not_count_as_silence() -> None:
-    """Its clock leaps an hour."""
+    """A jump of the planner's clock by an hour does not count as a node's silence."""
     nodes = cluster("heal.after 1m", "balance off", "balance.after 1s")
     nodes[3].crash()
     nodes.tick(30)
@@ -57,7 +59,7 @@ def test_a_pause_of_the_planner_does_not_count_as_silence() -> None:
 
 
 def test_status_says_why_nothing_heals() -> None:
-    """And a node that joins is used at once."""
+    """`status` says that healing lacks a host, and healing starts as soon as a node joins."""
     nodes = cluster("heal.after 1s", spares=0)
     nodes[3].crash()
     nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "a notice")
@@ -68,7 +70,9 @@ def test_status_says_why_nothing_heals() -> None:
 
 
 def test_balance_leaves_what_an_operator_placed() -> None:
-    """Also under the catalog's next leader, until `balance.pin` is over."""
+    """Balancing leaves a replica where an operator put it until `balance.pin` has passed, also across a catalog
+    failover.
+    """
     nodes = cluster("balance.after 1s")
     nodes.until(lambda: 4 in replica_ids(nodes) and settled(nodes, nodes[1]), "balance")
     change(nodes, nodes[1], "move", nodes[4], nodes[planned(nodes)[0].spec.node])
@@ -80,7 +84,7 @@ def test_balance_leaves_what_an_operator_placed() -> None:
 
 
 def test_a_move_that_an_operator_cancels_is_not_submitted_again() -> None:
-    """Cancelling would be pointless otherwise."""
+    """The balancer does not submit a move again after an operator has cancelled it."""
     nodes = cluster("balance.after 1s", "heal.after 1s")
     nodes.hold_snapshots = True
     nodes.until(lambda: bool(planned(nodes)), "a move")
@@ -90,7 +94,9 @@ def test_a_move_that_an_operator_cancels_is_not_submitted_again() -> None:
 
 
 def test_a_decision_by_old_metadata_is_dropped() -> None:
-    """Balance was switched off meanwhile, the shard has changed, or the write is repeated."""
+    """A planner decision is dropped if balancing was switched off or the shard changed meanwhile, or if it is
+    repeated.
+    """
     seen = cluster()[1].engine.metadata
     steps = [MoveReplica(SHARD, 1, 4, "why not")]
     submitted = apply_decisions(seen, steps, seen=seen, now_ms=1)
@@ -103,7 +109,7 @@ def test_a_decision_by_old_metadata_is_dropped() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("busy", [False, True])
 def test_a_lagging_loop_loses_its_leadership_unless_work_causes_it(busy: bool) -> None:
-    """Each of its ticks takes twice its time."""
+    """A node whose event loop lags loses its leadership, unless the lag comes from its own load."""
     nodes = cluster("balance.after 1s", spares=0)
     slow = nodes.make_leader(nodes[2])
     slow.busy = busy
@@ -114,7 +120,7 @@ def test_a_lagging_loop_loses_its_leadership_unless_work_causes_it(busy: bool) -
 
 
 def test_requests_move_the_other_leadership_off_a_hot_node() -> None:
-    """Node 2 leads shards 1 and 4."""
+    """A node that leads a hot shard loses the preferred leadership of its other shard."""
     nodes = cluster("balance.after 1s", shards=4, spares=0)
     hot = nodes.make_leader(nodes[2])
     nodes.tick(30)
@@ -137,7 +143,7 @@ def test_requests_move_the_other_leadership_off_a_hot_node() -> None:
     ],
 )
 def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong: str) -> None:
-    """What is shown can be set again, as a restore does."""
+    """A setting is shown with its unit in a form that can be set again, and a value out of range is refused."""
     changed = with_changed_setting(DEFAULTS, name=name, value=value)
     assert shown == settings_as_text(changed)[name]
     assert changed == with_changed_setting(DEFAULTS, name=name, value=shown)
@@ -146,7 +152,7 @@ def test_settings_have_units_and_ranges(name: str, value: str, shown: str, wrong
 
 
 def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
-    """The replacement would wait for ever."""
+    """A dead node's replicas are healed onto another node if its designated successor is full."""
     nodes = cluster("heal.after 1s", "balance off", spares=2)
     configure(nodes, "jobs.moves-max 0")
     administer(nodes, nodes[1].administration.jobs.submit(ReplaceSpec(nodes[3].node, nodes[4].node)))
@@ -158,7 +164,9 @@ def test_a_dead_node_is_healed_elsewhere_if_its_successor_is_full() -> None:
 
 
 def test_a_leader_that_is_elected_again_watches_anew() -> None:
-    """Also if no tick fell between its two terms."""
+    """A re-elected catalog leader does not reuse its earlier verdict that a node is dead, even without a tick between
+    its terms.
+    """
     nodes = cluster("heal.after 4s", "heal off", "balance off")
     nodes[3].crash()
     nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "the node to count as dead")
@@ -171,7 +179,7 @@ def test_a_leader_that_is_elected_again_watches_anew() -> None:
 
 @pytest.mark.slow
 def test_a_dead_node_is_healed_though_the_catalogs_leaders_keep_changing() -> None:
-    """No leader stays for `heal.after`, and none heals before it is over."""
+    """A dead node is healed after `heal.after`, and not before, although no catalog leader stays that long."""
     nodes = cluster("heal.after 20s", "balance off", "balance.after 1s")
     nodes[3].crash()
     for leader, healing in ((2, False), (1, False), (2, True)):
@@ -182,7 +190,7 @@ def test_a_dead_node_is_healed_though_the_catalogs_leaders_keep_changing() -> No
 
 @pytest.mark.slow
 def test_a_new_leader_does_not_count_the_time_that_it_was_cut_off() -> None:
-    """The other node was alive for most of it."""
+    """A new catalog leader does not count its own time in isolation as another node's silence."""
     nodes = cluster("heal.after 10s", "heal off", "balance off", "balance.after 1s")
     nodes.isolate(nodes[2])
     nodes.tick(150)
@@ -195,8 +203,8 @@ def test_a_new_leader_does_not_count_the_time_that_it_was_cut_off() -> None:
     nodes.until(lambda: bool(nodes[2].engine.controller.notices()), "the node to count as dead")
 
 
-def test_the_round_of_a_deposed_leader_files_nothing() -> None:
-    """Its last answers come after the hand-over."""
+def test_the_round_of_a_deposed_leader_submits_nothing() -> None:
+    """Load reports that arrive after a transfer of the catalog's leadership cause no job on the old leader."""
     nodes = cluster("heal.after 1s", "heal off", "balance off")
     nodes[3].crash()
     nodes.until(lambda: bool(nodes[1].engine.controller.notices()), "the node to count as dead")
@@ -213,7 +221,7 @@ def test_the_round_of_a_deposed_leader_files_nothing() -> None:
 
 @pytest.mark.slow
 def test_balance_waits_while_a_job_of_an_operator_is_open() -> None:
-    """However long that job stands still."""
+    """Balancing submits no move while an operator's job is open, however long that job waits."""
     nodes = cluster("jobs.moves-max 0", shards=3)
     change(nodes, nodes[1], "move", nodes[1], nodes[4])
     configure(nodes, "balance.after 1s")
@@ -226,7 +234,7 @@ def test_balance_waits_while_a_job_of_an_operator_is_open() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("by_operator", [False, True])
 def test_moves_to_a_node_whose_disk_hangs_go_elsewhere(by_operator: bool) -> None:
-    """It answers and has room, so healing and decommission would wait for it for ever."""
+    """Healing and decommission choose another target if the first one responds but its disk hangs."""
     nodes = cluster("heal.after 1s", "balance off", spares=2, sync_inline_below_ns=-1)
     nodes[4].scheduler.hold = True
     if by_operator:
@@ -239,7 +247,7 @@ def test_moves_to_a_node_whose_disk_hangs_go_elsewhere(by_operator: bool) -> Non
 
 @pytest.mark.parametrize(("nearly_full", "taker"), [((4,), 5), ((4, 5), 4)])
 def test_a_decommission_fills_a_nearly_full_node_last(nearly_full: tuple[int, ...], taker: int) -> None:
-    """The planner empties such a node, so it is the one with the fewest replicas."""
+    """A decommission chooses a nearly full node last, although it has the fewest replicas."""
     nodes = cluster("balance off", "heal.after 1s", spares=2)
     for node in nearly_full:
         nodes[node].disk_free = nodes.settings.disk_free_bytes_min + MIB

@@ -38,13 +38,15 @@ def span(numbers: list[int]) -> int:
 
 
 def zones(cluster: ModelCluster) -> set[int]:
-    """In how many zones shards lie."""
+    """Returns the set of the numbers of zones that the shards span."""
     return {len({cluster.site(node).zone for node in voters}) for voters in cluster.voters.values()}
 
 
 @pytest.mark.slow
 def test_a_new_cluster_is_left_alone_and_a_dead_host_is_healed() -> None:
-    """100 nodes, 1,000 shards: exactly the lost replicas move, a few at a time, the catalog's first, and not before their time."""
+    """With 100 nodes and 1,000 shards, only a dead host's replicas move, a few at a time, after the delay, the
+    catalog's first.
+    """
     cluster = ModelCluster(100, 1_000, in_three_zones)
     assert [] == cluster.run(4)
     lost = sum(cluster.carried()[:2])
@@ -60,7 +62,7 @@ def test_a_new_cluster_is_left_alone_and_a_dead_host_is_healed() -> None:
     ("nodes", "more", "shards"), [(3, 2, 4), (3, 2, 64), pytest.param(90, 10, 1_000, marks=pytest.mark.long)]
 )
 def test_new_nodes_get_their_share_and_nothing_else_moves(nodes: int, more: int, shards: int) -> None:
-    """No plan could do with fewer moves."""
+    """New nodes get an equal share of the replicas with the fewest possible moves."""
     cluster = ModelCluster(nodes, shards)
     cluster.grow(more)
     moved = moves(cluster.settle())
@@ -71,7 +73,7 @@ def test_new_nodes_get_their_share_and_nothing_else_moves(nodes: int, more: int,
 
 @sizes
 def test_replicas_spread_when_nodes_get_labels(nodes: int, shards: int) -> None:
-    """Each shard ends in three zones."""
+    """Once the nodes get zone labels, every shard ends up in three zones."""
     cluster = ModelCluster(nodes, shards)
     cluster.site = in_three_zones
     assert {3} != zones(cluster)
@@ -80,7 +82,7 @@ def test_replicas_spread_when_nodes_get_labels(nodes: int, shards: int) -> None:
 
 
 def test_racks_are_spread_within_one_zone() -> None:
-    """And the reason says so."""
+    """Within one zone, replicas are spread over racks, and the move's reason says so."""
     cluster = ModelCluster(6, 6)
     cluster.site = lambda node: Locality(rack=f"r{node // 2}")
     assert "shares its rack" in cluster.settle()[0].reason
@@ -88,7 +90,7 @@ def test_racks_are_spread_within_one_zone() -> None:
 
 
 def test_a_lost_zone_is_healed_into_the_others_and_filled_again() -> None:
-    """Three replicas in two zones are better than two replicas."""
+    """A lost zone's replicas are rebuilt in the other two zones, and spread to three again when it returns."""
     cluster = ModelCluster(12, 20, in_three_zones)
     cluster.down = {node for node in cluster.nodes if cluster.site(node).zone == "z0"}
     cluster.settle()
@@ -108,7 +110,7 @@ def skewed(nodes: int, shards: int) -> ModelCluster:
 
 
 def under_noise(cluster: ModelCluster) -> list[Decision]:
-    """What is decided while loads vary by 30 % and sizes by 3 %, after as long a time to get used to it."""
+    """Returns the planner's decisions while loads vary by 30 % and sizes by 3 %, after an equally long warm-up."""
     draw, sizes, loads = random.Random(1), cluster.sizes, cluster.loads
     decided = []
     for _ in range(60):
@@ -120,7 +122,7 @@ def under_noise(cluster: ModelCluster) -> list[Decision]:
 
 @sizes
 def test_space_and_load_are_levelled_and_noise_moves_next_to_nothing(nodes: int, shards: int) -> None:
-    """A node at the threshold may still give a shard away, but none comes back."""
+    """Space and load are evened out, and noise afterwards moves at most 1 % of the shards, none of them twice."""
     cluster = skewed(nodes, shards)
     space, load = span(cluster.carried(cluster.sizes)), max(cluster.carried(cluster.loads, led=True))
     cluster.settle()
@@ -131,7 +133,7 @@ def test_space_and_load_are_levelled_and_noise_moves_next_to_nothing(nodes: int,
 
 
 def test_without_damping_noise_makes_it_flap(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The test above can fail."""
+    """Without the planner's margin and noise thresholds, noise moves some shards repeatedly."""
     monkeypatch.setattr(score, "MARGIN", 1)
     monkeypatch.setattr(planner, "LOAD_NOISE", 0)
     monkeypatch.setattr(planner, "SIZE_NOISE", 0)
@@ -140,7 +142,7 @@ def test_without_damping_noise_makes_it_flap(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_hot_shard_gets_its_leader_to_itself() -> None:
-    """No data moves for it, and it is not passed around."""
+    """The other leaderships move off a hot shard's node, and no data moves."""
     cluster = ModelCluster(3, 9)
     cluster.loads[3] = 50_000
     decided = cluster.settle()
@@ -149,7 +151,7 @@ def test_a_hot_shard_gets_its_leader_to_itself() -> None:
 
 @sizes
 def test_nodes_that_flap_move_nothing(nodes: int, shards: int) -> None:
-    """A quarter of the nodes come and go, each back before `heal.after`."""
+    """No replica moves while a quarter of the nodes go down and return within `heal.after`."""
     cluster = ModelCluster(nodes, shards)
     cluster.settle()
     for now in range(60):
@@ -159,7 +161,7 @@ def test_nodes_that_flap_move_nothing(nodes: int, shards: int) -> None:
 
 @sizes
 def test_a_node_that_keeps_dying_is_not_filled_again(nodes: int, shards: int) -> None:
-    """Its probation outgrows its lives."""
+    """A node that dies repeatedly gets replicas back only the first time, because its probation grows."""
     cluster = ModelCluster(nodes, shards)
     filled = []
     for _ in range(4):
@@ -171,7 +173,7 @@ def test_a_node_that_keeps_dying_is_not_filled_again(nodes: int, shards: int) ->
 
 
 def test_nothing_moves_while_many_nodes_are_silent() -> None:
-    """Until an operator says that they are lost."""
+    """Healing stops when more nodes are silent than `heal.limit` allows, until an operator raises the limit."""
     cluster = ModelCluster(10, 20)
     cluster.down = {0, 2, 4, 6, 8}
     [hold] = set(cluster.run(10))
@@ -182,7 +184,7 @@ def test_nothing_moves_while_many_nodes_are_silent() -> None:
 
 
 def test_a_young_view_decides_nothing() -> None:
-    """Each new leader of the catalog watches for itself."""
+    """The planner decides nothing until it has observed the cluster for a while."""
     cluster = ModelCluster(5, 10)
     cluster.grow(1)
     cluster.down = {1}
@@ -192,14 +194,14 @@ def test_a_young_view_decides_nothing() -> None:
 
 
 def test_healing_never_doubles_up_on_a_host() -> None:
-    """It says what is missing instead."""
+    """If every host already has a replica of the shard, healing moves nothing and advises `node join`."""
     cluster = ModelCluster(6, 4, in_three_zones, heal_limit_percent=0)
     cluster.down = {0, 1}
     assert {(CannotAct, True)} == {(type(each), "node join" in each.reason) for each in cluster.run(8)}
 
 
 def test_a_move_to_a_node_that_dies_is_given_up() -> None:
-    """Its shard would be blocked."""
+    """The planner cancels moves whose target has died."""
     cluster = ModelCluster(3, 3)
     cluster.grow(1)
     begun = moves(cluster.run(3))
@@ -208,7 +210,7 @@ def test_a_move_to_a_node_that_dies_is_given_up() -> None:
 
 
 def test_replicas_leave_a_disk_that_fills_and_stay_away() -> None:
-    """Only as many as it takes."""
+    """Just enough replicas move off a nearly full disk, and none moves back."""
     cluster = ModelCluster(5, 9)
     cluster.sizes = Counter(dict.fromkeys(range(10), 100 * MIB))
     cluster.disks[4] = 1_300 * MIB
@@ -216,7 +218,7 @@ def test_replicas_leave_a_disk_that_fills_and_stay_away() -> None:
 
 
 def test_a_lagging_loop_loses_its_leaderships_unless_all_lag() -> None:
-    """It gets its share again when it has been well for a while."""
+    """A lagging node loses its leaderships unless all nodes lag, and regains them after it recovers."""
     cluster = ModelCluster(3, 6)
     cluster.lagging = {0, 1, 2}
     assert [] == cluster.settle()
@@ -230,7 +232,7 @@ def test_a_lagging_loop_loses_its_leaderships_unless_all_lag() -> None:
 
 @pytest.mark.parametrize(("switch", "word"), [("heal", "dead"), ("balance", "MiB"), ("balance_leaders", "lags")])
 def test_each_switch_stops_its_decisions_only(switch: str, word: str) -> None:
-    """A dead node, a lagging one and new ones."""
+    """Each of the planner's switches turns off only its own kind of decision."""
     cluster = ModelCluster(6, 24, **{switch: False})
     cluster.grow(2)
     cluster.down, cluster.lagging = {1}, {4}
@@ -241,7 +243,7 @@ def test_each_switch_stops_its_decisions_only(switch: str, word: str) -> None:
     "seed", [*range(16, 20), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(20, 200))]
 )
 def test_any_cluster_comes_to_rest(seed: int) -> None:
-    """Whatever its labels, sizes, loads and disks; and the order of the nodes decides nothing."""
+    """The planner settles for any labels, sizes, loads and disks, whatever the order of the nodes."""
     draw = random.Random(seed)
     cluster = ModelCluster(draw.randint(3, 9), 20)
     cluster.grow(3)
@@ -252,62 +254,62 @@ def test_any_cluster_comes_to_rest(seed: int) -> None:
     cluster.disks = {node: draw.randrange(8_000) * MIB for node in draw.sample(cluster.nodes, 3)}
     cluster.down = {draw.choice(cluster.nodes)}
     cluster.run(2)
-    picture = cluster.next_view()
-    assert list(plan(picture)) == list(plan(replace(picture, nodes=dict(reversed(picture.nodes.items())))))
+    view = cluster.next_view()
+    assert list(plan(view)) == list(plan(replace(view, nodes=dict(reversed(view.nodes.items())))))
     cluster.settle()
 
 
 def test_silent_nodes_without_replicas_do_not_stop_healing() -> None:
-    """Healed nodes stay members, so they add up."""
+    """Silent nodes without replicas do not count against the limit that stops healing."""
     cluster = ModelCluster(4, 2)
     cluster.grow(2)
     cluster.down = {0, 4, 5}
     assert moves(cluster.run(7))
 
 
-def decided_for(*shards: ShardView, first: NodeHealth, room_bytes: int = DISK_BYTES) -> list[Decision]:
-    """Among six nodes, of which all but the `first` are steady."""
-    nodes = {NodeId(n): NodeView(f"n{n}", Locality(), NodeHealth.STEADY if n else first, room_bytes) for n in range(6)}
+def decided_for(*shards: ShardView, first: NodeHealth, space_bytes: int = DISK_BYTES) -> list[Decision]:
+    """Returns the planner's decisions for these shards on six nodes, all steady but node 0, whose health is `first`."""
+    nodes = {NodeId(n): NodeView(f"n{n}", Locality(), NodeHealth.STEADY if n else first, space_bytes) for n in range(6)}
     return [each for each in plan(ClusterView(SETTINGS, nodes, list(shards))) if each is not None]
 
 
 def test_half_of_the_voters_are_too_few_to_heal() -> None:
-    """The move could not commit."""
+    """A shard with only half of its voters alive is not healed, because the move could not commit."""
     [hold] = decided_for(ShardView(1, voters=(1, 2, 3, 0), live_voters=(1, 2)), first=NodeHealth.DEAD)
     assert "no majority" in hold.reason
 
 
 def test_the_shard_nearest_to_losing_its_majority_is_healed_first() -> None:
-    """Only the catalog comes before it."""
+    """The catalog is healed first, and then the shard with the fewest live voters."""
     shards = [ShardView(n, (1, 2, 3, 4, 0), heard) for n, heard in enumerate([(1, 2, 3, 4), (1, 2, 3, 4), (1, 2, 3)])]
     assert [0, 2, 1] == [move.shard for move in moves(decided_for(*shards, first=NodeHealth.DEAD))]
 
 
 def test_one_plan_does_not_promise_the_same_space_twice() -> None:
-    """The only target is a byte short of room for both replicas with their checkpoints."""
+    """One plan moves only one of two replicas to a target that is a byte short of space for both."""
     shards = [ShardView(n, (1, 2, 3, 4, 0), live_voters=(1, 2, 3, 4), state_bytes=MIB) for n in (1, 2)]
-    decided = decided_for(*shards, first=NodeHealth.DEAD, room_bytes=2 * STATE_COPIES * MIB - 1)
+    decided = decided_for(*shards, first=NodeHealth.DEAD, space_bytes=2 * STATE_COPIES * MIB - 1)
     assert [MoveReplica, CannotAct] == [type(each) for each in decided]
 
 
 @pytest.mark.parametrize(("heard", "moved"), [((0, 1, 2), True), ((0, 1), False)])
 def test_balance_leaves_a_shard_whose_leader_misses_a_voter(heard: tuple[NodeId, ...], moved: bool) -> None:
-    """Although that voter's node answers the planner."""
+    """Balancing skips a shard whose leader cannot reach a voter, even if the planner reaches that voter's node."""
     shards = [ShardView(n, (0, 1, 2), heard) for n in range(1, 7)]
     assert moved == bool(moves(decided_for(*shards, first=NodeHealth.STEADY)))
 
 
 @pytest.mark.parametrize("heir", [1, 2])
 def test_a_leadership_goes_to_a_voter_that_the_leader_hears(heir: NodeId) -> None:
-    """No other could take it."""
+    """A lagging node's leadership goes to a voter that the leader reaches."""
     [lead] = decided_for(ShardView(1, voters=(0, 1, 2), live_voters=(0, heir)), first=NodeHealth.LAGGING)
     assert (PreferLeader, heir) == (type(lead), lead.target)
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])
 def test_the_report_of_a_deposed_leader_is_ignored(order: tuple[NodeId, ...]) -> None:
-    """It would say that the voters of the new leader are lost."""
+    """Of two load reports for one shard, the one from the higher term counts, in either order of arrival."""
     led = [ShardLoad(1, 1, 0, 0, live_voters=[0]), ShardLoad(1, 2, 0, 0, live_voters=[1, 2])]
-    survey = ClusterStats()
-    survey.record_round({node: LoadReport(1, 0, DISK_BYTES, True, False, [led[node]]) for node in order}, 1, SETTINGS)
-    assert [1, 2] == survey.shards[1].report.live_voters
+    stats = ClusterStats()
+    stats.record_round({node: LoadReport(1, 0, DISK_BYTES, True, False, [led[node]]) for node in order}, 1, SETTINGS)
+    assert [1, 2] == stats.shards[1].report.live_voters

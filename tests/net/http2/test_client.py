@@ -59,7 +59,7 @@ class Pair:
 
 
 def outline(events: list[Http2Event]) -> dict[int, tuple[Fields, bytes, Fields | None]]:
-    """Head, data and trailers of each stream, however they came."""
+    """Returns the headers, data and trailers of each stream, however they were split into events."""
     found: dict[int, tuple[Fields, bytes, Fields | None]] = {}
     for event in events:
         if isinstance(event, HeadersReceived):
@@ -83,7 +83,7 @@ def outline(events: list[Http2Event]) -> dict[int, tuple[Fields, bytes, Fields |
 def test_both_roles_carry_bodies_of_any_size_through_any_windows(
     bodies: list[tuple[bytes, bytes]], of_client: int, of_server: int
 ) -> None:
-    """Requests and answers are whole once each side has let the other send them, and no stream stays behind."""
+    """Requests and responses of any size arrive whole through any flow-control window, and leave no stream behind."""
     pair = Pair(Http2Limits(stream_window=of_client), Http2Limits(stream_window=of_server))
     streams = [pair.request(body) for body, _ in bodies]
 
@@ -98,14 +98,14 @@ def test_both_roles_carry_bodies_of_any_size_through_any_windows(
         open_windows()
     received = outline(pair.of_server)
     assert [frame_message(body) for body, _ in bodies] == [received[stream.id][1] for stream in streams]
-    for stream, (_, answer) in zip(list(pair.server.streams.values()), bodies, strict=True):
-        pair.server.sender.respond(stream, OK_RESPONSE, frame_message(answer))
+    for stream, (_, response) in zip(list(pair.server.streams.values()), bodies, strict=True):
+        pair.server.sender.respond(stream, OK_RESPONSE, frame_message(response))
     pair.exchange()
     while pair.client.streams:
         open_windows()
-    answers = outline(pair.of_client)
-    expected = [(RESPONSE_HEAD, frame_message(answer), OK_TRAILERS) for _, answer in bodies]
-    assert expected == [answers[stream.id] for stream in streams]
+    responses = outline(pair.of_client)
+    expected = [(RESPONSE_HEAD, frame_message(response), OK_TRAILERS) for _, response in bodies]
+    assert expected == [responses[stream.id] for stream in streams]
     assert ({}, {}, 0, 0) == (
         pair.client.streams,
         pair.server.streams,
@@ -117,7 +117,7 @@ def test_both_roles_carry_bodies_of_any_size_through_any_windows(
 @given(st.lists(st.binary(max_size=30_000), min_size=1, max_size=4), st.integers(0, 100_000))
 @settings(max_examples=30, deadline=None)
 def test_h2_as_a_server_takes_our_requests_and_we_take_its_responses(bodies: list[bytes], window: int) -> None:
-    """Whatever windows it has, it gets every request whole; its answers come back as what they are."""
+    """With `h2` as the server and any windows, requests and responses arrive whole."""
     client = Http2ClientConnection(Http2Limits(), 0)
     server = h2.connection.H2Connection(h2.config.H2Configuration(client_side=False, header_encoding=None))
     server.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: window})
@@ -156,15 +156,15 @@ def test_h2_as_a_server_takes_our_requests_and_we_take_its_responses(bodies: lis
             server.increment_flow_control_window(20_000, stream_id)
         exchange()
     assert [frame_message(body) for body in bodies] == [requests[stream.id] for stream in streams]
-    answers = outline(events)
+    responses = outline(events)
     assert [(RESPONSE_HEAD, frame_message(b"answer"), OK_TRAILERS)] * len(bodies) == [
-        answers[one.id] for one in streams
+        responses[one.id] for one in streams
     ]
     assert not client.streams
 
 
 def test_a_response_may_be_cut_anywhere() -> None:
-    """Byte by byte it is the same answer; in one piece it is one event."""
+    """A response gives the same result byte by byte as in one piece, where it is a single event."""
     server = Http2ServerConnection(Http2Limits(), 0)
     whole, cut = (Http2ClientConnection(Http2Limits(), 0) for _ in range(2))
     for client in (whole, cut):
@@ -179,7 +179,7 @@ def test_a_response_may_be_cut_anywhere() -> None:
 
 
 def test_no_more_streams_are_opened_than_the_server_allows() -> None:
-    """Before it has said how many, a hundred."""
+    """The client obeys MAX_CONCURRENT_STREAMS, and assumes 100 until the server's settings arrive."""
     client = Http2ClientConnection(Http2Limits(), 0)
     assert 100 == client.streams_available
     client.receive(frames.settings({frames.MAX_CONCURRENT_STREAMS: 2}), 0)
@@ -193,7 +193,9 @@ def test_no_more_streams_are_opened_than_the_server_allows() -> None:
 
 
 def test_what_the_server_has_not_looked_at_is_refused_and_the_rest_is_answered() -> None:
-    """RFC 9113 §6.8: by the last stream id of the GOAWAY, and no new stream is opened."""
+    """After a GOAWAY, streams above its last stream id are refused, the others complete, and no new one opens (RFC 9113
+    §6.8).
+    """
     pair = Pair()
     first = pair.request()
     pair.exchange()
@@ -212,7 +214,7 @@ def test_what_the_server_has_not_looked_at_is_refused_and_the_rest_is_answered()
 
 
 def test_a_first_goaway_refuses_nothing() -> None:
-    """The first of two GOAWAYs names the highest id there is."""
+    """The first of two GOAWAYs stops new streams and refuses none of the open ones."""
     pair = Pair()
     stream = pair.request()
     pair.server.send_first_goaway()
@@ -222,19 +224,19 @@ def test_a_first_goaway_refuses_nothing() -> None:
 
 @pytest.mark.parametrize("headed", [False, True])
 def test_refused_is_only_what_was_not_answered_in_part(headed: bool) -> None:
-    """RFC 9113 §8.7. A server that answers and then says that it has not looked contradicts itself, and is not believed."""
+    """A stream that has had part of a response does not count as refused, whatever the server says (RFC 9113 §8.7)."""
     for refusal in (frames.rst_stream(1, REFUSED), frames.goaway(0, NO_ERROR)):
         client = Http2ClientConnection(Http2Limits(), 0)
         client.sender.request(client.open(), SHAPE, frame_message(b"x"))
         client.receive(frames.settings({}), 0)
         if headed:
-            client.receive(answer_head(), 0)
+            client.receive(response_head(), 0)
         events = [event for event in client.receive(refusal, 0) if not isinstance(event, GoawayReceived)]
         assert [StreamReset if headed else StreamRefused] == [type(event) for event in events]
 
 
 def test_a_reset_for_another_reason_is_no_refusal() -> None:
-    """The server may have done what it was asked."""
+    """A reset with a code other than REFUSED_STREAM is not a refusal, because the server may have acted."""
     client = Http2ClientConnection(Http2Limits(), 0)
     client.sender.request(client.open(), SHAPE, frame_message(b"x"))
     (event,) = client.receive(frames.settings({}) + frames.rst_stream(1, CANCEL), 0)
@@ -243,7 +245,9 @@ def test_a_reset_for_another_reason_is_no_refusal() -> None:
 
 
 def test_an_early_response_ends_the_stream() -> None:
-    """What is left of the request is not sent, and the server is told so (RFC 9113 §8.1)."""
+    """A complete response before the request's end stops the rest of the request, and tells the server (RFC 9113
+    §8.1).
+    """
     pair = Pair(server=Http2Limits(stream_window=10))
     stream = pair.request(bytes(1_000))
     pair.exchange()
@@ -256,19 +260,19 @@ def test_an_early_response_ends_the_stream() -> None:
 
 
 def test_the_response_to_a_stream_that_was_given_up_is_passed_over() -> None:
-    """And the streams beside it, and the compression table, are as they were."""
+    """The response to a cancelled stream is ignored, without affecting other streams or the HPACK table."""
     pair = Pair()
     given_up, other = pair.request(), pair.request()
     pair.exchange()
-    answers = list(pair.server.streams.values())
+    responses = list(pair.server.streams.values())
     pair.client.reset(given_up, CANCEL)
-    for stream in answers:
+    for stream in responses:
         pair.server.sender.respond(stream, OK_RESPONSE, frame_message(b"answer"))
     pair.exchange()
     assert {other.id: (RESPONSE_HEAD, frame_message(b"answer"), OK_TRAILERS)} == outline(pair.of_client)
 
 
-def answer_head(*more: tuple[bytes, bytes], status: bytes = b"200", stream_id: int = 1, end: bool = False) -> bytes:
+def response_head(*more: tuple[bytes, bytes], status: bytes = b"200", stream_id: int = 1, end: bool = False) -> bytes:
     """HEADERS of a response."""
     fields = ((b":status", status), (b"content-type", b"application/grpc"), *more)
     return frames.headers(stream_id, HpackEncoder().encode(fields), end_stream=end, frame_bytes_max=16_384)
@@ -290,7 +294,7 @@ def asked() -> Http2ClientConnection:
 def test_interim_responses_are_passed_over() -> None:
     """RFC 9113 §8.1: any number of 1xx may come before the response."""
     client = asked()
-    events = client.receive(answer_head(status=b"103") + answer_head(status=b"100") + answer_head(end=True), 0)
+    events = client.receive(response_head(status=b"103") + response_head(status=b"100") + response_head(end=True), 0)
     assert [b"200"] == [event.headers.fields[0][1] for event in events if isinstance(event, HeadersReceived)]
 
 
@@ -300,33 +304,35 @@ def of_fields(*fields: tuple[bytes, bytes]) -> bytes:
 
 
 ENDS_A_STREAM = {
-    "a status of two digits": answer_head(status=b"20"),
+    "a status of two digits": response_head(status=b"20"),
     "no status": of_fields((b"content-type", b"application/grpc")),
-    "a pseudo-header of requests": answer_head((b":path", b"/")),
-    "upper case": answer_head((b"Upper", b"x")),
-    "a field of HTTP/1": answer_head((b"connection", b"close")),
-    "an interim response at the end": answer_head(status=b"103", end=True),
-    "trailers in the middle": answer_head() + trailers((b"grpc-status", b"0"), end=False),
-    "a status in trailers": answer_head() + trailers((b":status", b"200")),
-    "less than its content-length": answer_head((b"content-length", b"2"))
+    "a pseudo-header of requests": response_head((b":path", b"/")),
+    "upper case": response_head((b"Upper", b"x")),
+    "a field of HTTP/1": response_head((b"connection", b"close")),
+    "an interim response at the end": response_head(status=b"103", end=True),
+    "trailers in the middle": response_head() + trailers((b"grpc-status", b"0"), end=False),
+    "a status in trailers": response_head() + trailers((b":status", b"200")),
+    "less than its content-length": response_head((b"content-length", b"2"))
     + frames.frame(frames.DATA, 0, 1, b"x")
     + trailers((b"grpc-status", b"0")),
-    "more than its content-length": answer_head((b"content-length", b"1")) + frames.frame(frames.DATA, 0, 1, b"xy"),
-    "nothing of its content-length": answer_head((b"content-length", b"1"), end=True),
-    "a content-length that is none": answer_head((b"content-length", b"-1")),
-    "two content-lengths": answer_head((b"content-length", b"1"), (b"content-length", b"2")),
-    "too many fields": answer_head(*((b"x-%d" % number, b"y" * 400) for number in range(40))),
+    "more than its content-length": response_head((b"content-length", b"1")) + frames.frame(frames.DATA, 0, 1, b"xy"),
+    "nothing of its content-length": response_head((b"content-length", b"1"), end=True),
+    "a content-length that is none": response_head((b"content-length", b"-1")),
+    "two content-lengths": response_head((b"content-length", b"1"), (b"content-length", b"2")),
+    "too many fields": response_head(*((b"x-%d" % number, b"y" * 400) for number in range(40))),
     "DATA before the head": frames.frame(frames.DATA, 0, 1, b"x"),
     "all of it before the head": frames.frame(frames.DATA, frames.END_STREAM, 1, b"x"),
-    "DATA beyond the window": answer_head() + frames.frame(frames.DATA, 0, 1, bytes(16_000)) * 5,
+    "DATA beyond the window": response_head() + frames.frame(frames.DATA, 0, 1, bytes(16_000)) * 5,
     "a window by nothing": frames.window_update(1, 0),
-    "a window beyond the end": answer_head() + frames.window_update(1, frames.WINDOW_MAX),
+    "a window beyond the end": response_head() + frames.window_update(1, frames.WINDOW_MAX),
 }
 
 
 @pytest.mark.parametrize("flaw", ENDS_A_STREAM)
 def test_what_ends_a_stream(flaw: str) -> None:
-    """Header lists that are none (§8.2, §8.3), DATA before a head or beyond the window: the stream is reset, others go on."""
+    """Malformed headers (RFC 9113 §8.2, §8.3) and DATA before the headers or beyond the window reset only their
+    stream.
+    """
     client = asked()
     client.sender.data_to_send()
     events = client.receive(ENDS_A_STREAM[flaw], 0)
@@ -337,7 +343,9 @@ def test_what_ends_a_stream(flaw: str) -> None:
 
 
 def test_responses_that_are_alike_are_compared_with_their_content_length() -> None:
-    """RFC 9113 §8.1.1, each time: one that is longer than the ones before it is found."""
+    """Every response is checked against its content-length, even if its headers repeat earlier ones (RFC 9113
+    §8.1.1).
+    """
     client = asked()
     for _ in range(3):
         client.sender.request(client.open(), SHAPE, frame_message(b"x"))
@@ -359,8 +367,8 @@ ENDS_A_CONNECTION = {
     "no SETTINGS at first": frames.frame(frames.PING, 0, 0, bytes(8)),
     "push is offered": frames.settings({frames.ENABLE_PUSH: 1}),
     "a push": SETTLED + frames.frame(frames.PUSH_PROMISE, frames.END_HEADERS, 1, bytes(4)),
-    "an answer to nothing": SETTLED + answer_head(stream_id=3),
-    "a stream of the server's": SETTLED + answer_head(stream_id=2),
+    "an answer to nothing": SETTLED + response_head(stream_id=3),
+    "a stream of the server's": SETTLED + response_head(stream_id=2),
     "DATA to nothing": SETTLED + frames.frame(frames.DATA, 0, 3, b"x"),
     "a reset of nothing": SETTLED + frames.rst_stream(3, 0),
     "a reset of a stream of the server's": SETTLED + frames.rst_stream(2, 0),
@@ -375,15 +383,17 @@ ENDS_A_CONNECTION = {
     + frames.frame(frames.CONTINUATION, 0, 1, b"") * 20,
     "a flood of SETTINGS": SETTLED * 200,
     "a flood of PINGs": SETTLED + frames.frame(frames.PING, 0, 0, bytes(8)) * 1_500,
-    "a flood of empty DATA": SETTLED + answer_head() + frames.frame(frames.DATA, 0, 1, b"") * 1_500,
-    "a flood of interim responses": SETTLED + answer_head(status=b"103") * 1_500,
+    "a flood of empty DATA": SETTLED + response_head() + frames.frame(frames.DATA, 0, 1, b"") * 1_500,
+    "a flood of interim responses": SETTLED + response_head(status=b"103") * 1_500,
     "a flood of windows": SETTLED + frames.window_update(0, 1) * 11_000,
 }
 
 
 @pytest.mark.parametrize("flaw", ENDS_A_CONNECTION)
 def test_what_ends_a_connection(flaw: str) -> None:
-    """A server that breaks the protocol, or that sends without end what is no answer: its streams are lost, not refused."""
+    """A protocol violation or a flood from the server ends the connection, and its streams count as lost, not
+    refused.
+    """
     client = Http2ClientConnection(Http2Limits(), 0)
     client.sender.request(client.open(), SHAPE, frame_message(b"x"))
     events = client.receive(ENDS_A_CONNECTION[flaw], 0)
@@ -395,16 +405,18 @@ def test_what_ends_a_connection(flaw: str) -> None:
 
 kinds = st.integers(0, 12)
 any_frame = st.builds(frames.frame, kinds, st.integers(0, 255), st.integers(0, 7), st.binary(max_size=40))
-answers = st.sampled_from(
-    [answer_head(), answer_head(end=True), answer_head(stream_id=3), trailers((b"grpc-status", b"0"))]
+responses = st.sampled_from(
+    [response_head(), response_head(end=True), response_head(stream_id=3), trailers((b"grpc-status", b"0"))]
 )
 
 
 @pytest.mark.slow
 @settings(max_examples=400)
-@given(st.lists(st.one_of(any_frame, answers, st.binary(max_size=30)), max_size=12), st.booleans())
+@given(st.lists(st.one_of(any_frame, responses, st.binary(max_size=30)), max_size=12), st.booleans())
 def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], is_settled: bool) -> None:
-    """Any bytes: each stream ends at most once, and never as refused unless the server said so."""
+    """On arbitrary bytes the client never raises, ends each stream at most once, and reports no refusal that was not
+    sent.
+    """
     client = Http2ClientConnection(Http2Limits(), 0)
     for _ in range(3):
         client.sender.request(client.open(), SHAPE, frame_message(b"x"))
@@ -422,7 +434,7 @@ def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], is_set
 
 
 def test_requests_of_several_shapes_keep_their_heads() -> None:
-    """What a second shape puts into the compression table moves the entries that the first one's kept frames name."""
+    """Cached request headers stay correct when another request shape shifts the HPACK table."""
     shapes = [RequestTemplate(request_fields(b"/m/%d" % number, (b"x-shape", b"%d" % number))) for number in range(3)]
     pair = Pair()
     expected = [shapes[number].head for number in (0, 0, 1, 0, 1, 2, 0, 1, 2)]
@@ -433,7 +445,7 @@ def test_requests_of_several_shapes_keep_their_heads() -> None:
 
 
 def test_a_stream_id_is_used_once_and_the_last_one_ends_the_connection() -> None:
-    """RFC 9113 §5.1.1."""
+    """Stream ids are odd and ascending, and no stream opens after the highest id (RFC 9113 §5.1.1)."""
     client = Http2ClientConnection(Http2Limits(), 0)
     client.receive(frames.settings({}), 0)
     assert [1, 3, 5] == [client.open().id for _ in range(3)]
@@ -442,7 +454,7 @@ def test_a_stream_id_is_used_once_and_the_last_one_ends_the_connection() -> None
 
 
 def test_a_long_stream_earns_its_window_updates() -> None:
-    """A pipeline lives for ever, and the most eager servers open two windows for each frame that they get."""
+    """Two window updates per data frame on a long-lived stream do not count as a flood."""
     client = Http2ClientConnection(Http2Limits(), 0)
     client.receive(frames.settings({}), 0)
     stream = client.open()
@@ -456,7 +468,7 @@ def test_a_long_stream_earns_its_window_updates() -> None:
 
 
 def test_windows_opened_by_a_few_bytes_earn_nothing() -> None:
-    """To send frames of one byte is work that a peer makes for next to nothing."""
+    """A flood of one-byte window updates ends the connection."""
     client = Http2ClientConnection(Http2Limits(), 0)
     client.receive(frames.settings({frames.INITIAL_WINDOW_SIZE: 0}), 0)
     stream = client.open()

@@ -22,14 +22,14 @@ GOOD = ResponseHead(None, False)
 
 @given(st.floats(1e-6, 90_000))
 def test_the_server_is_told_of_no_less_time_than_there_is(seconds: float) -> None:
-    """And of little more: a millisecond, or ten where there is more than a second."""
+    """`grpc-timeout` is rounded up, by at most 1 ms, or by 10 ms for timeouts above a second."""
     told = timeout_ms(seconds) / 1000
     assert seconds - 0.001 <= told <= seconds + (0.0011 if seconds < 1 else 0.0111)
 
 
 @pytest.mark.parametrize("ms", [None, 1, 2_000])
 def test_our_server_understands_the_head(ms: int | None) -> None:
-    """A valid header list, a gRPC request, and the same time."""
+    """The server parses the client's request headers as a valid gRPC request with the same method and timeout."""
     fields = build_request_headers("/a/B", ms, authority="n1:7400", scheme="http", agent="x")
     assert "" == validate_request(HeaderList(fields, False))
     head = head_of_request(HeaderList(fields, False))
@@ -43,14 +43,14 @@ def test_our_server_understands_the_head(ms: int | None) -> None:
 
 @given(st.integers(1, 16), st.text(), st.binary(max_size=100))
 def test_a_status_arrives_as_it_was_sent(code: int, message: str, details: bytes) -> None:
-    """Whatever its message and details are."""
+    """A status round-trips through trailers with any message and details."""
     sent = ErrorStatus(code, message.encode("utf-8", "replace").decode(), details)
     assert sent == status_of(trailers_of(sent), GOOD)
 
 
 @given(st.binary())
 def test_any_bytes_are_some_message(data: bytes) -> None:
-    """What is no escape, or no UTF-8, is no exception."""
+    """`percent_decode` returns a string for any bytes, including invalid escapes and invalid UTF-8."""
     assert isinstance(percent_decode(data), str)
     assert "100 %" == percent_decode(b"100 %")
     assert "ö" == percent_decode(percent_encode("ö"))
@@ -69,6 +69,6 @@ def test_any_bytes_are_some_message(data: bytes) -> None:
     ],
 )
 def test_what_is_no_grpc_has_a_status_as_well(fields: Fields, code: int | None) -> None:
-    """Proxies answer in HTTP; gRPC's project says which status that is."""
+    """A response that is not gRPC, as from a proxy, maps to the status that gRPC's specification gives."""
     refusal = parse_response_head(HeaderList(fields, False)).error_status
     assert code == (None if refusal is None else refusal.code)

@@ -31,14 +31,14 @@ def head_of(*more: tuple[bytes, bytes], fields: Fields | None = None) -> grpc_wi
     ("text", "ns"),
     [(b"1n", 1), (b"2u", 2_000), (b"3m", 3_000_000), (b"4S", 4 * 10**9), (b"99999999H", 99999999 * 3600 * 10**9)],
 )
-def test_timeouts(text: bytes, ns: int) -> None:
-    """Every unit, and the most digits."""
+def test_timeouts_are_parsed(text: bytes, ns: int) -> None:
+    """`grpc-timeout` is parsed in every unit, up to the maximum number of digits."""
     assert ns == head_of((b"grpc-timeout", text)).timeout_ns
 
 
 @pytest.mark.parametrize("text", [b"S", b"1", b"1s", b"-1S", b"123456789S", b"1.5S"])
 def test_bad_timeouts_fail_the_call(text: bytes) -> None:
-    """A deadline that cannot be read must not be taken for none."""
+    """A malformed `grpc-timeout` fails the call with INTERNAL instead of meaning no deadline."""
     error = head_of((b"grpc-timeout", text)).error
     assert error is not None
     assert INTERNAL == error.code
@@ -53,21 +53,23 @@ def test_bad_timeouts_fail_the_call(text: bytes) -> None:
         (b"text/html", b"415"),
     ],
 )
-def test_content_types(content_type: bytes, status: bytes) -> None:
-    """What is no gRPC gets an HTTP status."""
+def test_content_type_decides_the_http_status(content_type: bytes, status: bytes) -> None:
+    """A request whose content type is not gRPC gets an HTTP error status."""
     fields = tuple((name, content_type if name == b"content-type" else value) for name, value in request_fields())
     assert status == head_of(fields=fields).http_status
 
 
 def test_unknown_compression_is_unimplemented() -> None:
-    """The status that clients fall back upon."""
+    """An unknown `grpc-encoding` fails the call with UNIMPLEMENTED."""
     error = head_of((b"grpc-encoding", b"snappy")).error
     assert error is not None
     assert grpc_wire.UNIMPLEMENTED == error.code
 
 
-def test_metadata() -> None:
-    """Bytes under -bin keys, padded or not; the last of several; nothing of the protocol's."""
+def test_metadata_is_parsed() -> None:
+    """Metadata decodes `-bin` values with or without padding, keeps the last of repeated keys, and omits protocol
+    headers.
+    """
     fields = request_fields(
         b"/a/b",
         (b"x", b"1"),
@@ -82,7 +84,9 @@ def test_metadata() -> None:
 
 @given(st.text())
 def test_messages_of_statuses_are_percent_encoded(message: str) -> None:
-    """Printable ASCII on the wire, and the text again behind it; lone surrogates become escapes."""
+    """A status message is printable ASCII on the wire and decodes to the original text, with lone surrogates
+    escaped.
+    """
     encoded = grpc_wire.percent_encode(message)
     assert all(0x20 <= byte <= 0x7E for byte in encoded)
     assert message.encode("utf-8", "backslashreplace").decode() == unquote(encoded.decode())
@@ -90,21 +94,21 @@ def test_messages_of_statuses_are_percent_encoded(message: str) -> None:
 
 @pytest.mark.parametrize("message", [" ", " a", "a ", "  a b  "])
 def test_spaces_at_the_ends_of_a_message_are_encoded(message: str) -> None:
-    """RFC 9113 §8.2.1 forbids them there, and a client may take the whole answer for malformed."""
+    """Leading and trailing spaces of a status message are percent-encoded, because RFC 9113 §8.2.1 forbids them."""
     trailers = grpc_wire.trailers_of(ErrorStatus(5, message))
     assert "" == validate_trailers(trailers)
     assert message == unquote(dict(trailers)[b"grpc-message"].decode())
 
 
 def test_trailers_carry_details_without_padding() -> None:
-    """As the other implementations send them."""
+    """Status details are sent as base64 without padding, as other implementations do."""
     trailers = dict(grpc_wire.trailers_of(ErrorStatus(5, "no", b"\0")))
     assert {b"grpc-status": b"5", b"grpc-message": b"no", b"grpc-status-details-bin": b"AA"} == trailers
 
 
 @given(st.lists(st.binary(max_size=50), max_size=8), st.lists(st.integers(0, 400), max_size=10))
 def test_messages_may_be_cut_anywhere(messages: list[bytes], cuts: list[int]) -> None:
-    """The same messages, however their bytes arrive; gzip or not."""
+    """Plain and gzipped messages are read the same however their bytes are split."""
     data = b"".join(
         frame_message(message) if number % 2 else b"\x01" + frame_message(gzip.compress(message))[1:]
         for number, message in enumerate(messages)
@@ -132,7 +136,7 @@ def test_a_bomb_is_not_unpacked() -> None:
 
 @pytest.mark.parametrize("more", [b"more", gzip.compress(b"more", mtime=0)], ids=["anything", "a second member"])
 def test_what_is_behind_gzip_data_is_not_lost_in_silence(more: bytes) -> None:
-    """A second member, or anything else: the call fails, as with gRPC's own libraries."""
+    """Bytes after the gzip data of a message fail the call, as in gRPC's own libraries."""
     reader = MessageReader(10_000, gzip=True)
     reader.feed(b"\x01" + frame_message(gzip.compress(b"first") + more)[1:])
     with pytest.raises(WireError) as caught:
@@ -141,7 +145,7 @@ def test_what_is_behind_gzip_data_is_not_lost_in_silence(more: bytes) -> None:
 
 
 def test_a_message_is_not_lost_by_what_follows_it() -> None:
-    """However the bytes are cut: the message first, then the error of the next one's prefix."""
+    """A complete message is returned before the error in the next message's prefix, however the bytes are split."""
     reader = MessageReader(1_000, gzip=False)
     reader.feed(frame_message(b"good") + b"\x02\x00\x00\x00\x00")
     assert b"good" == reader.next()
@@ -150,7 +154,9 @@ def test_a_message_is_not_lost_by_what_follows_it() -> None:
 
 
 def test_a_message_that_cannot_be_unpacked_stays_counted() -> None:
-    """Whoever counts what is buffered takes off what the reader still holds, and comes to nothing."""
+    """A message that cannot be decompressed still counts as buffered, so that the caller's byte count returns to
+    zero.
+    """
     reader = MessageReader(1_000, gzip=True)
     reader.feed(data := b"\x01" + frame_message(b"no gzip")[1:])
     with pytest.raises(WireError):
@@ -167,7 +173,9 @@ def test_a_message_that_cannot_be_unpacked_stays_counted() -> None:
     ],
 )
 def test_bad_prefixes_are_refused_before_the_message_comes(data: bytes, code: int) -> None:
-    """Too long, of an unknown kind, or compressed by nothing that was named."""
+    """A prefix that is too long, has an unknown flag or claims unannounced compression is refused before the message
+    arrives.
+    """
     with pytest.raises(WireError) as caught:
         MessageReader(1_000, gzip=False).feed(data)
     assert code == caught.value.error_status.code

@@ -29,7 +29,7 @@ def pairs(headers: object) -> Fields:
 
 
 def test_the_static_table_is_the_rfcs() -> None:
-    """All 61 entries."""
+    """The static table equals the 61 entries of the `hpack` package's table."""
     assert tuple(HeaderTable.STATIC_TABLE) == STATIC_TABLE
 
 
@@ -49,7 +49,7 @@ def test_the_examples_of_the_rfc() -> None:
 
 @given(st.binary(max_size=200))
 def test_huffman_strings_are_the_oracles(data: bytes) -> None:
-    """Encoded here, decoded here and there."""
+    """A Huffman string from this encoder is decoded correctly by this decoder and by the `hpack` package."""
     encoded = huffman.encode(data)
     assert data == huffman.decode(encoded)
     assert data == decode_huffman(encoded)
@@ -57,7 +57,7 @@ def test_huffman_strings_are_the_oracles(data: bytes) -> None:
 
 @given(st.binary(max_size=40))
 def test_huffman_accepts_what_the_oracle_accepts(data: bytes) -> None:
-    """Any bytes: the same string, or refused by both."""
+    """Any bytes are Huffman-decoded to the same string as by the `hpack` package, or refused by both."""
     try:
         expected: bytes | None = bytes(decode_huffman(data))
     except oracle.HPACKDecodingError:
@@ -72,7 +72,7 @@ def test_huffman_accepts_what_the_oracle_accepts(data: bytes) -> None:
 @pytest.mark.slow
 @given(st.lists(header_lists, max_size=8), st.lists(st.integers(0, 8192), max_size=8))
 def test_the_oracle_decodes_what_we_encode(lists: list[Fields], sizes: list[int]) -> None:
-    """Any sequence of header lists, with table sizes that change between them."""
+    """The `hpack` package decodes any sequence of header lists from this encoder, also when the table size changes."""
     ours, theirs = HpackEncoder(), oracle.Decoder(max_header_list_size=1 << 20)
     own = decoder()
     for number, fields in enumerate(lists):
@@ -87,7 +87,7 @@ def test_the_oracle_decodes_what_we_encode(lists: list[Fields], sizes: list[int]
 @pytest.mark.slow
 @given(st.lists(header_lists, max_size=8), st.booleans())
 def test_we_decode_what_the_oracle_encodes(lists: list[Fields], is_huffman: bool) -> None:
-    """The other way round; every list twice, so that the decoder's cache is used."""
+    """This decoder decodes any header list from the `hpack` package, the second time from its cache."""
     ours, theirs = decoder(), oracle.Encoder()
     for fields in [each for each in lists for _ in range(2)]:
         assert fields == ours.decode(theirs.encode(fields, huffman=is_huffman)).fields
@@ -96,7 +96,9 @@ def test_we_decode_what_the_oracle_encodes(lists: list[Fields], is_huffman: bool
 @settings(max_examples=300)
 @given(st.lists(st.binary(min_size=1, max_size=60), max_size=4))
 def test_any_bytes_are_decoded_alike_or_refused_by_both(blocks: list[bytes]) -> None:
-    """What the oracle decodes we decode to the same, or refuse for an integer's length; nothing else is raised."""
+    """Any bytes are decoded as by the `hpack` package or refused by both, except that overlong integers are refused
+    here.
+    """
     ours, theirs = decoder(), oracle.Decoder(max_header_list_size=1 << 20)
     for block in blocks:
         try:
@@ -113,7 +115,7 @@ def test_any_bytes_are_decoded_alike_or_refused_by_both(blocks: list[bytes]) -> 
 
 
 def test_mutated_traffic_is_decoded_alike() -> None:
-    """Header blocks as clients send them, with single bytes changed: a thousand seeds."""
+    """Realistic header blocks with single changed bytes are decoded as by the `hpack` package."""
     for seed in range(1_000):
         chance = random.Random(seed)
         theirs, ours = oracle.Decoder(max_header_list_size=1 << 20), decoder()
@@ -138,7 +140,7 @@ def test_mutated_traffic_is_decoded_alike() -> None:
 
 
 def test_a_repeated_block_is_decoded_once() -> None:
-    """The same object comes back while the table stays as it is, and another one when indexes mean something else."""
+    """A repeated header block is served from the cache until the dynamic table changes."""
     ours, encoder = decoder(), HpackEncoder()
     fields: Fields = ((b":path", b"/a"), (b"x-a", b"1"))
     ours.decode(encoder.encode(fields))
@@ -150,7 +152,7 @@ def test_a_repeated_block_is_decoded_once() -> None:
 
 
 def test_a_list_beyond_the_limit_keeps_the_tables_in_step() -> None:
-    """What does not fit is dropped, and the entries that the block added are there."""
+    """A header list beyond the size limit is dropped, and still updates the dynamic table."""
     ours, encoder = HpackDecoder(200), HpackEncoder()
     large = ours.decode(encoder.encode(tuple((b"x-%d" % number, b"v" * 20) for number in range(20))))
     assert (True, 3) == (large.too_large, len(large.fields))
@@ -158,7 +160,7 @@ def test_a_list_beyond_the_limit_keeps_the_tables_in_step() -> None:
 
 
 def test_secrets_never_enter_a_table() -> None:
-    """They are marked as never indexed (§6.2.3)."""
+    """The `authorization` header is encoded as never indexed (RFC 7541 §6.2.3)."""
     block = HpackEncoder().encode(((b"authorization", b"Bearer x"),))
     assert 0x10 == block[0] & 0xF0
     decoded: HeaderList = decoder().decode(block)

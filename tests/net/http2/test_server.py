@@ -60,7 +60,7 @@ class Pair:
 @given(st.lists(st.binary(max_size=40_000), min_size=1, max_size=5), st.integers(0, 200_000))
 @settings(max_examples=40, deadline=None)
 def test_responses_of_any_size_arrive_through_any_window(bodies: list[bytes], window: int) -> None:
-    """`h2` as the client: whatever windows it has, every answer is whole once it has opened them."""
+    """With `h2` as the client and any windows, every response arrives whole."""
     pair = Pair(INITIAL_WINDOW_SIZE=window)
     ids = [2 * number + 1 for number in range(len(bodies))]
     for stream_id in ids:
@@ -134,7 +134,7 @@ def test_input_may_be_cut_anywhere(cuts: list[int]) -> None:
 
 
 def test_input_may_come_byte_by_byte() -> None:
-    """The extreme of it."""
+    """Input that arrives byte by byte gives the same events."""
     server = Http2ServerConnection(Http2Limits(), 0)
     events = [event for byte in requests() for event in server.receive(bytes([byte]), 0)]
     assert WHOLE == outline(events)
@@ -148,7 +148,9 @@ any_frame = st.builds(frames.frame, kinds, st.integers(0, 255), st.integers(0, 7
 @settings(max_examples=400)
 @given(st.lists(st.one_of(any_frame, st.binary(max_size=30), st.just(requests()[24:])), max_size=12), st.booleans())
 def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], has_preface: bool) -> None:
-    """Any bytes: at most the connection ends. What is kept stays in step with what was told."""
+    """On arbitrary bytes the server never raises, at worst ends the connection, and keeps its state consistent with its
+    events.
+    """
     server = Http2ServerConnection(Http2Limits(streams_max=3), 0)
     if has_preface:
         server.receive(frames.PREFACE + frames.settings({}), 0)
@@ -165,7 +167,7 @@ def test_nonsense_is_an_event_and_never_an_exception(pieces: list[bytes], has_pr
 
 
 def test_one_large_response_holds_up_no_other() -> None:
-    """Streams take turns, a frame each."""
+    """Streams take turns frame by frame, so a small response finishes before a large one that began earlier."""
     pair = Pair(INITIAL_WINDOW_SIZE=1 << 20)
     for stream_id in (1, 3):
         pair.client.send_headers(stream_id, request_fields(), end_stream=True)
@@ -198,7 +200,7 @@ def test_a_window_that_shrinks_below_zero_opens_again() -> None:
 
 
 def test_table_sizes_of_the_client_are_kept() -> None:
-    """After SETTINGS_HEADER_TABLE_SIZE 0 nothing is indexed, and answers stay readable."""
+    """After SETTINGS_HEADER_TABLE_SIZE 0 the server indexes nothing, and its responses still decode."""
     pair = Pair(HEADER_TABLE_SIZE=0)
     for stream_id in (1, 3, 5):
         pair.client.send_headers(stream_id, request_fields(), end_stream=True)
@@ -210,7 +212,7 @@ def test_table_sizes_of_the_client_are_kept() -> None:
 
 @pytest.mark.parametrize("padding", [0, 200])
 def test_data_beyond_the_window_is_refused(padding: int) -> None:
-    """Padding counts (§6.9.1)."""
+    """DATA beyond the stream's window resets the stream, and padding counts (RFC 9113 §6.9.1)."""
     server = Http2ServerConnection(Http2Limits(stream_window=100), 0)
     server.receive(frames.PREFACE + frames.settings({}), 0)
     server.receive(
@@ -222,7 +224,7 @@ def test_data_beyond_the_window_is_refused(padding: int) -> None:
 
 
 def test_responses_of_several_shapes_keep_their_headers() -> None:
-    """What a second shape puts into the compression table moves the entries that the first one's kept frames name."""
+    """Cached response headers stay correct when another response shape shifts the HPACK table."""
     shapes = [
         ResponseTemplate(((b":status", b"200"), (b"x-shape", b"%d" % n)), ((b"grpc-status", b"0"),)) for n in range(3)
     ]

@@ -10,7 +10,7 @@ from tests.framework.nodes.cluster import CATALOG, InProcessCluster, administer
 
 
 def test_change_without_a_majority_names_the_catalog(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The operator has named no shard, so "its shard" would explain nothing."""
+    """A metadata change without a majority fails with an error that names the catalog."""
     nodes = InProcessCluster(3)
     leader = nodes.lead(CATALOG)
     nodes.isolate(leader)
@@ -22,7 +22,9 @@ def test_change_without_a_majority_names_the_catalog(monkeypatch: pytest.MonkeyP
 
 
 def test_change_that_loses_its_majority_midway_has_an_unknown_outcome() -> None:
-    """It is in the leader's log, and commits when the others return."""
+    """A metadata change that loses its majority midway reports `OutcomeUnknown`, and commits when the majority
+    returns.
+    """
     nodes = InProcessCluster(3)
     leader = nodes.lead(CATALOG)
     nodes.tick(5)

@@ -44,7 +44,7 @@ class Journals:
 
 
 def test_a_storm_without_a_quorum_outlives_the_node_that_reported_it() -> None:
-    """One request carries a thousand elections to the last keeper."""
+    """A thousand events are copied to the last keeper in one request, and outlive the node that recorded them."""
     journals = Journals()
     last, *lost = journals.keepers
     for node in lost:
@@ -73,7 +73,7 @@ def test_events_outlive_all_who_first_kept_them() -> None:
 
 
 def test_a_page_that_gets_lost_is_sent_again() -> None:
-    """One is on its way at a time."""
+    """Only one page of events is in flight to each keeper, and a lost one is sent again."""
     journals = Journals()
     journals.nodes.hold_calls = lambda call: call.kind == STORE_EVENTS.number
     journals.of[journals.other].record("disk_low", {})
@@ -85,7 +85,7 @@ def test_a_page_that_gets_lost_is_sent_again() -> None:
 
 
 def test_full_journals_come_to_rest() -> None:
-    """What one has dropped does not go round for ever."""
+    """Full journals stop exchanging events, instead of sending each other what they have dropped."""
     journals = Journals(bytes_max=2000)
     for number in range(20):
         for node, journal in journals.of.items():
@@ -98,7 +98,7 @@ def test_full_journals_come_to_rest() -> None:
 
 
 def test_elections_say_why() -> None:
-    """A start, a hand-over and a partition, from both sides."""
+    """Election events give their reason for a start, a leader transfer and both sides of a partition."""
     nodes = InProcessCluster(3)
 
     def reasons(node: InProcessNode, name: str) -> list[object]:
@@ -118,7 +118,9 @@ def test_elections_say_why() -> None:
 
 
 def test_leader_that_finds_its_successor_in_office_has_not_stepped_down() -> None:
-    """A busy node reads the request for its vote and the new leader's first entry in one turn."""
+    """A leader that gets a vote request and its successor's first entry together does not report that it stepped
+    down.
+    """
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     nodes.until(nodes.caught_up, "the first entry")
@@ -129,7 +131,7 @@ def test_leader_that_finds_its_successor_in_office_has_not_stepped_down() -> Non
 
 
 def test_a_problem_dates_from_its_latest_beginning() -> None:
-    """Not from an earlier time that has ended, and not from the question."""
+    """A problem's start time is that of its latest onset, not of an earlier one or of the status request."""
     nodes = InProcessCluster(3)
     nodes.lead(CATALOG)
     node = nodes.lead()
@@ -140,9 +142,9 @@ def test_a_problem_dates_from_its_latest_beginning() -> None:
     began_ms = node.clock.wall_ms()
     nodes.isolate(node)
     nodes.tick(60)
-    answer = node.server.status()
-    answer.findings = ProcessFindings(notices={"b'key' is odd": "of_a_newer_release"}, since_ms=onsets.since_ms)
-    found = {each.code: each for each in cluster_info(node.engine.metadata, {node.node: answer}).findings}
+    response = node.server.status()
+    response.findings = ProcessFindings(notices={"b'key' is odd": "of_a_newer_release"}, since_ms=onsets.since_ms)
+    found = {each.code: each for each in cluster_info(node.engine.metadata, {node.node: response}).findings}
     assert began_ms == found["memory_full"].since_ms
     assert began_ms < found["quorum_lost"].since_ms <= began_ms + 4000
     assert "quorum-lost.md" in found["quorum_lost"].advice

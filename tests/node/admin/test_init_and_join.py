@@ -48,7 +48,7 @@ def init(
     return administer(nodes, asked.administration.init(addresses, shards))
 
 
-def answer(host: Node, number: int, payload: bytes) -> None:
+def call_rpc(host: Node, number: int, payload: bytes) -> None:
     """Sends the node a request to which it responds at once, and raises the error if that is the response."""
     responses: list[bytes | RaftCacheError] = []
     host.env.rpc.on_request(host.node, number, payload, responses.append)
@@ -57,7 +57,7 @@ def answer(host: Node, number: int, payload: bytes) -> None:
 
 
 def works(nodes: InProcessCluster) -> None:
-    """One cluster, all of whose members began with the very same states."""
+    """Asserts that the nodes form one cluster whose members began with identical states."""
     clusters = {node.server.cluster for node in nodes if node.server is not None}
     assert 1 == len(clusters), clusters
     leader = nodes.lead()
@@ -67,7 +67,7 @@ def works(nodes: InProcessCluster) -> None:
 
 
 def test_three_nodes_become_one_cluster() -> None:
-    """One call on one of them; the id is the same everywhere."""
+    """One `init` call on one of three nodes gives all of them the same cluster id."""
     nodes = blank()
     cluster = init(nodes, nodes[2])
     assert {cluster} == {node.server.cluster for node in nodes if node.server is not None}
@@ -75,7 +75,7 @@ def test_three_nodes_become_one_cluster() -> None:
 
 
 def test_node_that_is_asked_need_not_be_named() -> None:
-    """It is one of the first members in any case."""
+    """The node that runs `init` becomes a member even if its address is not listed."""
     nodes = blank()
     init(nodes, nodes[1], [nodes[2], nodes[3]])
     works(nodes)
@@ -84,7 +84,7 @@ def test_node_that_is_asked_need_not_be_named() -> None:
 
 @pytest.mark.parametrize("asked", [1, 3])
 def test_init_that_is_repeated_reports_what_it_finds(asked: int) -> None:
-    """The answer was lost: asked again, of the same node or another, it says the same id."""
+    """A repeated `init`, on the same node or another, returns the same cluster id."""
     nodes = blank()
     cluster = init(nodes, nodes[1])
     assert cluster == init(nodes, nodes[asked])
@@ -94,7 +94,7 @@ def test_init_that_is_repeated_reports_what_it_finds(asked: int) -> None:
 @pytest.mark.parametrize("again", [1, 2, 3])
 @pytest.mark.parametrize("told", [0, 1, 2])
 def test_init_that_was_interrupted_is_finished_from_any_node(told: int, again: int) -> None:
-    """The node that makes the cluster dies after it has told some of the others: whoever is asked next goes on with its plan."""
+    """If the node that runs `init` dies midway, `init` on any other node completes the same plan."""
     nodes = blank()
     counted: list[RecordedRpc] = []
 
@@ -105,7 +105,7 @@ def test_init_that_was_interrupted_is_finished_from_any_node(told: int, again: i
         return len(counted) > told
 
     nodes.hold_calls = die
-    # Where both others are told, the last answer is lost instead.
+    # Where both others are told, the last response is lost instead.
     nodes.lose_answers = lambda call: told == 2 and call.kind == INIT_NODE.number and len(counted) == 2
     with pytest.raises((AssertionError, RaftCacheError)):
         administer(nodes, nodes[1].administration.init([node.address for node in nodes], 1), ticks=40)
@@ -119,8 +119,9 @@ def test_init_that_was_interrupted_is_finished_from_any_node(told: int, again: i
 
 @pytest.mark.slow
 def test_crash_of_a_member_at_any_step_of_its_init_is_made_good_by_repeating_it() -> None:
-    """The disk stops at the n-th operation, for every n: the member starts again, is told again, and begins byte for byte
-    as the others did."""
+    """A member that crashes at any disk operation of `init` ends with the same state as the others when `init` is
+    repeated.
+    """
     steps = 0
     for step in range(0, 400, 9):
         nodes = blank()
@@ -144,7 +145,7 @@ def test_crash_of_a_member_at_any_step_of_its_init_is_made_good_by_repeating_it(
 
 
 def test_member_whose_disk_was_full_is_told_again_in_the_same_process() -> None:
-    """A failed attempt leaves nothing open behind it: when there is room, the same call goes through."""
+    """An `init` that failed on a member's full disk succeeds without a restart once there is space."""
     nodes = blank()
     victim = nodes[2]
     victim.disk.capacity_bytes = victim.disk.used_bytes() + 100_000
@@ -157,7 +158,7 @@ def test_member_whose_disk_was_full_is_told_again_in_the_same_process() -> None:
 
 
 def test_member_that_is_down_is_named_and_nothing_is_lost() -> None:
-    """The call fails; repeated when the member is there, it goes on."""
+    """`init` fails while a member is down, and succeeds when it is repeated after the member is back."""
     nodes = blank()
     nodes[3].crash()
     with pytest.raises(RaftCacheError):
@@ -168,7 +169,7 @@ def test_member_that_is_down_is_named_and_nothing_is_lost() -> None:
 
 
 def test_member_on_another_port_by_now_is_told_there() -> None:
-    """Between two attempts it was restarted elsewhere: the plan has the old address, and is not changed for it."""
+    """A repeated `init` reaches a member that has restarted on another port, without changing the plan."""
     nodes = blank()
     nodes.hold_calls = lambda call: call.kind == INIT_NODE.number and call.target == 3
     with pytest.raises((AssertionError, RaftCacheError)):
@@ -185,7 +186,7 @@ def test_member_on_another_port_by_now_is_told_there() -> None:
 
 
 def test_two_nodes_of_one_name_are_refused() -> None:
-    """Nobody could say which is meant; host names of cloned machines are equal."""
+    """`init` refuses two nodes with the same name."""
     nodes = blank()
     for node in (nodes[1], nodes[3]):
         assert node.server is not None
@@ -197,7 +198,7 @@ def test_two_nodes_of_one_name_are_refused() -> None:
 
 
 def test_two_addresses_of_one_node_are_refused() -> None:
-    """Named twice, it would have two votes."""
+    """`init` refuses two addresses that lead to the same node."""
     nodes = blank()
     assert nodes[1].server is not None
     addresses = [nodes[1].address, nodes[2].address, nodes[2].address]
@@ -210,7 +211,7 @@ def test_two_addresses_of_one_node_are_refused() -> None:
     "address", ["", "host", "host:", ":7401", "host:0", "host:65536", "host:-1", "::1", "::1:7401"]
 )
 def test_address_that_is_none_is_refused(address: str) -> None:
-    """Before anybody is asked."""
+    """`init` refuses a malformed address, and quotes it."""
     nodes = blank(1)
     assert nodes[1].server is not None
     with pytest.raises(InvalidRequest, match=f"^the address {re.escape(repr(address))} "):
@@ -219,7 +220,7 @@ def test_address_that_is_none_is_refused(address: str) -> None:
 
 @pytest.mark.parametrize("where", ["nowhere", "elsewhere"])
 def test_node_that_tells_others_a_wrong_address_is_refused(where: str) -> None:
-    """It answers where the operator says, but what it advertises leads to nobody, or to another node."""
+    """`init` refuses a node whose advertised address leads nowhere or to another node."""
     nodes = blank()
     host = nodes[3].server
     assert host is not None
@@ -232,7 +233,7 @@ def test_node_that_tells_others_a_wrong_address_is_refused(where: str) -> None:
 
 
 def test_node_of_another_cluster_is_refused() -> None:
-    """It is named, and nothing happens to any of them."""
+    """`init` refuses a node that belongs to another cluster, and changes no node."""
     nodes = blank(4)
     init(nodes, nodes[4], [nodes[4]])
     with pytest.raises(PreconditionFailed, match="belongs to cluster"):
@@ -245,7 +246,7 @@ def test_node_of_another_cluster_is_refused() -> None:
 
 
 def test_init_of_part_of_a_cluster_is_refused() -> None:
-    """Neither fewer nor more nodes than it was made of: that would be another cluster."""
+    """A repeated `init` with fewer or more nodes than the first is refused."""
     nodes = blank(4)
     init(nodes, nodes[1], [nodes[1], nodes[2], nodes[3]])
     for members in ([nodes[1]], [nodes[1], nodes[2]], list(nodes)):
@@ -254,7 +255,7 @@ def test_init_of_part_of_a_cluster_is_refused() -> None:
 
 
 def test_init_is_repeated_with_as_many_shards_or_refused() -> None:
-    """What the others were told stands."""
+    """A repeated `init` is refused unless it asks for the same number of shards."""
     nodes = blank()
     init(nodes, nodes[1], shards=2)
     with pytest.raises(PreconditionFailed, match="2 shards"):
@@ -263,7 +264,7 @@ def test_init_is_repeated_with_as_many_shards_or_refused() -> None:
 
 
 def test_plan_that_nobody_was_told_can_be_made_anew() -> None:
-    """The first attempt found a member down before anybody was told; the second one wants other members and shards."""
+    """If the first `init` failed before any node got the plan, the second may choose other members and shards."""
     nodes = blank(4)
     nodes.hold_calls = lambda call: call.kind == INIT_NODE.number
     with pytest.raises((AssertionError, RaftCacheError)):
@@ -276,7 +277,9 @@ def test_plan_that_nobody_was_told_can_be_made_anew() -> None:
 
 
 def test_init_waits_for_a_member_that_is_still_at_it() -> None:
-    """The caller of the first attempt gave up, the member goes on; the second attempt is no failure. It has time by the shard."""
+    """A second `init` waits for a member that is still working on the first, with a timeout that grows with the
+    shards.
+    """
     nodes = blank(3)
     asked: list[RecordedRpc] = []
 
@@ -296,7 +299,7 @@ def test_init_waits_for_a_member_that_is_still_at_it() -> None:
 
 @pytest.mark.slow
 def test_two_inits_at_once_do_not_tear_the_nodes_apart() -> None:
-    """Two operators, two nodes, one moment: at most one goes through, and a repetition ends with one cluster."""
+    """Of two concurrent `init` calls at most one succeeds, and repeating them ends with one cluster."""
     for seed in range(5):
         nodes = InProcessCluster(3, init=False, seed=seed)
         addresses = [node.address for node in nodes]
@@ -316,21 +319,21 @@ def test_two_inits_at_once_do_not_tear_the_nodes_apart() -> None:
 
 
 def test_member_that_makes_a_cluster_itself_joins_no_other() -> None:
-    """Neither by an init of somebody else nor by a join."""
+    """A node that is running `init` refuses another node's `init` and `join`."""
     nodes = blank(2)
     host = nodes[1].server
     assert host is not None
     host.initializing_cluster = ClusterId(5)
     other = initial_metadata(ClusterId(6), [host.entry], 1)
     with pytest.raises(Unavailable):
-        answer(host, INIT_NODE.number, other.encode())
+        call_rpc(host, INIT_NODE.number, other.encode())
     with pytest.raises(Unavailable):
-        answer(host, JOIN_CLUSTER.number, (1).to_bytes(8, "little") + other.encode())
+        call_rpc(host, JOIN_CLUSTER.number, (1).to_bytes(8, "little") + other.encode())
     assert host.cluster is None
 
 
 def test_restart_in_the_midst_of_an_init_begins_again_from_nothing() -> None:
-    """Before the cluster's id is durable nothing of the attempt counts."""
+    """A node that restarts before its cluster id is durable forgets the interrupted `init`."""
     nodes = blank()
     entries = [node.server.entry for node in nodes if node.server is not None]
     plan = initial_metadata(ClusterId(5), entries, 1)
@@ -356,7 +359,7 @@ def member_and_stranger() -> tuple[InProcessCluster, InProcessNode, InProcessNod
 
 
 def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
-    """The node is in the metadata and was not told: asked again, it is told."""
+    """Repeating `join` completes it for a node that is in the metadata but never got its invitation."""
     nodes, member, newcomer = member_and_stranger()
     nodes.hold_calls = lambda call: call.kind == JOIN_CLUSTER.number
     assert member.server is not None
@@ -375,7 +378,7 @@ def test_join_that_was_interrupted_is_finished_by_repeating_it() -> None:
 
 
 def test_join_at_a_silent_port_asks_for_a_peer_address() -> None:
-    """The admin port, one further, accepts the connection and sends no greeting."""
+    """`join` at a port that sends no handshake, such as the admin port, advises to check that it is a peer address."""
     nodes, member, newcomer = member_and_stranger()
 
     def expire(call: RecordedRpc) -> bool:
@@ -388,7 +391,7 @@ def test_join_at_a_silent_port_asks_for_a_peer_address() -> None:
 
 
 def test_join_of_a_node_of_another_cluster_is_refused() -> None:
-    """It keeps what it has."""
+    """`join` refuses a node that belongs to another cluster."""
     nodes, member, newcomer = member_and_stranger()
     init(nodes, newcomer, [newcomer])
     assert member.server is not None
@@ -398,7 +401,7 @@ def test_join_of_a_node_of_another_cluster_is_refused() -> None:
 
 
 def test_joined_node_serves_clients_before_it_has_a_replica() -> None:
-    """It finds the leaders by asking."""
+    """A node that has just joined forwards client requests although it holds no replica."""
     nodes, member, newcomer = member_and_stranger()
     nodes.lead()
     assert member.server is not None
@@ -409,23 +412,25 @@ def test_joined_node_serves_clients_before_it_has_a_replica() -> None:
 
 
 def test_metadata_that_does_not_name_the_node_makes_it_no_member() -> None:
-    """A join with somebody else's invitation is refused."""
+    """A node refuses an invitation whose metadata does not list it."""
     _nodes, member, newcomer = member_and_stranger()
     assert newcomer.server is not None
     payload = (7).to_bytes(8, "little") + member.engine.metadata.encode()
     with pytest.raises(InvalidRequest):
-        answer(newcomer.server, JOIN_CLUSTER.number, payload)
+        call_rpc(newcomer.server, JOIN_CLUSTER.number, payload)
     assert newcomer.server.cluster is None
 
 
 def test_node_that_is_starting_refuses_forwarded_requests_definitely() -> None:
-    """Its ports are open before its replicas are: whoever forwards to it is not left to an unknown outcome."""
+    """A node whose replicas are not open yet refuses forwarded requests definitely."""
     nodes = blank(1)
     request = Request("t", Put(b"k", b""), slot_of(b"k"), 10**12)
-    answers: list[bytes] = []
+    responses: list[bytes] = []
     assert nodes[1].server is not None
-    nodes[1].server.env.rpc.on_request(NodeId(2), FORWARD.number, encode_requests(SHARD, [request], 0), answers.append)
-    assert [Unavailable] == [type(answer) for answer in answers]
+    nodes[1].server.env.rpc.on_request(
+        NodeId(2), FORWARD.number, encode_requests(SHARD, [request], 0), responses.append
+    )
+    assert [Unavailable] == [type(response) for response in responses]
 
 
 # --- What goes between nodes --------------------------------------------------------------------------------------
@@ -436,21 +441,21 @@ def test_node_that_is_starting_refuses_forwarded_requests_definitely() -> None:
 )
 @pytest.mark.parametrize("payload", [b"", b"{", b"[]", b"\xff" * 20, b"1"])
 @pytest.mark.parametrize("joined", [True, False])
-def test_nonsense_of_every_kind_gets_one_answer_and_ends_nothing(kind: int, payload: bytes, joined: bool) -> None:
-    """Nothing that another node sends can end this one."""
+def test_garbage_for_every_rpc_gets_one_response_and_ends_nothing(kind: int, payload: bytes, joined: bool) -> None:
+    """A garbage request for any RPC gets exactly one response, and does not stop or change the node."""
     nodes = InProcessCluster(1, init=joined)
     node = nodes[1]
     assert node.server is not None
-    answers: list[bytes] = []
-    node.server.env.rpc.on_request(NodeId(9), kind, payload, answers.append)
+    responses: list[bytes] = []
+    node.server.env.rpc.on_request(NodeId(9), kind, payload, responses.append)
     nodes.run()
-    assert 1 == len(answers)
+    assert 1 == len(responses)
     assert "" == node.fatal_reason
     assert node.server.cluster == (77 if joined else None)
 
 
-def test_metadata_survives_its_bytes() -> None:
-    """Encoded and decoded it is the same, epoch and all."""
+def test_metadata_round_trips() -> None:
+    """A running cluster's metadata decodes to what was encoded, including its epoch."""
     nodes = InProcessCluster(3, shards=3)
     metadata = nodes[1].engine.metadata
     assert metadata == ClusterMetadata.decode(metadata.encode(), metadata.epoch)

@@ -23,7 +23,7 @@ def problems(nodes: InProcessCluster) -> list[Finding]:
 
 
 def test_join_tells_new_nodes_from_members() -> None:
-    """A node is new, then a member, then drained, and after its removal it joins again."""
+    """`node join` reports whether a node is new, already a member, drained, or returning after its removal."""
     nodes = cluster(spares=0)
     new, asked = nodes.add(), nodes[1].administration
     assert (
@@ -41,7 +41,7 @@ def test_join_tells_new_nodes_from_members() -> None:
     ["it is off", "jobs.moves-max is 0", "its disk is full", "other nodes have a zone", "no node has more than one"],
 )
 def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
-    """The operator would wait for a balance that never comes."""
+    """`node join` says why balancing will give the new node no replicas."""
     nodes = cluster(spares=3 if reason == "no node has more than one" else 0)
     new = nodes.add()
     match reason:
@@ -62,7 +62,9 @@ def test_join_says_why_a_node_gets_no_replicas(reason: str) -> None:
 
 
 def test_join_and_status_report_the_refill_of_a_wiped_node() -> None:
-    """Neither advises to rename the new node or to start the old one, even before the cluster has noticed the new node."""
+    """`node join` and `status` report that a wiped node is being refilled, and advise neither renaming it nor starting
+    the old one.
+    """
     nodes = cluster("jobs.moves-max 0", spares=0)
     new = empty_node(nodes, at=nodes[3])
     assert joined(nodes, new).endswith("has joined; it is being filled by job 1 (replace n3.3 by n3)")
@@ -78,7 +80,7 @@ def test_join_and_status_report_the_refill_of_a_wiped_node() -> None:
 
 
 def test_join_points_to_replace_for_a_members_name_at_another_address() -> None:
-    """The node was probably set up to replace that member."""
+    """`node join` advises `node replace` for a node that has a member's name at another address."""
     nodes = cluster(spares=0)
     new = empty_node(nodes)
     with pytest.raises(PreconditionFailed, match=f"raftcache node replace n3 {new.address}"):
@@ -86,7 +88,9 @@ def test_join_points_to_replace_for_a_members_name_at_another_address() -> None:
 
 
 def test_join_and_status_report_another_name_at_a_members_address() -> None:
-    """The cluster does not fill such a node by itself."""
+    """For a node with another name at a member's address, `status` reports it and `node join` advises `node
+    replace`.
+    """
     nodes = cluster(spares=0)
     new = empty_node(nodes, name="other", at=nodes[3])
     assert problems(nodes)[0].text.endswith(f"a node that is not this member answers at {new.address}")
@@ -94,7 +98,7 @@ def test_join_and_status_report_another_name_at_a_members_address() -> None:
 
 
 def test_status_follows_the_healing_of_a_dead_node() -> None:
-    """It says that the replicas are being rebuilt, and later that they were."""
+    """`status` says that a dead node's replicas are being rebuilt, and later that they were."""
     nodes = cluster("heal.after 1s", "balance off", "jobs.moves-max 0")
     nodes[3].crash()
     nodes.until(lambda: bool(planned(nodes)), "healing to begin")

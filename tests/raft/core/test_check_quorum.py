@@ -10,8 +10,8 @@ from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, i
 ONE, TWO, THREE = ids(1, 2, 3)
 
 
-def test_leader_stays_while_a_quorum_answers() -> None:
-    """Answers from a majority within each election timeout keep a leader in office, a silent minority notwithstanding."""
+def test_leader_stays_while_a_quorum_responds() -> None:
+    """A leader stays leader while a majority responds within each election timeout, even if a minority is silent."""
     shell = Shell(1).become_leader()
     for _ in range(5 * ELECTION_TICKS):
         shell.tick()
@@ -20,7 +20,7 @@ def test_leader_stays_while_a_quorum_answers() -> None:
 
 
 def test_leader_steps_down_when_a_quorum_is_silent() -> None:
-    """Without a majority's answers for two election timeouts at most, a leader is one no more, in the same term."""
+    """A leader that hears from no majority steps down within two election timeouts, and keeps its term."""
     shell = Shell(1, voters=(1, 2, 3, 4, 5)).become_leader()
     for _ in range(2 * ELECTION_TICKS):
         shell.tick()
@@ -32,8 +32,8 @@ def test_leader_steps_down_when_a_quorum_is_silent() -> None:
         shell.call("propose", b"x")
 
 
-def test_learners_do_not_keep_a_leader_in_office() -> None:
-    """Only voters count as a quorum, however many learners answer."""
+def test_learners_do_not_count_for_check_quorum() -> None:
+    """A leader that hears only from learners steps down."""
     shell = Shell(1, voters=(1, 2, 3), learners=(4, 5, 6)).become_leader()
     for _ in range(2 * ELECTION_TICKS):
         shell.tick()
@@ -44,7 +44,7 @@ def test_learners_do_not_keep_a_leader_in_office() -> None:
 
 
 def test_without_check_quorum_a_leader_stays() -> None:
-    """The setting is what does it."""
+    """With `check_quorum` off, a leader that hears from nobody stays leader."""
     shell = Shell(1, check_quorum=False).become_leader()
     shell.tick(5 * ELECTION_TICKS)
     assert shell.raft.role is Role.LEADER
@@ -53,7 +53,7 @@ def test_without_check_quorum_a_leader_stays() -> None:
 @pytest.mark.parametrize("pre", [False, True], ids=["vote", "pre-vote"])
 @pytest.mark.parametrize("silence", [0, ELECTION_TICKS - 1, ELECTION_TICKS])
 def test_votes_are_refused_while_a_leader_is_heard(pre: bool, silence: int) -> None:
-    """Within an election timeout of a leader's word no candidate gets an answer; then it does."""
+    """A follower ignores vote requests for one election timeout after it last heard from its leader."""
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     shell.raft.randomized_timeout_ticks = 2 * ELECTION_TICKS
@@ -66,8 +66,8 @@ def test_votes_are_refused_while_a_leader_is_heard(pre: bool, silence: int) -> N
         assert [r.granted for r in replies] == [True]
 
 
-def test_vote_asked_by_the_leader_passes_the_lease() -> None:
-    """A campaign that the leader asked for (transfer) is answered although the leader is alive."""
+def test_transfer_vote_is_granted_despite_the_lease() -> None:
+    """A vote request for a leader transfer is granted although the leader was just heard from."""
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     replies = only(shell.deliver(RequestVote(ONE, THREE, Term(3), Index(9), Term(2), transfer=True)), VoteReply)
@@ -90,7 +90,7 @@ def test_new_leader_supersedes_an_old_one_only_after_the_lease() -> None:
 
 
 def test_election_succeeds_with_check_quorum_from_a_cold_start() -> None:
-    """A group that has just started, and hears nobody, elects at once: there is no lease to wait for."""
+    """A group that has just started elects a leader at once, because there is no lease to wait for."""
     cluster = Cluster(3)
     cluster[2].call("campaign")
     cluster.settle()
@@ -98,7 +98,7 @@ def test_election_succeeds_with_check_quorum_from_a_cold_start() -> None:
 
 
 def test_stuck_candidate_of_a_higher_term_is_freed() -> None:
-    """A replica that raised its term alone and cannot win gets the group to a term in which it takes part again."""
+    """A candidate that raised its term in isolation and cannot win rejoins once the group reaches its term."""
     cluster = Cluster(3, pre_vote=False)
     cluster.elect(1)
     cluster.tick()
@@ -151,7 +151,7 @@ def test_follower_that_hears_nothing_disrupts_only_without_pre_vote(pre_vote: bo
 
 
 def test_replica_with_the_smaller_term_but_longer_log_can_win() -> None:
-    """Log up to date and term behind: an election completes all the same, as refusals bring the newer term along."""
+    """A replica with the longer log but an older term wins, because rejections tell it the newer term."""
     cluster = Cluster(3, logs={1: (2, 2), 2: (2, 2), 3: ()}, terms={1: 2, 2: 2, 3: 6})
     cluster.crash(2)
     leader = cluster.wait_for_leader(ticks_max=10 * ELECTION_TICKS)
@@ -160,7 +160,7 @@ def test_replica_with_the_smaller_term_but_longer_log_can_win() -> None:
 
 
 def test_split_pre_vote_is_resolved() -> None:
-    """Two pre-candidates at once, of one term: chance lets one of them through soon, and the other follows."""
+    """When two replicas start a pre-vote at the same time, one of them is soon elected."""
     for seed in range(10):
         cluster = Cluster(3, seed=seed)
         cluster.elect(1)
@@ -174,7 +174,7 @@ def test_split_pre_vote_is_resolved() -> None:
 
 
 def test_pre_vote_of_a_lagging_log_is_refused_without_disturbance() -> None:
-    """A pre-candidate behind the group's log is told so; nobody's term moves, and those up to date win."""
+    """A pre-candidate whose log is behind is rejected, no term changes, and an up-to-date replica wins."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(3)
@@ -213,7 +213,7 @@ def test_settings_can_be_rolled_over_one_by_one(order: tuple[int, ...]) -> None:
 
 
 def test_stuck_pre_candidate_of_a_higher_term_is_freed_in_a_mixed_group() -> None:
-    """One replica asks pre-votes in a higher term with a shorter log; the others do not use pre-votes: nobody is stuck."""
+    """A pre-candidate with a higher term and a shorter log rejoins a group that does not use pre-vote."""
     cluster = Cluster(3, logs={1: (2,), 2: (2,)}, terms={1: 2, 2: 2, 3: 5}, pre_vote=False)
     shell = cluster[3]
     cluster.crash(3)
@@ -227,7 +227,7 @@ def test_stuck_pre_candidate_of_a_higher_term_is_freed_in_a_mixed_group() -> Non
     cluster.assert_converged()
 
 
-def test_responses_to_the_deposed_tell_the_newer_term() -> None:
+def test_responses_to_a_deposed_leader_carry_the_newer_term() -> None:
     """Heartbeats, appends and vote requests of an old term are answered with the newer one, so their sender steps down."""
     shell = Shell(1, term=5)
     sent = shell.deliver(

@@ -1,4 +1,4 @@
-"""What leaves before the disk answers, and what waits."""
+"""Tests which messages the core sends at once, and which wait until the disk write is durable."""
 
 import pytest
 
@@ -34,7 +34,7 @@ def test_campaign_is_announced_only_after_its_vote_is_durable() -> None:
 
 
 def test_single_voter_needs_its_disk_to_lead_and_to_commit() -> None:
-    """In a group of one, each step waits for a persisted `Ready`."""
+    """A single voter becomes leader, and later commits, only after the corresponding `Ready` is persisted."""
     solo = Solo(configuration=Configuration(voters=(ReplicaId(1),)))
     solo.campaign()
     vote = solo.take()
@@ -48,7 +48,7 @@ def test_single_voter_needs_its_disk_to_lead_and_to_commit() -> None:
 
 
 def test_duplicate_append_is_acknowledged_behind_the_write_of_its_first_copy() -> None:
-    """With the disk stalled, a repeated AppendEntries brings nothing to write; its reply still waits for the earlier write."""
+    """The response to a duplicate AppendEntries waits until the write of the first copy is durable."""
     solo = Solo()
     message = append(1, (1, 1), [entry(2, 1)])
     solo.step(message)
@@ -65,7 +65,7 @@ def test_duplicate_append_is_acknowledged_behind_the_write_of_its_first_copy() -
 
 
 def test_heartbeats_are_answered_while_the_disk_stalls() -> None:
-    """A slow disk delays promises, not signs of life."""
+    """A follower responds to heartbeats while its log write is still pending."""
     solo = Solo()
     solo.step(append(1, (1, 1), [entry(2, 1)]))
     solo.take()
@@ -74,7 +74,7 @@ def test_heartbeats_are_answered_while_the_disk_stalls() -> None:
 
 
 def test_acknowledgements_of_one_turn_are_one_message() -> None:
-    """They are cumulative: the last one says it all."""
+    """Four appends that arrive before one `Ready` get a single acknowledgement, of the last index."""
     solo = Solo()
     for index in range(2, 6):
         solo.step(append(1, (index - 1, 1), [entry(index, 1)]))
@@ -83,7 +83,7 @@ def test_acknowledgements_of_one_turn_are_one_message() -> None:
 
 
 def test_writes_are_reported_in_the_order_they_were_taken() -> None:
-    """A shell that reports a later write first has a bug, and is told so."""
+    """Reporting a later `Ready` as persisted before an earlier one fails an assertion."""
     solo = Solo()
     solo.step(append(1, (1, 1), [entry(2, 1)]))
     solo.take()
@@ -94,7 +94,9 @@ def test_writes_are_reported_in_the_order_they_were_taken() -> None:
 
 
 def test_own_vote_of_an_earlier_campaign_does_not_count() -> None:
-    """The disk answers for a campaign that was given up; the next one waits for its own write."""
+    """A candidate counts its own vote only when the write of the current campaign is durable, not that of an earlier
+    one.
+    """
     solo = Solo(configuration=Configuration(voters=(ReplicaId(1),)))
     solo.campaign()
     first = solo.take()
@@ -107,7 +109,7 @@ def test_own_vote_of_an_earlier_campaign_does_not_count() -> None:
 
 
 def test_leader_sends_each_follower_one_append_for_all_proposals_of_a_turn() -> None:
-    """However many proposals a turn brings, they travel together."""
+    """All proposals made before one `Ready` go to each follower in one AppendEntries."""
     solo = Solo()
     solo.lead()
     solo.acknowledge(2, 3)
@@ -119,7 +121,9 @@ def test_leader_sends_each_follower_one_append_for_all_proposals_of_a_turn() -> 
 
 
 def test_leader_is_told_of_acknowledged_entries_that_are_gone() -> None:
-    """A follower that refuses a probe at what it acknowledged has lost it: it is counted, and refilled."""
+    """When a follower rejects an index that it had acknowledged, the leader counts a log regression and resends the
+    entries.
+    """
     solo = Solo()
     solo.lead()
     solo.acknowledge(2, 3)
@@ -142,7 +146,9 @@ def test_leader_is_told_of_acknowledged_entries_that_are_gone() -> None:
 
 
 def test_replica_left_out_by_an_uncommitted_configuration_may_still_campaign() -> None:
-    """Its log may be the only complete one (thesis 4.2.2); once the removal is committed it never campaigns again."""
+    """A removed replica may campaign until its removal is committed, because its log may be the only complete one
+    (thesis §4.2.2).
+    """
     solo = Solo(configuration=Configuration(voters=(ReplicaId(1), ReplicaId(2))))
     solo.lead()
     solo.acknowledge(2)
@@ -161,7 +167,9 @@ def test_replica_left_out_by_an_uncommitted_configuration_may_still_campaign() -
 
 
 def test_removed_leader_does_not_count_itself_and_steps_down() -> None:
-    """It leads on until its removal is committed by the others alone, tells them, and becomes a follower."""
+    """A leader that removes itself leads until the others commit the removal, sends them the commit index, and steps
+    down.
+    """
     solo = Solo()
     solo.lead()
     solo.acknowledge(2, 3)
@@ -177,7 +185,9 @@ def test_removed_leader_does_not_count_itself_and_steps_down() -> None:
 
 
 def test_stale_requests_are_refused_with_the_newer_term() -> None:
-    """Raft §5.1: the sender learns that it is out of date, and a replica that cannot win frees the group (etcd #8243)."""
+    """Requests of an old term are rejected with the current term, so that the sender catches up (Raft §5.1, etcd
+    #8243).
+    """
     solo = Solo(term=7)
     solo.step(append(5, (1, 1), from_=2))
     solo.step(heartbeat(5, from_=3))
@@ -190,14 +200,16 @@ def test_stale_requests_are_refused_with_the_newer_term() -> None:
 
 
 def test_heartbeat_beyond_the_log_is_clamped_and_counted() -> None:
-    """A leader that believes us to have what we have not: an alarm, but no crash loop."""
+    """A heartbeat whose commit index is beyond the follower's log is clamped and counted as a log regression, without a
+    crash.
+    """
     solo = Solo()
     solo.step(heartbeat(1, commit=9))
     assert (Index(1), 1) == (solo.raft.commit, solo.raft.log_regressions)
 
 
 def test_heartbeat_to_a_follower_carries_no_more_than_it_has() -> None:
-    """Its commit index is clamped to what the follower acknowledged."""
+    """The commit index in a heartbeat is clamped to what that follower has acknowledged."""
     solo = Solo()
     solo.lead()
     solo.acknowledge(2)

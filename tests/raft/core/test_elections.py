@@ -36,7 +36,7 @@ def test_majority_of_reachable_voters_decides(pre_vote: bool, size: int, down: t
 
 
 @MODES
-def test_leadership_goes_round_all_voters(pre_vote: bool) -> None:
+def test_every_voter_can_become_leader(pre_vote: bool) -> None:
     """Each replica of a healthy group can become leader in turn, each in a term of its own."""
     cluster = Cluster(3, pre_vote=pre_vote)
     for term, number in enumerate([1, 2, 3, 1], start=2):
@@ -70,7 +70,7 @@ def test_legitimate_leader_overwrites_logs_of_newer_terms(pre_vote: bool) -> Non
 @pytest.mark.parametrize("role", list(Role), ids=lambda role: role.name.lower())
 @pytest.mark.parametrize("pre", [False, True], ids=["vote", "pre-vote"])
 def test_vote_of_a_newer_term_is_answered_in_any_role(role: Role, pre: bool) -> None:
-    """Whatever a replica is doing, it answers a candidate of a newer term; only a real vote changes its state."""
+    """In every role a replica grants a vote or pre-vote of a newer term, and only the real vote changes its state."""
     shell = Shell(1, pre_vote=role is Role.PRE_CANDIDATE, check_quorum=False)
     match role:
         case Role.FOLLOWER:
@@ -94,7 +94,7 @@ def test_vote_of_a_newer_term_is_answered_in_any_role(role: Role, pre: bool) -> 
 
 @MODES
 def test_dueling_candidates_end_with_one_leader(pre_vote: bool) -> None:
-    """Two candidates that cannot see each other's success: the later one cannot win with the shorter log."""
+    """Of two candidates that cannot reach each other one wins, and the other cannot win later with its shorter log."""
     cluster = Cluster(3, pre_vote=pre_vote, check_quorum=False)
     cluster.cut(1, 3)
     cluster[1].call("campaign")
@@ -132,7 +132,7 @@ def test_candidate_concedes_to_the_leader_and_takes_its_log() -> None:
 
 @MODES
 def test_single_voter_elects_itself(pre_vote: bool) -> None:
-    """A group of one needs nobody else, but does need its own disk."""
+    """A single voter elects itself as soon as its own vote is durable."""
     shell = Shell(1, voters=(1,), pre_vote=pre_vote)
     shell.stalled = True
     shell.call("campaign")
@@ -145,7 +145,7 @@ def test_single_voter_elects_itself(pre_vote: bool) -> None:
 
 
 def test_all_servers_step_down_for_a_newer_term() -> None:
-    """Follower, pre-candidate, candidate and leader alike: a vote request or an append of term 5 leaves followers."""
+    """In every role, a vote request or an append of a newer term makes the replica a follower."""
     for prepare in ("follower", "pre-candidate", "candidate", "leader"):
         for message in (
             RequestVote(ONE, TWO, Term(5), Index(9), Term(4)),
@@ -186,8 +186,8 @@ def test_lone_candidate_is_reset_by_its_leader(kind: str) -> None:
     cluster.assert_converged()
 
 
-def test_replica_waits_the_whole_drawn_timeout() -> None:
-    """No campaign before T ticks, one certainly at 2T - 1; a heartbeat starts the wait again."""
+def test_replica_waits_for_its_whole_election_timeout() -> None:
+    """With election timeout T, a follower campaigns between T and 2T - 1 ticks after the last heartbeat."""
     for seed in range(20):
         shell = Shell(1, pre_vote=False, seed=seed)
         shell.tick(ELECTION_TICKS - 1)
@@ -211,7 +211,7 @@ def test_leader_does_not_campaign_against_itself(pre_vote: bool) -> None:
 
 @pytest.mark.parametrize("pre_vote", [False, True], ids=["vote", "pre-vote"])
 def test_own_vote_of_a_lost_election_does_not_count(pre_vote: bool) -> None:
-    """A candidate whose own vote was still being written when it lost does not count it when it is durable at last."""
+    """A candidate's own vote that becomes durable after the election was lost is not counted."""
     shell = Shell(1, pre_vote=pre_vote)
     shell.stalled = True
     shell.call("campaign")
@@ -268,7 +268,7 @@ def test_own_acknowledgement_of_an_old_term_does_not_count() -> None:
 
 
 def test_votes_of_non_voters_and_strangers_do_not_count() -> None:
-    """Only voters of the configuration are counted, whatever arrives."""
+    """Votes from learners and from replicas outside the configuration are not counted."""
     shell = Shell(1, voters=(1, 2, 3), learners=(4,), pre_vote=False).become_candidate()
     shell.deliver(
         VoteReply(ONE, ReplicaId(4), Term(2), granted=True),
@@ -280,8 +280,8 @@ def test_votes_of_non_voters_and_strangers_do_not_count() -> None:
     assert shell.raft.role is Role.LEADER
 
 
-def test_voter_that_answers_twice_counts_once() -> None:
-    """A repeated reply is one vote, and a change of mind is ignored."""
+def test_voter_that_responds_twice_counts_once() -> None:
+    """Only a voter's first response counts: repetitions and a later rejection are ignored."""
     shell = Shell(1, voters=(1, 2, 3, 4, 5), pre_vote=False).become_candidate()
     for _ in range(3):
         shell.deliver(VoteReply(ONE, TWO, Term(2), granted=True))
@@ -336,7 +336,7 @@ def test_vote_survives_a_restart() -> None:
 
 
 def test_late_replies_to_a_leader_are_harmless() -> None:
-    """Vote replies that arrive after the election, and answers from strangers, change nothing."""
+    """A leader ignores vote responses that arrive after the election, and responses from non-members."""
     shell = Shell(1).become_leader(acknowledged_by=(2,))
     before = shell.observe()
     shell.deliver(
@@ -350,7 +350,7 @@ def test_late_replies_to_a_leader_are_harmless() -> None:
 
 
 def test_timeout_now_of_an_old_term_is_ignored() -> None:
-    """Only the leader of this term (or a newer one) may call on a replica to stand."""
+    """A `TimeoutNow` from an older term starts no campaign."""
     shell = Shell(1, term=5)
     shell.deliver(TimeoutNow(ONE, TWO, Term(4)))
     assert (shell.raft.role, shell.raft.term) == (Role.FOLLOWER, 5)

@@ -12,7 +12,7 @@ ONE, TWO, THREE = ids(1, 2, 3)
 
 
 def leader(**options: object) -> Shell:
-    """Replica 1 leads 2, term 2; 2 has acknowledged everything and is pipelined."""
+    """Returns replica 1 as leader in term 2, with replica 2 caught up and pipelined."""
     settings: dict[str, object] = {"voters": (1, 2), "check_quorum": False, **options}
     return Shell(1, **settings).become_leader(acknowledged_by=(2,))  # type: ignore[arg-type]
 
@@ -27,7 +27,7 @@ def test_leader_is_never_paused_by_its_own_disk() -> None:
 
 
 def test_probing_sends_one_message_and_waits() -> None:
-    """While it is unknown where the logs agree, one append is out at a time."""
+    """In the PROBE state, the leader has one append in flight at a time."""
     shell = Shell(1, voters=(1, 2), check_quorum=False).become_leader()
     assert shell.raft.progress[TWO].state is ProgressState.PROBE
     for _ in range(3):
@@ -36,7 +36,7 @@ def test_probing_sends_one_message_and_waits() -> None:
 
 
 def test_heartbeat_reply_resumes_a_paused_probe() -> None:
-    """An answered heartbeat says that the follower is there though the probe's answer is not: one more probe."""
+    """Each heartbeat response from a probed follower lets the leader send one more probe."""
     shell = Shell(1, voters=(1, 2), check_quorum=False).become_leader()
     shell.propose()
     assert only(shell.run(), AppendEntries) == []
@@ -66,7 +66,7 @@ def _granted(shell: Shell, *, pre: bool):  # type: ignore[no-untyped-def]
 
 
 def test_replicating_pipelines_without_waiting() -> None:
-    """Once in step, every proposal leaves at once, next running ahead of match."""
+    """In the REPLICATE state every proposal is sent at once, and `next` runs ahead of `match`."""
     shell = leader()
     progress = shell.raft.progress[TWO]
     for number in range(1, 6):
@@ -76,7 +76,9 @@ def test_replicating_pipelines_without_waiting() -> None:
 
 
 def test_pipelined_messages_are_bounded_by_count() -> None:
-    """At most `inflight_messages_max` appends with entries are unanswered; an answer frees its place."""
+    """At most `inflight_messages_max` appends with entries are unacknowledged, and an acknowledgement lets more be
+    sent.
+    """
     shell = leader(inflight_messages_max=3)
     for _ in range(6):
         shell.propose()
@@ -89,7 +91,7 @@ def test_pipelined_messages_are_bounded_by_count() -> None:
 
 
 def test_pipelined_messages_are_bounded_by_bytes() -> None:
-    """Unanswered bytes are bounded; one entry above the bound still passes an empty window."""
+    """The unacknowledged bytes are bounded, but an empty window accepts one entry that exceeds the bound."""
     shell = leader(inflight_bytes_max=250, append_bytes_max=100)
     for _ in range(6):
         shell.propose(bytes(100))
@@ -132,7 +134,7 @@ def test_full_window_recovers_by_heartbeats_after_loss() -> None:
 
 
 def test_full_window_allows_an_empty_append_after_a_heartbeat_reply() -> None:
-    """A full window gets an empty append when a heartbeat is answered: its refusal would tell of the loss."""
+    """With a full window, a heartbeat response triggers an empty append, whose rejection would reveal lost messages."""
     shell = leader(inflight_messages_max=1)
     shell.propose()
     shell.run()
@@ -153,7 +155,7 @@ def test_append_messages_are_bounded_in_bytes() -> None:
 
 
 def test_refusal_in_pipeline_falls_back_to_probing() -> None:
-    """A refused pipelined append means something was lost: back to one message at a time, from what is proved."""
+    """After a pipelined append is rejected, the leader probes from `match`, one message at a time."""
     shell = leader()
     for _ in range(3):
         shell.propose()
@@ -180,7 +182,7 @@ def test_unreachable_follower_is_probed() -> None:
 
 
 def test_a_response_that_brings_nothing_new_ends_a_probe() -> None:
-    """A follower that had everything when it was lost says so once it is back, and is pipelined again at once."""
+    """A probed follower that acknowledges only what it already had returns to pipelining at once."""
     shell = leader()
     shell.call("report_unreachable", TWO)
     shell.run()
@@ -203,7 +205,9 @@ def test_unreachable_report_of_a_stranger_or_by_a_follower_is_ignored() -> None:
 
 
 def test_uncommitted_bytes_are_bounded() -> None:
-    """Beyond the limit a proposal is refused definitely; empty ones and the first always pass; commits free room."""
+    """A proposal beyond `uncommitted_bytes_max` is refused definitely until commits free space, unless it is empty or
+    the only one.
+    """
     shell = leader(uncommitted_bytes_max=300)
     shell.propose(bytes(1000))  # the first passes whatever its size
     shell.run()
@@ -223,7 +227,7 @@ def test_uncommitted_bytes_are_bounded() -> None:
 
 
 def test_uncommitted_bytes_start_anew_with_leadership() -> None:
-    """What an earlier leader left uncommitted does not lock out its successor's clients for ever."""
+    """Entries that an earlier leader left uncommitted do not count against the next leader's limit."""
     cluster = Cluster(3, uncommitted_bytes_max=100)
     cluster.elect(1)
     cluster.isolate(1)
@@ -277,7 +281,7 @@ def test_entries_are_sent_again_from_match_after_a_restart_of_the_follower() -> 
 
 
 def test_follower_that_lost_what_it_acknowledged_is_noticed_and_repaired() -> None:
-    """Damage took acknowledged entries: the leader's next probe is refused below match, is counted, and they come again."""
+    """When damage removes acknowledged entries from a follower, the leader counts a log regression and resends them."""
     cluster = Cluster(3)
     cluster.elect(1)
     for number in range(4):
@@ -293,7 +297,7 @@ def test_follower_that_lost_what_it_acknowledged_is_noticed_and_repaired() -> No
 
 
 def test_appends_of_one_turn_are_acknowledged_to_the_last() -> None:
-    """Several appends before one write: one acknowledgement, of the largest index."""
+    """Several appends before one write get one acknowledgement, of the largest index."""
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     for index, previous_term in ((2, 1), (3, 2), (4, 2)):
@@ -302,7 +306,7 @@ def test_appends_of_one_turn_are_acknowledged_to_the_last() -> None:
 
 
 def test_uncommitted_bytes_are_exact_across_terms() -> None:
-    """What was uncommitted under an earlier leadership does not count, nor is it subtracted, under the next."""
+    """A re-elected leader counts only the uncommitted bytes of its current term."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()

@@ -35,7 +35,7 @@ def transfer_to(cluster: Cluster, to: int) -> None:
 
 
 def test_up_to_date_target_takes_over_at_once() -> None:
-    """No tick passes: the target stands, wins past the lease, and the old leader follows."""
+    """An up-to-date target becomes leader without a tick, despite the lease, and the old leader follows it."""
     cluster = led_by_1()
     transfer_to(cluster, 2)
     assert (cluster[2].raft.role, cluster[2].raft.term) == (Role.LEADER, 3)
@@ -45,7 +45,7 @@ def test_up_to_date_target_takes_over_at_once() -> None:
 
 
 def test_target_skips_the_pre_vote() -> None:
-    """The leader's word is permission enough: the campaign is a real one, marked as a transfer."""
+    """On `TimeoutNow` the target starts a real election, marked as a transfer, without a pre-vote."""
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     requests = only(shell.deliver(TimeoutNow(ONE, TWO, Term(2))), RequestVote)
@@ -53,7 +53,7 @@ def test_target_skips_the_pre_vote() -> None:
 
 
 def test_only_a_leader_can_transfer() -> None:
-    """A follower refuses and knows nothing of a transferee."""
+    """A follower refuses a leader transfer with `NotLeader`."""
     cluster = led_by_1()
     with pytest.raises(NotLeader):
         cluster[2].call("transfer_leadership", THREE)
@@ -61,7 +61,7 @@ def test_only_a_leader_can_transfer() -> None:
 
 
 def test_lagging_target_is_brought_up_to_date_first() -> None:
-    """The word to stand is given only when the target has the whole log."""
+    """The leader sends `TimeoutNow` only when the target has the whole log."""
     cluster = led_by_1()
     cluster.isolate(3)
     cluster.propose(1, b"y")
@@ -78,7 +78,7 @@ def test_lagging_target_is_brought_up_to_date_first() -> None:
 
 
 def test_transfer_to_oneself_changes_nothing() -> None:
-    """The leader stays, and proposals pass."""
+    """A leader transfer to the leader itself does nothing, and proposals are still accepted."""
     cluster = led_by_1()
     transfer_to(cluster, 1)
     assert cluster[1].raft.lead_transferee == NO_REPLICA
@@ -87,7 +87,7 @@ def test_transfer_to_oneself_changes_nothing() -> None:
 
 @pytest.mark.parametrize("target", [4, 9], ids=["learner", "stranger"])
 def test_target_must_be_a_voter(target: int) -> None:
-    """Learners and strangers are refused definitely."""
+    """A leader transfer to a learner or a non-member is refused definitely."""
     cluster = Cluster(3, learners=(4,))
     cluster.elect(1)
     with pytest.raises(PreconditionFailed) as caught:
@@ -110,7 +110,7 @@ def test_transfer_is_given_up_after_an_election_timeout() -> None:
 
 
 def test_proposals_are_refused_during_a_leader_transfer() -> None:
-    """Commands and membership changes alike, definitely."""
+    """During a leader transfer, commands and membership changes are refused definitely."""
     cluster = led_by_1()
     cluster.isolate(3)
     transfer_to(cluster, 3)
@@ -133,7 +133,7 @@ def test_newer_term_ends_a_transfer() -> None:
 
 @pytest.mark.parametrize("change", ["remove", "demote"])
 def test_target_that_is_no_voter_any_more_ends_the_transfer(change: str) -> None:
-    """A change that was on its way when the transfer began must not leave a transferee who cannot lead."""
+    """A voter that a pending membership change removes or demotes is refused as the target of a leader transfer."""
     # No change can be proposed during a transfer, so one arrives by leaving a joint configuration.
     cluster = led_by_1()
     cluster.add(4)
@@ -150,8 +150,8 @@ def test_target_that_is_no_voter_any_more_ends_the_transfer(change: str) -> None
     assert 3 not in cluster[1].raft.configuration.voters
 
 
-def test_leadership_can_be_handed_back() -> None:
-    """There and back again, without a tick in between."""
+def test_leadership_can_be_transferred_back() -> None:
+    """Leadership moves to another replica and back without a tick in between."""
     cluster = led_by_1()
     transfer_to(cluster, 2)
     cluster[2].call("transfer_leadership", ONE)
@@ -160,7 +160,7 @@ def test_leadership_can_be_handed_back() -> None:
 
 
 def test_second_transfer_to_another_supersedes_the_first() -> None:
-    """The newer wish counts."""
+    """A second leader transfer to another target replaces the first one."""
     cluster = led_by_1()
     cluster.isolate(3)
     transfer_to(cluster, 3)
@@ -169,7 +169,7 @@ def test_second_transfer_to_another_supersedes_the_first() -> None:
 
 
 def test_second_transfer_to_the_same_target_does_not_extend_the_time() -> None:
-    """Asking again is no reason to wait longer."""
+    """Repeating a leader transfer to the same target does not extend its timeout."""
     cluster = led_by_1()
     cluster.isolate(3)
     transfer_to(cluster, 3)
@@ -179,8 +179,8 @@ def test_second_transfer_to_the_same_target_does_not_extend_the_time() -> None:
     assert cluster[1].raft.lead_transferee == NO_REPLICA
 
 
-def test_word_to_stand_is_ignored_by_who_may_not() -> None:
-    """Learners, strangers, newcomers, and a replica without its state stay followers."""
+def test_timeout_now_is_ignored_by_replicas_that_cannot_lead() -> None:
+    """Learners, non-members, empty replicas and replicas that lost their state ignore `TimeoutNow`."""
     for shell in (
         Shell(1, voters=(2, 3), learners=(1,)),
         Shell(1, voters=(2, 3)),
@@ -197,7 +197,7 @@ def test_word_to_stand_is_ignored_by_who_may_not() -> None:
 
 
 def test_acknowledgement_of_less_than_everything_does_not_start_the_target() -> None:
-    """The target is told to stand when it has the *last* entry, durable."""
+    """The leader sends `TimeoutNow` only when the target has acknowledged the last entry."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     for _ in range(3):
         shell.propose()
@@ -239,8 +239,8 @@ def test_target_dies_during_the_transfer(kill: str) -> None:
     cluster.assert_converged()
 
 
-def test_target_that_asks_for_votes_stands_at_once() -> None:
-    """A pause made it impatient; the leader's word reaches it before any answer does."""
+def test_target_that_is_a_pre_candidate_takes_over_at_once() -> None:
+    """A target that has already started a pre-vote still takes over on `TimeoutNow`."""
     cluster = led_by_1()
     with cluster.dropping(lambda m: isinstance(m, RequestVote)):
         cluster[2].call("campaign")
@@ -251,7 +251,7 @@ def test_target_that_asks_for_votes_stands_at_once() -> None:
 
 
 def test_target_that_missed_an_append_takes_over_at_once() -> None:
-    """The leader asks where its log ends, instead of waiting for a heartbeat: no tick passes."""
+    """The leader probes a target that missed an append at once, so the transfer completes without a tick."""
     cluster = led_by_1()
     with cluster.dropping(lambda m: isinstance(m, AppendEntries) and m.to == 3):
         cluster.propose(1, b"y")
@@ -260,8 +260,8 @@ def test_target_that_missed_an_append_takes_over_at_once() -> None:
     assert cluster[3].data()[:2] == [b"x", b"y"]
 
 
-def test_lost_word_to_stand_is_said_again() -> None:
-    """With the next answer to a heartbeat, not after an election timeout."""
+def test_lost_timeout_now_is_sent_again() -> None:
+    """A lost `TimeoutNow` is sent again on the next heartbeat response, not after an election timeout."""
     cluster = led_by_1()
     with cluster.dropping(lambda m: isinstance(m, TimeoutNow)):
         transfer_to(cluster, 2)
@@ -271,7 +271,9 @@ def test_lost_word_to_stand_is_said_again() -> None:
 
 
 def test_leader_goes_on_where_the_target_cannot_lead() -> None:
-    """A target without its state says so, and is known not to be able to take over until a snapshot has arrived."""
+    """A target that lost its state aborts the transfer, and is no transfer candidate until it has received a
+    snapshot.
+    """
     cluster = led_by_1()
     with cluster.dropping(lambda m: isinstance(m, (InstallSnapshot, SnapshotRequest))):
         cluster[2].call("request_snapshot", Index(1))
@@ -288,8 +290,10 @@ def test_leader_goes_on_where_the_target_cannot_lead() -> None:
     assert cluster[2].raft.role is Role.LEADER
 
 
-def test_quorum_check_makes_nobody_unable_to_take_over() -> None:
-    """At no tick is a follower that answers passed over, and one that is gone is after two election timeouts."""
+def test_quorum_check_does_not_disqualify_a_transfer_candidate() -> None:
+    """A responsive follower is a transfer candidate at every tick, and a crashed one is none after two election
+    timeouts.
+    """
     cluster = led_by_1(heartbeat_ticks=2)
     for _ in range(3 * ELECTION_TICKS):
         cluster[1].tick()
@@ -302,7 +306,7 @@ def test_quorum_check_makes_nobody_unable_to_take_over() -> None:
 
 
 def test_lost_connection_to_the_target_ends_the_transfer() -> None:
-    """Whoever cannot be reached takes over from nobody: proposals pass again at once."""
+    """A leader transfer ends when the target is reported unreachable, and proposals are accepted again at once."""
     cluster = led_by_1()
     cluster.isolate(3)
     cluster.propose(1, b"y")
@@ -313,7 +317,7 @@ def test_lost_connection_to_the_target_ends_the_transfer() -> None:
 
 
 def test_transfer_works_with_every_setting() -> None:
-    """With and without pre-vote and check-quorum."""
+    """A leader transfer succeeds with and without pre-vote and check-quorum."""
     for pre_vote in (True, False):
         for check_quorum in (True, False):
             cluster = led_by_1(pre_vote=pre_vote, check_quorum=check_quorum)

@@ -1,4 +1,7 @@
-"""Leases: what a leader may rely on without asking, and the promise of the voters that makes it so (thesis §6.4.1)."""
+"""Leader leases, and the vote embargo that makes them safe (thesis §6.4.1).
+
+The vote embargo is the time after contact with a leader during which a voter grants no vote.
+"""
 
 import pytest
 
@@ -11,11 +14,11 @@ from tests.framework.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell
 ONE, TWO, THREE = ids(1, 2, 3)
 TIMEOUT_NS = ELECTION_TICKS * TICK_NS
 LEASE_NS = 450_000_000
-"""A tenth less than every voter promises: their clocks may be faster than the leader's."""
+"""The lease is 10 % shorter than the vote embargo, because a voter's clock may run faster than the leader's."""
 
 
-def answer(shell: Shell, *peers: int) -> int:
-    """A round of heartbeats leaves, and these members answer it; when it left."""
+def heartbeat_round(shell: Shell, *peers: int) -> int:
+    """Sends a round of heartbeats, lets `peers` respond, and returns when the round was sent."""
     shell.tick()
     left_ns = shell.now_ns
     heartbeats = only(shell.run(), Heartbeat)
@@ -29,18 +32,18 @@ def answer(shell: Shell, *peers: int) -> int:
 # --- Leaders ----------------------------------------------------------------------------------------------------------
 
 
-def test_lease_begins_when_the_answered_round_left() -> None:
-    """Not when the answers came: the voters may have answered right after that moment."""
+def test_lease_begins_when_the_acknowledged_heartbeats_were_sent() -> None:
+    """A lease counts from when the heartbeats were sent, not from when the responses arrived."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     assert shell.raft.lease_ends_ns() == 0
-    left_ns = answer(shell, 2)
+    left_ns = heartbeat_round(shell, 2)
     assert shell.raft.lease_ends_ns() == left_ns + LEASE_NS
-    answer(shell)
+    heartbeat_round(shell)
     assert shell.raft.lease_ends_ns() == left_ns + LEASE_NS, "nobody answered the second round"
 
 
-def test_no_lease_outlasts_a_promise_whatever_the_settings() -> None:
-    """Of the shortest to the longest timeouts that a node accepts, and with a voter's clock that is a tenth faster."""
+def test_no_lease_outlasts_the_vote_embargo() -> None:
+    """For all accepted timeouts, the lease ends before the vote embargo, even if a voter's clock runs 10 % fast."""
     configs = [
         RaftConfig(ONE, election_timeout_ticks=ticks, tick_ns=tick_ms * 1_000_000)
         for ticks in (5, 10, 100)
@@ -50,65 +53,69 @@ def test_no_lease_outlasts_a_promise_whatever_the_settings() -> None:
 
 
 def test_lease_needs_a_majority_of_the_voters() -> None:
-    """Learners have no vote to promise."""
+    """A lease needs heartbeat responses from a majority of the voters, and learners do not count."""
     shell = Shell(1, voters=(1, 2, 3, 4, 5), learners=(6, 7)).become_leader(acknowledged_by=(2, 3))
-    answer(shell, 2, 6, 7)
+    heartbeat_round(shell, 2, 6, 7)
     assert shell.raft.lease_ends_ns() == 0
-    left_ns = answer(shell, 3, 4)
+    left_ns = heartbeat_round(shell, 3, 4)
     assert shell.raft.lease_ends_ns() == left_ns + LEASE_NS
 
 
 def test_lease_needs_both_halves_of_a_joint_configuration() -> None:
-    """Either half could elect a leader as soon as it has a majority of the other."""
+    """In a joint configuration, a lease needs a majority of both the incoming and the outgoing voters."""
     shell = Shell(1, learners=(4, 5)).become_leader(acknowledged_by=(2, 3))
     shell.call("propose_configuration", ConfigurationChange(add_voters=ids(4, 5), remove=ids(2, 3)))
     shell.run()
-    answer(shell, 4, 5)
+    heartbeat_round(shell, 4, 5)
     assert shell.raft.lease_ends_ns() == 0
-    left_ns = answer(shell, 2, 4)
+    left_ns = heartbeat_round(shell, 2, 4)
     assert shell.raft.lease_ends_ns() == left_ns + LEASE_NS
 
 
 def test_new_leader_has_no_lease_before_its_first_commit() -> None:
-    """Until then its commit index may not cover what was acknowledged."""
+    """A new leader has no lease before its first commit, because its commit index may be behind until then."""
     shell = Shell(1).become_leader()
-    left_ns = answer(shell, 2, 3)
+    left_ns = heartbeat_round(shell, 2, 3)
     assert shell.raft.lease_ends_ns() == 0
     shell.acknowledge(2)
     assert shell.raft.lease_ends_ns() == left_ns + LEASE_NS
 
 
 def test_leader_transfer_ends_the_lease_for_the_term() -> None:
-    """The TimeoutNow may arrive at any time, also when the leader transfer was given up long ago."""
+    """After sending `TimeoutNow`, a leader has no lease for the rest of its term, because the message may arrive at any
+    time.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
-    answer(shell, 2, 3)
+    heartbeat_round(shell, 2, 3)
     shell.call("transfer_leadership", TWO)
     assert only(shell.run(), TimeoutNow)
     assert shell.raft.lease_ends_ns() == 0
     shell.call("transfer_leadership", ONE)
-    answer(shell, 2, 3)
+    heartbeat_round(shell, 2, 3)
     assert shell.raft.lease_ends_ns() == 0
 
 
 def test_deposed_leader_has_no_lease() -> None:
-    """However recently a majority answered it."""
+    """A leader that sees a newer term loses its lease at once."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
-    answer(shell, 2, 3)
+    heartbeat_round(shell, 2, 3)
     shell.deliver(beat(2, 1, 9))
     assert shell.raft.lease_ends_ns() == 0
 
 
 def test_leader_that_checks_no_quorum_has_no_lease() -> None:
-    """Its voters promise nothing."""
+    """With `check_quorum` off, a leader never has a lease."""
     shell = Shell(1, check_quorum=False).become_leader(acknowledged_by=(2, 3))
-    answer(shell, 2, 3)
+    heartbeat_round(shell, 2, 3)
     assert shell.raft.lease_ends_ns() == 0
 
 
 def test_read_by_lease_waits_for_all_that_is_committed() -> None:
-    """A follower may have shown a client an entry that the leader has yet to apply."""
+    """A lease read uses the commit index, not the applied index, because a follower may already have served those
+    entries.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
-    answer(shell, 2, 3)
+    heartbeat_round(shell, 2, 3)
     shell.apply_stalled = True
     committed = shell.propose()
     shell.acknowledge(2)
@@ -127,8 +134,8 @@ def granted(shell: Shell, term: int, *, pre: bool = False) -> bool:
 
 
 @pytest.mark.parametrize("pre", [False, True], ids=["vote", "pre-vote"])
-def test_promise_lasts_by_the_clock_and_not_by_ticks(pre: bool) -> None:
-    """After a stall ticks come close together, and count for less than their time."""
+def test_vote_embargo_is_measured_by_the_clock_and_not_by_ticks(pre: bool) -> None:
+    """A burst of ticks after a stall does not shorten the vote embargo."""
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     shell.raft.randomized_timeout_ticks = 3 * ELECTION_TICKS
@@ -140,14 +147,18 @@ def test_promise_lasts_by_the_clock_and_not_by_ticks(pre: bool) -> None:
     assert granted(shell, 3, pre=pre)
 
 
-def test_short_timeouts_are_spread_after_the_promise() -> None:
-    """Otherwise all followers campaign when it ends, and a quarter of the elections are split."""
+def test_short_timeouts_are_spread_after_the_vote_embargo() -> None:
+    """Election timeouts shorter than the vote embargo are spread out after its end, so that followers do not all
+    campaign at once.
+    """
     drawn = {Shell(1, seed=seed, tick_ns=10_000_000).raft.randomized_timeout_ticks for seed in range(200)}
     assert set(range(50, 50 + ELECTION_TICKS)) == drawn
 
 
-def test_restarted_voter_keeps_what_it_may_have_promised() -> None:
-    """It does not remember when it last heard a leader: perhaps just before it ended."""
+def test_restarted_voter_observes_the_vote_embargo() -> None:
+    """A restarted voter refuses votes for one election timeout, because it may have heard from a leader just before it
+    stopped.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.crash(2)
@@ -157,8 +168,8 @@ def test_restarted_voter_keeps_what_it_may_have_promised() -> None:
     assert granted(cluster[2], 3)
 
 
-def test_new_term_does_not_end_the_promise() -> None:
-    """Some late message brings a newer term; the leader of the old one may still read by its lease."""
+def test_new_term_does_not_end_the_vote_embargo() -> None:
+    """The vote embargo outlasts a change of term, because the old leader may still serve reads under its lease."""
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     shell.deliver(VoteReply(ONE, TWO, Term(5), granted=False))
@@ -169,8 +180,8 @@ def test_new_term_does_not_end_the_promise() -> None:
     assert granted(shell, 6)
 
 
-def test_voter_keeps_its_promise_to_itself() -> None:
-    """Its own vote would be one of a majority like any other."""
+def test_voter_does_not_campaign_during_the_vote_embargo() -> None:
+    """A follower does not campaign during its vote embargo, because its own vote would break it."""
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     for _ in range(3 * ELECTION_TICKS):

@@ -34,17 +34,17 @@ ONE, TWO, THREE, FOUR, FIVE = ids(1, 2, 3, 4, 5)
 
 
 def adding(*voters: int) -> ConfigurationChange:
-    """These become voters."""
+    """Returns a change that makes these replicas voters."""
     return ConfigurationChange(add_voters=ids(*voters))
 
 
 def learning(*learners: int) -> ConfigurationChange:
-    """These become learners."""
+    """Returns a change that makes these replicas learners."""
     return ConfigurationChange(add_learners=ids(*learners))
 
 
 def removing(*members: int) -> ConfigurationChange:
-    """These leave."""
+    """Returns a change that removes these replicas."""
     return ConfigurationChange(remove=ids(*members))
 
 
@@ -54,7 +54,7 @@ def configuration_entry(term: int, index: int, configuration: Configuration) -> 
 
 
 def test_change_is_in_force_when_it_is_appended() -> None:
-    """The proposer acts under it at once, a follower from the append on, committed or not."""
+    """A configuration takes effect on each replica when its entry is appended, before it is committed."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.isolate(3)
@@ -68,7 +68,7 @@ def test_change_is_in_force_when_it_is_appended() -> None:
 
 
 def test_second_change_is_refused_while_one_is_uncommitted() -> None:
-    """The refusal is definite and appends nothing; once the first is committed the second passes."""
+    """A second membership change is refused definitely, and appends nothing, until the first is committed."""
     shell = Shell(1).become_leader(acknowledged_by=(2,))
     shell.call("propose_configuration", learning(4))
     shell.run()
@@ -83,7 +83,7 @@ def test_second_change_is_refused_while_one_is_uncommitted() -> None:
 
 
 def test_new_leader_refuses_changes_before_its_first_commit() -> None:
-    """Changes of an earlier leader may be in the log or in somebody else's: no change before an own entry is committed."""
+    """A new leader refuses membership changes until it has committed an entry of its own term."""
     change_in_log = configuration_entry(1, 2, Configuration(voters=ids(1, 2, 3), learners=ids(4)))
     for entries in ([], [change_in_log]):
         shell = Shell(1, entries=entries).become_leader()
@@ -94,7 +94,7 @@ def test_new_leader_refuses_changes_before_its_first_commit() -> None:
 
 
 def test_followers_cannot_change_the_configuration() -> None:
-    """Only the leader proposes."""
+    """A follower refuses a membership change with `NotLeader`."""
     with pytest.raises(NotLeader):
         Shell(1).call("propose_configuration", learning(4))
 
@@ -113,8 +113,10 @@ def test_followers_cannot_change_the_configuration() -> None:
     ],
     ids=str,
 )
-def test_senseless_changes_are_refused(change: ConfigurationChange) -> None:
-    """Nothing changed, members named twice or unknown, no voter left, nobody: refused definitely, nothing appended."""
+def test_invalid_changes_are_refused(change: ConfigurationChange) -> None:
+    """A change that does nothing, names a replica twice, names an unknown one or leaves no voter is refused and appends
+    nothing.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2,))
     last = shell.raft.last_index
     with pytest.raises(PreconditionFailed):
@@ -123,7 +125,7 @@ def test_senseless_changes_are_refused(change: ConfigurationChange) -> None:
 
 
 def test_added_voter_counts_and_catches_up() -> None:
-    """A new voter gets log and state, and from then on its disk counts."""
+    """An added voter catches up, and commits then need its acknowledgement."""
     cluster = Cluster(1)
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -172,7 +174,7 @@ def test_newcomer_counts_as_active_at_first() -> None:
 
 
 def test_removed_member_is_forgotten() -> None:
-    """It is no longer sent anything, nor counted; its late messages change nothing."""
+    """The leader sends nothing to a removed member and ignores its late acknowledgements."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.call("propose_configuration", removing(3))
     shell.run()
@@ -188,7 +190,7 @@ def test_removed_member_is_forgotten() -> None:
 
 
 def test_removed_learner_is_forgotten() -> None:
-    """The same for a learner, without any effect on quorums."""
+    """The leader drops the progress of a removed learner."""
     shell = Shell(1, voters=(1, 2), learners=(3,)).become_leader(acknowledged_by=(2,))
     shell.call("propose_configuration", removing(3))
     assert shell.raft.configuration == Configuration(voters=ids(1, 2))
@@ -209,7 +211,7 @@ def test_last_voter_cannot_be_removed() -> None:
     ids=str,
 )
 def test_only_voters_campaign(voters: tuple[int, ...], learners: tuple[int, ...], promotable: bool) -> None:
-    """Learners, strangers and newcomers never stand, neither by timeout nor when told to."""
+    """Learners, non-members and empty replicas never campaign, neither on a timeout nor on request."""
     shell = Shell(1, voters=voters, learners=learners, empty=not voters, pre_vote=False)
     assert shell.raft.promotable() is promotable
     shell.tick(3 * ELECTION_TICKS)
@@ -270,7 +272,7 @@ def test_joint_change_needs_both_majorities_to_commit_and_to_elect() -> None:
 
 
 def test_joint_configuration_is_lost_in_either_half() -> None:
-    """An election that one half refuses is lost, whatever the other says."""
+    """In a joint configuration, an election is lost as soon as a majority of either half rejects it."""
     joint = Configuration(voters=ids(1, 4, 5), voters_outgoing=ids(1, 2, 3))
     shell = Shell(1, configuration=joint, pre_vote=False).become_candidate()
     shell.deliver(
@@ -294,7 +296,9 @@ def test_joint_configuration_is_left_on_its_own() -> None:
 
 @pytest.mark.parametrize("moment", ["joint entry not replicated", "joint entry committed", "C_new appended"])
 def test_leader_crash_between_the_two_configurations(moment: str) -> None:
-    """Whenever the leader dies, its successor finishes the change, or it is gone as if it had never been."""
+    """Whenever the leader crashes during a joint change, its successor either completes the change or discards it
+    entirely.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -337,7 +341,7 @@ def test_leader_crash_between_the_two_configurations(moment: str) -> None:
 
 
 def test_learner_does_not_campaign_until_promoted() -> None:
-    """Time alone makes no candidate of a learner; its promotion does."""
+    """A learner never campaigns on a timeout, and can win an election once it is promoted."""
     cluster = Cluster(2, learners=(3,), pre_vote=False)
     cluster.elect(1)
     cluster.tick()
@@ -356,14 +360,14 @@ def test_learner_does_not_campaign_until_promoted() -> None:
 
 
 def test_learner_votes_when_asked() -> None:
-    """A learner may be a voter already and not know it; its vote, if asked for, is given by the rules."""
+    """A learner grants a vote like a voter, because it may have been promoted without knowing it."""
     shell = Shell(1, voters=(2, 3), learners=(1,))
     replies = only(shell.deliver(RequestVote(ONE, TWO, Term(2), Index(1), Term(1))), VoteReply)
     assert [r.granted for r in replies] == [True]
 
 
 def test_promoted_learner_that_does_not_know_is_needed_to_elect() -> None:
-    """The leader promotes the learner and dies before the learner hears: its vote is needed, and it gives it."""
+    """A learner that has not heard of its promotion casts the vote that elects the next leader."""
     cluster = Cluster(2, learners=(3,))
     cluster.elect(1)
     cluster.tick()
@@ -378,8 +382,8 @@ def test_promoted_learner_that_does_not_know_is_needed_to_elect() -> None:
     assert cluster[3].raft.configuration.voters == (1, 2, 3)
 
 
-def test_learner_can_be_asked_for_nothing_it_lacks() -> None:
-    """A learner that is promoted is known with what it has acknowledged before, not anew."""
+def test_promoted_learner_keeps_its_progress() -> None:
+    """The leader keeps a learner's `match` when it promotes the learner."""
     shell = Shell(1, voters=(1, 2), learners=(3,)).become_leader(acknowledged_by=(2, 3))
     match = shell.raft.progress[THREE].match
     shell.call("propose_configuration", adding(3))
@@ -387,7 +391,7 @@ def test_learner_can_be_asked_for_nothing_it_lacks() -> None:
 
 
 def test_demoted_voter_becomes_a_learner() -> None:
-    """One voter less, one learner more, and its acknowledgements no longer count."""
+    """A demoted voter becomes a learner, and its acknowledgements no longer count."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.call("propose_configuration", learning(3))
     shell.run()
@@ -399,7 +403,9 @@ def test_demoted_voter_becomes_a_learner() -> None:
 
 
 def test_removed_leader_does_not_count_itself_and_steps_down() -> None:
-    """From the append of its own removal on the leader's disk does not count; when it is committed, it is no leader."""
+    """A leader stops counting its own log once it has appended its removal, and steps down when the removal is
+    committed.
+    """
     shell = Shell(1, voters=(1, 2, 3, 4)).become_leader(acknowledged_by=(2, 3, 4))
     shell.call("propose_configuration", removing(1))
     shell.run()
@@ -417,7 +423,7 @@ def test_removed_leader_does_not_count_itself_and_steps_down() -> None:
 
 
 def test_demoted_leader_steps_down_too() -> None:
-    """A leader that becomes a learner goes the same way."""
+    """A leader that is demoted to a learner steps down."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -431,7 +437,7 @@ def test_demoted_leader_steps_down_too() -> None:
 
 
 def test_replica_outside_its_uncommitted_configuration_may_still_campaign() -> None:
-    """As long as its removal is uncommitted it may be the only one whose log is complete; it wins by the others' votes."""
+    """A group still elects a leader, and completes the removal, when its leader crashes while removing a replica."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -456,8 +462,10 @@ CHANGES = st.lists(
 
 @settings(max_examples=80, deadline=None)
 @given(CHANGES)
-def test_any_change_reaches_what_a_plain_reading_says(sequence: list[tuple[set[int], set[int], set[int]]]) -> None:
-    """Random changes, simple and joint, against sets; and every configuration on the way survives its own bytes."""
+def test_random_changes_agree_with_a_set_model(sequence: list[tuple[set[int], set[int], set[int]]]) -> None:
+    """Random simple and joint changes agree with a model of sets, and every configuration survives encoding and
+    decoding.
+    """
     configuration = Configuration(voters=ids(1, 2, 3))
     voters, learners = {1, 2, 3}, set[int]()
     for add, learn, remove in sequence:
@@ -482,8 +490,8 @@ def test_any_change_reaches_what_a_plain_reading_says(sequence: list[tuple[set[i
 
 @settings(max_examples=60, deadline=None)
 @given(st.sets(st.integers(1, 7), min_size=1), st.sets(st.integers(1, 7), min_size=1))
-def test_joint_way_and_single_steps_end_the_same(start: set[int], end: set[int]) -> None:
-    """From any voters to any others: in one joint change, or voter by voter."""
+def test_joint_change_and_single_steps_end_the_same(start: set[int], end: set[int]) -> None:
+    """One joint change gives the same configuration as adding and removing the voters one at a time."""
     configuration = Configuration(voters=ids(*start))
     change = ConfigurationChange(ids(*(end - start)), (), ids(*(start - end)))
     if end == start:
@@ -499,7 +507,7 @@ def test_joint_way_and_single_steps_end_the_same(start: set[int], end: set[int])
 
 
 def test_replacing_all_members_under_load_loses_nothing() -> None:
-    """From {1,2,3} to {4,5,6} by joint change, with proposals all the way and one crash of the leader."""
+    """Replacing voters {1,2,3} with {4,5,6} loses no proposal, even if the leader crashes on the way."""
     cluster = Cluster(3, seed=5)
     cluster.elect(1)
     generator = random.Random(5)

@@ -1,4 +1,4 @@
-"""A follower as its leader sees it: states, the window, and answers in any order."""
+"""The leader's view of a follower: progress states, the in-flight window, and responses in any order."""
 
 import pytest
 from hypothesis import given, settings
@@ -56,7 +56,7 @@ def test_message_larger_than_the_window_passes_when_it_is_empty() -> None:
 
 
 def test_cleared_window_holds_nothing() -> None:
-    """Neither messages nor bytes: the next message of exactly the window's size fits, and fills it."""
+    """A cleared window holds no messages and no bytes, so its whole capacity is available again."""
     window = Inflights(messages_max=4, bytes_max=10)
     window.add(Index(1), 7)
     window.clear()
@@ -109,7 +109,7 @@ def test_responses_in_any_order_keep_match_below_next(steps: list[tuple[bool, in
 
 
 def test_old_refusal_is_ignored() -> None:
-    """A refusal of what is proved, or of another probe than the last, changes nothing."""
+    """A rejection at or below `match`, or of any probe but the latest, changes nothing."""
     follower = replicating(5)
     assert not follower.maybe_decrease(rejected=Index(5), hint=Index(1))
     prober = progress(match=0, next_=9)
@@ -127,7 +127,7 @@ def test_refused_probe_goes_on_at_the_hint(rejected: int, hint: int, next_: int)
 
 
 def test_an_empty_message_that_was_due_is_not_due_after_a_change_of_state() -> None:
-    """What was lost before it is sent again anyway."""
+    """A change of the progress state clears `probe_due`, because lost entries are resent anyway."""
     for change in (
         Progress.become_probe,
         Progress.become_replicate,
@@ -139,7 +139,7 @@ def test_an_empty_message_that_was_due_is_not_due_after_a_change_of_state() -> N
         assert not follower.probe_due
 
 
-def test_snapshot_pauses_and_its_end_is_the_best_guess() -> None:
+def test_snapshot_pauses_and_probing_resumes_after_its_index() -> None:
     """During a snapshot nothing is sent; afterwards probing starts right behind it."""
     follower = progress(match=2, next_=3)
     follower.become_snapshot(Index(10))
@@ -148,8 +148,8 @@ def test_snapshot_pauses_and_its_end_is_the_best_guess() -> None:
     assert (Index(2), Index(11), ProgressState.PROBE) == (follower.match, follower.next, follower.state)
 
 
-def test_failed_snapshot_returns_to_what_is_proved() -> None:
-    """Without the snapshot, probing starts right behind `match`."""
+def test_failed_snapshot_resumes_probing_after_match() -> None:
+    """After a failed snapshot, probing resumes at `match + 1`."""
     follower = progress(match=2, next_=3)
     follower.become_snapshot(Index(10))
     follower.pending_snapshot = Index(0)

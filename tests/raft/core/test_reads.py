@@ -1,4 +1,4 @@
-"""Linearizable reads: a read index covers what was committed before the question, or the read is dropped."""
+"""Linearizable reads: a read index covers everything committed before the request, or the read is dropped."""
 
 import pytest
 
@@ -27,7 +27,7 @@ def states(shell: Shell) -> list[tuple[int, int]]:
 @pytest.mark.parametrize("size", [1, 2, 3, 5])
 @pytest.mark.parametrize("at", ["leader", "follower"])
 def test_read_index_covers_everything_committed_before(size: int, at: str) -> None:
-    """Whoever is asked, the answer is at or above the commit index of the moment of the question."""
+    """On the leader and on a follower, the read index is the leader's commit index at the time of the request."""
     cluster = Cluster(size)
     cluster.elect(1)
     for number in range(4):
@@ -38,7 +38,7 @@ def test_read_index_covers_everything_committed_before(size: int, at: str) -> No
 
 
 def test_learner_reads_through_the_leader() -> None:
-    """A learner forwards its reads; its own answers to heartbeats do not confirm anybody's."""
+    """A learner reads through the leader, but its heartbeat responses confirm no read."""
     cluster = Cluster(3, learners=(4,))
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -51,7 +51,7 @@ def test_learner_reads_through_the_leader() -> None:
 
 
 def test_read_waits_for_a_quorum_of_heartbeat_responses() -> None:
-    """A leader serves a read only when a majority has answered a heartbeat that left after the question."""
+    """A leader serves a read only after a majority has responded to a heartbeat that was sent after the request."""
     shell = Shell(1, voters=(1, 2, 3, 4, 5)).become_leader(acknowledged_by=(2, 3, 4, 5))
     shell.read(7)
     sent = only(shell.run(), Heartbeat)
@@ -67,7 +67,7 @@ def test_read_waits_for_a_quorum_of_heartbeat_responses() -> None:
 
 
 def test_heartbeat_responses_from_before_the_request_confirm_nothing() -> None:
-    """Answers to earlier heartbeats carry earlier positions and do not count for a later read."""
+    """Responses to heartbeats that were sent before a read do not confirm it."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.tick()
     shell.run()
@@ -87,7 +87,7 @@ def test_heartbeat_responses_from_before_the_request_confirm_nothing() -> None:
 
 
 def test_responses_of_learners_do_not_confirm_reads() -> None:
-    """Only voters prove leadership."""
+    """Heartbeat responses from learners confirm no read."""
     shell = Shell(1, learners=(4, 5)).become_leader(acknowledged_by=(2, 3))
     shell.read(1)
     sent = only(shell.run(), Heartbeat)
@@ -98,7 +98,7 @@ def test_responses_of_learners_do_not_confirm_reads() -> None:
 
 
 def test_joint_configuration_needs_both_majorities_for_a_read() -> None:
-    """While joint, heartbeat answers must come from a majority of each half."""
+    """In a joint configuration, a read needs heartbeat responses from a majority of each half."""
     shell = Shell(1, configuration=Configuration(voters=ids(1, 2, 3), voters_outgoing=ids(1, 4, 5)))
     shell.become_leader()
     for peer in (2, 4):
@@ -116,7 +116,7 @@ def test_joint_configuration_needs_both_majorities_for_a_read() -> None:
 
 
 def test_a_round_under_way_is_confirmed_by_a_change_to_fewer_voters() -> None:
-    """Who was still to answer is no voter any more: nobody else would come to confirm it, and later reads wait behind it."""
+    """A pending read is confirmed when the only voter that it was waiting for is removed."""
     shell = Shell(1, configuration=Configuration(voters=ids(1, 2))).become_leader(acknowledged_by=(2,))
     shell.read(1)
     position = only(shell.run(), Heartbeat)[0].read_position
@@ -129,7 +129,7 @@ def test_a_round_under_way_is_confirmed_by_a_change_to_fewer_voters() -> None:
 
 
 def test_a_response_that_was_not_enough_is_enough_for_fewer_voters() -> None:
-    """Two of four are none; once the fourth is removed, they are a majority of three, and need not be asked again."""
+    """Responses from two of four voters confirm a pending read once the fourth voter is removed."""
     shell = Shell(1, configuration=Configuration(voters=ids(1, 2, 3, 4))).become_leader(acknowledged_by=(2, 3))
     shell.read(1)
     position = only(shell.run(), Heartbeat)[0].read_position
@@ -140,8 +140,8 @@ def test_a_response_that_was_not_enough_is_enough_for_fewer_voters() -> None:
     assert [context for context, _ in states(shell)] == [1]
 
 
-def test_new_leader_answers_reads_only_after_its_first_commit() -> None:
-    """Until an entry of its own term is committed a leader does not know what is, so reads wait, then all get answers."""
+def test_new_leader_serves_reads_only_after_its_first_commit() -> None:
+    """A new leader queues reads until it has committed an entry of its own term, and then serves all of them."""
     shell = Shell(1, log=(1, 1), term=1).become_leader()
     shell.read(1)
     shell.read(2)
@@ -156,7 +156,7 @@ def test_new_leader_answers_reads_only_after_its_first_commit() -> None:
 
 
 def test_repeated_contexts_are_answered_each() -> None:
-    """A caller may use a context twice: each question gets an answer of its own, none is mixed up with the other."""
+    """Two reads with the same context each get their own read index."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.tick()
@@ -193,7 +193,7 @@ def test_many_reads_of_a_follower_share_one_request() -> None:
 
 
 def test_answered_reads_leave_the_queues() -> None:
-    """After thousands of reads nothing of them remains in memory."""
+    """Completed reads leave nothing in the queues of the leader or the follower."""
     cluster = Cluster(3)
     cluster.elect(1)
     for _ in range(200):
@@ -219,7 +219,7 @@ def test_pending_reads_are_bounded() -> None:
 
 
 def test_leader_bounds_forwarded_reads_too() -> None:
-    """Requests of followers beyond the bound are not queued; the follower gives them up in time."""
+    """The leader queues no more than `reads_pending_max` reads from followers."""
     shell = Shell(1, reads_pending_max=2).become_leader(acknowledged_by=(2, 3))
     for context in range(5):
         shell.step(ReadIndexRequest(ONE, TWO, Term(2), context))
@@ -252,7 +252,7 @@ def test_reads_of_a_follower_are_dropped_when_the_leader_changes() -> None:
 
 
 def test_lost_forwarded_read_is_dropped_after_a_timeout() -> None:
-    """If the request or its answer is lost, the follower gives up after about an election timeout."""
+    """A follower drops a forwarded read whose response is lost after about an election timeout."""
     cluster = Cluster(3)
     cluster.elect(1)
     with cluster.dropping(lambda m: isinstance(m, ReadIndexReply)):
@@ -262,7 +262,7 @@ def test_lost_forwarded_read_is_dropped_after_a_timeout() -> None:
 
 
 def test_read_without_a_known_leader_is_refused() -> None:
-    """Nobody to ask: definite, try again."""
+    """A replica that knows no leader refuses a read definitely with `Unavailable`."""
     shell = Shell(1)
     with pytest.raises(Unavailable) as caught:
         shell.call("read_index", 1)
@@ -270,7 +270,7 @@ def test_read_without_a_known_leader_is_refused() -> None:
 
 
 def test_read_sent_to_a_deposed_leader_is_not_answered_by_it() -> None:
-    """A follower's question that reaches a leader of the old term gets no answer that could be stale."""
+    """A follower's read that reaches a deposed leader is dropped or gets a current index, never a stale one."""
     cluster = Cluster(3, check_quorum=False)
     cluster.elect(1)
     cluster.tick()
@@ -288,8 +288,8 @@ def test_read_sent_to_a_deposed_leader_is_not_answered_by_it() -> None:
     assert context in answered or context in cluster[3].reads_dropped
 
 
-def test_partitioned_leader_never_answers_a_read() -> None:
-    """A leader that was superseded cannot confirm itself, however long it believes to lead."""
+def test_partitioned_leader_never_serves_a_read() -> None:
+    """A partitioned leader that was superseded serves no read, and drops it when the partition heals."""
     cluster = Cluster(3, check_quorum=False)
     cluster.elect(1)
     cluster.tick()
@@ -305,12 +305,9 @@ def test_partitioned_leader_never_answers_a_read() -> None:
     assert cluster[1].reads_dropped == [context]
 
 
-def test_paused_leader_does_not_answer_an_old_read_from_old_responses() -> None:
-    """Answers that arrive after a pause, from before the new leader's time, confirm nothing that is stale.
-
-    The read is asked, the heartbeats leave, the answers are held. A new leader commits. Then the answers arrive: they
-    were given before the write, so the read may be served at the old index: it was asked before the write as well. A
-    read asked *after* the write is not served by them.
+def test_delayed_heartbeat_responses_confirm_no_later_read() -> None:
+    """Delayed heartbeat responses may confirm a read from before a new leader's write, but never a read from after
+    it.
     """
     cluster = Cluster(3, check_quorum=False)
     cluster.elect(1)
@@ -330,7 +327,7 @@ def test_paused_leader_does_not_answer_an_old_read_from_old_responses() -> None:
 
 
 def test_read_is_served_only_after_apply_reaches_it() -> None:
-    """The core hands out the index; it is above what a slow state machine has applied, so the shell must wait."""
+    """The read index may be above the applied index, so the caller must wait for the state machine."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster[1].apply_stalled = True
@@ -341,7 +338,9 @@ def test_read_is_served_only_after_apply_reaches_it() -> None:
 
 
 def test_each_round_of_heartbeats_has_a_position_of_its_own() -> None:
-    """Also where no read waits: the answers renew the lease."""
+    """Every round of heartbeats has a new position even if no read is waiting, because the responses renew the
+    lease.
+    """
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     seen = [0]
     for _ in range(3):

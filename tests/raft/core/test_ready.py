@@ -25,8 +25,8 @@ def append(previous: tuple[int, int], *terms: int, term: int = 2, commit: int = 
     return AppendEntries(ONE, TWO, Term(term), Index(previous[0]), Term(previous[1]), Index(commit), items)
 
 
-def test_fresh_replica_owes_nothing() -> None:
-    """Neither a new replica nor one that was restarted has anything to do before something happens."""
+def test_fresh_replica_has_no_ready() -> None:
+    """A new or restarted replica has no `Ready` until something happens."""
     shell = Shell(1, log=(1, 1), term=1)
     assert not shell.raft.has_ready()
     shell.deliver(append((3, 1), 2, commit=2))
@@ -37,7 +37,7 @@ def test_fresh_replica_owes_nothing() -> None:
 
 
 def test_readies_are_numbered_and_taken_once() -> None:
-    """1, 2, 3 ...; what one has handed out the next does not repeat."""
+    """`Ready` numbers are consecutive, and no entry appears in two of them."""
     shell = Shell(1, voters=(1,))
     shell.become_leader()
     shell.stalled = True
@@ -69,8 +69,8 @@ def test_hard_state_is_handed_out_when_it_changed_and_only_then() -> None:
     assert not ready.must_sync
 
 
-def test_promises_wait_and_the_rest_leaves_at_once() -> None:
-    """Votes and acknowledgements stand in `messages_after_persist`; entries to followers and heartbeats do not wait."""
+def test_votes_and_acknowledgements_wait_for_the_disk_and_the_rest_does_not() -> None:
+    """Votes and acknowledgements are in `messages_after_persist`, and a leader's messages may be sent at once."""
     follower = Shell(1)
     follower.step(RequestVote(ONE, TWO, Term(2), Index(1), Term(1)))
     follower.step(append((1, 1), 2))
@@ -87,7 +87,9 @@ def test_promises_wait_and_the_rest_leaves_at_once() -> None:
 
 
 def test_vote_request_leaves_only_when_the_own_vote_is_durable() -> None:
-    """A candidate asks when its term and its vote for itself are on disk: a crash must not let it stand twice in a term."""
+    """A candidate requests votes only once its term and own vote are durable, so that it never campaigns twice in a
+    term.
+    """
     shell = Shell(1, pre_vote=False)
     shell.stalled = True
     shell.call("campaign")
@@ -99,7 +101,7 @@ def test_vote_request_leaves_only_when_the_own_vote_is_durable() -> None:
 
 
 def test_stalled_disk_does_not_hold_back_heartbeat_responses() -> None:
-    """A heartbeat's answer promises nothing about entries; a slow disk must not look like a dead replica."""
+    """Heartbeat responses do not wait for the disk, so that a slow disk does not look like a dead replica."""
     shell = Shell(1)
     shell.deliver(beat(2, 1, 2))
     shell.stalled = True
@@ -138,7 +140,7 @@ def test_reporting_out_of_order_is_a_bug_of_the_shell() -> None:
 
 
 def test_truncated_write_is_not_counted_when_it_finishes() -> None:
-    """Entries are written, replaced while on their way, and written again with the same positions but another term."""
+    """A write whose entries were truncated while it was in flight makes nothing durable when it completes."""
     shell = Shell(1)
     shell.stalled = True
     shell.step(append((1, 1), 2, 2, 2))
@@ -154,11 +156,7 @@ def test_truncated_write_is_not_counted_when_it_finishes() -> None:
 
 
 def test_same_entry_truncated_and_appended_again_counts_only_when_rewritten() -> None:
-    """The ABA case: (2, term 2) is written, cut by leader 3, and comes back from leader 4; its first write proves nothing.
-
-    The disk holds writes in order: first the entry, then its replacement. Between the two the first life of the entry is
-    durable, but a later write in the queue will overwrite it.
-    """
+    """An entry that is written, truncated and appended again (the ABA case) is durable only after its second write."""
     shell = Shell(1, voters=(1, 2, 3, 4, 5))
     shell.stalled = True
     shell.step(append((1, 1), 2))
@@ -202,7 +200,7 @@ def test_apply_is_paged_without_gaps_or_repeats(bytes_max: int) -> None:
 
 
 def test_pages_respect_their_limit() -> None:
-    """At least one entry, and no more bytes than allowed."""
+    """No `Ready` carries more committed bytes than `committed_bytes_max_per_ready`."""
     shell = Shell(1, voters=(1,), committed_bytes_max_per_ready=25).become_leader()
     for _ in range(6):
         shell.propose(bytes(10))
@@ -303,8 +301,8 @@ def test_uncommitted_tail_stays_bounded_without_a_majority() -> None:
     cluster.assert_converged()
 
 
-def test_status_tells_what_is_so() -> None:
-    """The copy for metrics and operators agrees with the replica."""
+def test_status_agrees_with_the_replica() -> None:
+    """`status` reports the replica's role, term, log positions and progress."""
     shell = Shell(1).become_leader(acknowledged_by=(2,))
     shell.propose(b"abc")
     shell.run()
@@ -317,7 +315,9 @@ def test_status_tells_what_is_so() -> None:
 
 
 def test_cut_in_a_ready_starts_at_the_conflict() -> None:
-    """Entries that replace others say by their first index where the log is cut; agreeing entries are not written again."""
+    """After a conflict, the entries of a `Ready` start at the first conflicting index, and matching entries are not
+    written again.
+    """
     shell = Shell(1, log=(2, 2, 2), term=2)
     shell.step(append((1, 1), 2, 3, 3, term=3))
     ready = shell.take()

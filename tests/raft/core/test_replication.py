@@ -49,7 +49,7 @@ def test_commit_index_travels_with_the_next_message_where_it_is_not_pushed() -> 
 
 @pytest.mark.parametrize("stop", ["follower", "majority"])
 def test_proposal_commits_only_with_a_majority_up(stop: str) -> None:
-    """One follower down does not stop a group of three; two do, until one is back."""
+    """A group of three commits with one follower down, and with two down only once one is back."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.crash(2)
@@ -102,7 +102,7 @@ def test_old_entries_wait_for_an_entry_of_the_new_term(with_new_entry: bool) -> 
 
 
 def test_messages_of_a_deposed_leader_are_harmless() -> None:
-    """An append of an old term, however tempting, is refused and changes no log."""
+    """An append of an old term is rejected and changes no log."""
     cluster = Cluster(3, pre_vote=False, check_quorum=False)
     cluster.elect(1)
     cluster.elect(2)
@@ -118,7 +118,7 @@ def test_messages_of_a_deposed_leader_are_harmless() -> None:
 
 @pytest.mark.parametrize("prepare", ["follower", "candidate", "pre-candidate", "newcomer", "learner"])
 def test_only_a_leader_accepts_a_proposal(prepare: str) -> None:
-    """Everyone else refuses definitely: nothing was appended."""
+    """Every replica but the leader refuses a proposal definitely and appends nothing."""
     shell = Shell(
         1,
         voters=(2, 3) if prepare == "learner" else (1, 2, 3),
@@ -155,7 +155,7 @@ def test_only_a_leader_accepts_a_proposal(prepare: str) -> None:
 def test_commit_index_is_what_a_majority_has_of_the_own_term(
     matches: tuple[int, ...], terms: tuple[int, ...], commit: int
 ) -> None:
-    """A table: what each member has, the terms of the log, and what follows for a leader of term 2."""
+    """The commit index is the highest index of the leader's own term that a majority has acknowledged."""
     voters = tuple(range(1, len(matches) + 1))
     shell = Shell(1, voters=voters, log=terms[:-1] if terms[-1] == 2 else terms, term=1).become_leader()
     # The leader's own first entry (term 2) ends the log; members are counted only as far as the table says.
@@ -188,7 +188,9 @@ def test_commit_index_is_what_a_majority_has_of_the_own_term(
     ],
 )
 def test_follower_handles_an_append(message: AppendEntries, accepted: bool, last: int, commit: int) -> None:
-    """A table for a log 1(1) 2(1) 3(2): consistency, truncation, and commit no further than what is proved to match."""
+    """A follower checks the previous entry, truncates conflicts, and commits no further than its log is known to
+    match.
+    """
     terms = (1, 2) if message.previous_term != 2 or message.term != 3 else (1, 1)
     shell = Shell(1, log=terms, term=2)
     replies = only(shell.deliver(message), AppendEntriesReply)
@@ -223,22 +225,22 @@ def test_heartbeat_commit_never_exceeds_what_the_follower_has() -> None:
 
 
 def test_heartbeat_reply_makes_the_leader_resend_what_is_missing() -> None:
-    """A follower that answers heartbeats without acknowledging entries gets something to answer to."""
+    """A heartbeat response from a follower that is behind makes the leader resend entries."""
     shell = Shell(1).become_leader(acknowledged_by=(3,))
     shell.propose()
     shell.run()
-    # 2 is still probed: its first append was lost. A heartbeat's answer lets the leader try again.
+    # 2 is still probed: its first append was lost. A heartbeat response lets the leader try again.
     sent = shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
     again = only(sent, AppendEntries, to=2)
     assert len(again) == 1
     assert again[0].previous_index == 1
-    # Once it is up to date, a heartbeat's answer brings nothing.
+    # Once it is up to date, a heartbeat response triggers no append.
     shell.acknowledge(2)
     assert only(shell.deliver(HeartbeatReply(ONE, TWO, Term(2))), AppendEntries) == []
 
 
 def test_acknowledgements_move_progress_and_commit() -> None:
-    """Accepted moves match; rejected moves next down to the hint; both only for the term of the leader."""
+    """An acknowledgement advances `match` and the commit index, and a rejection lowers `next` to the hint."""
     shell = Shell(1, log=(1, 1, 1), term=1).become_leader()
     progress = shell.raft.progress[TWO]
     sent = shell.deliver(AppendEntriesReply(ONE, TWO, Term(2), Index(4), True, Index(2), Term(1)))
@@ -370,7 +372,7 @@ def test_leader_sends_while_it_writes() -> None:
 
 
 def test_entries_are_proposed_with_the_position_they_get() -> None:
-    """A proposal returns the term and index under which it will be found, or never."""
+    """`propose` returns the term and index that the entry has in the log."""
     shell = Shell(1).become_leader()
     term, index = shell.call("propose", b"x")
     shell.run()

@@ -84,7 +84,7 @@ def test_snapshot_restores_every_kind_of_configuration(configuration: Configurat
 
 
 def test_snapshot_turns_a_voter_into_a_learner() -> None:
-    """A replica that slept through its demotion learns of it by the snapshot, and does not campaign."""
+    """A voter that missed its demotion learns of it from a snapshot, and does not campaign."""
     shell = Shell(1)
     shell.deliver(offer(shell, 11, 3, Configuration(voters=ids(2, 3), learners=ids(1))))
     shell.tick(3 * ELECTION_TICKS)
@@ -92,7 +92,7 @@ def test_snapshot_turns_a_voter_into_a_learner() -> None:
 
 
 def test_snapshot_turns_a_learner_into_a_voter() -> None:
-    """A learner that slept through its promotion learns of it by the snapshot, and campaigns."""
+    """A learner that missed its promotion learns of it from a snapshot, and campaigns."""
     shell = Shell(1, voters=(2, 3), learners=(1,), pre_vote=False)
     shell.tick(3 * ELECTION_TICKS)
     assert shell.raft.role is Role.FOLLOWER
@@ -155,7 +155,7 @@ def test_lagging_follower_is_sent_a_snapshot() -> None:
 
 
 def test_pending_snapshot_pauses_replication() -> None:
-    """While the snapshot travels, no entries and no second snapshot go to that follower, whatever it answers."""
+    """While the snapshot travels, no entries and no second snapshot go to that follower, whatever it responds."""
     shell = lagging()
     shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
     assert shell.raft.progress[TWO].state is ProgressState.SNAPSHOT
@@ -167,7 +167,7 @@ def test_pending_snapshot_pauses_replication() -> None:
 
 
 def test_failed_snapshot_starts_probing_again() -> None:
-    """After a failure the follower is probed at its old position, with the next heartbeat's answer, and gets another."""
+    """After a failed snapshot the follower is probed again, and its next heartbeat response starts another snapshot."""
     shell = lagging()
     shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
     shell.call("report_snapshot", TWO, False)
@@ -211,7 +211,7 @@ def test_acknowledgement_below_the_log_does_not_end_the_snapshot() -> None:
 
 
 def test_snapshot_is_not_sent_to_a_silent_follower() -> None:
-    """A follower from which nothing is heard gets no snapshot until it shows signs of life."""
+    """A follower gets no snapshot until the leader has recently heard from it."""
     shell = Shell(1, check_quorum=True).become_leader(acknowledged_by=(3,))
     shell.propose()
     shell.run()
@@ -229,7 +229,7 @@ def test_snapshot_is_not_sent_to_a_silent_follower() -> None:
 
 
 def test_one_snapshot_is_under_way_per_follower() -> None:
-    """However often a follower asks or answers, a second snapshot starts only when the first is reported."""
+    """However often a follower asks or responds, a second snapshot starts only when the first is reported."""
     shell = lagging()
     sent = shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
     for _ in range(3):
@@ -238,7 +238,7 @@ def test_one_snapshot_is_under_way_per_follower() -> None:
 
 
 def test_without_a_checkpoint_the_leader_asks_its_shell_for_one() -> None:
-    """A request that no checkpoint can serve is noted for the shell, and served when there is one."""
+    """A snapshot request that no checkpoint can serve sets `checkpoint_wanted`, and is served once there is one."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     for _ in range(3):
         shell.propose()
@@ -252,7 +252,7 @@ def test_without_a_checkpoint_the_leader_asks_its_shell_for_one() -> None:
 
 
 def test_slow_follower_is_restored_and_goes_on() -> None:
-    """A follower that slept through compactions catches up by snapshot and log, and votes like everyone."""
+    """A follower that was down during compactions catches up by snapshot and log, and counts towards commits again."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.crash(3)
@@ -332,8 +332,10 @@ def test_lost_state_is_brought_back_by_a_snapshot_without_losing_the_log() -> No
     cluster.assert_converged()
 
 
-def test_healed_replicas_elect_a_leader() -> None:
-    """A state that was lost comes back with the members that belong to it: two such replicas do without the third."""
+def test_repaired_replicas_elect_a_leader() -> None:
+    """Two replicas that lost their state get their configuration back with the snapshot, and can elect a leader without
+    the third.
+    """
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -350,8 +352,8 @@ def test_healed_replicas_elect_a_leader() -> None:
     assert leader.data() == [b"x", b"y"]
 
 
-def test_healed_replica_keeps_the_change_after_the_snapshot() -> None:
-    """The newest configuration counts: a later one in the log, not the snapshot's."""
+def test_repaired_replica_keeps_the_change_after_the_snapshot() -> None:
+    """A replica that is repaired from a snapshot keeps a newer configuration that is in its log."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster[1].compact()
@@ -366,7 +368,7 @@ def test_healed_replica_keeps_the_change_after_the_snapshot() -> None:
 
 
 def test_replica_without_its_state_votes_but_does_not_campaign() -> None:
-    """What was promised by the log stays promised; leading without a state makes no sense."""
+    """A replica that lost its state machine still votes, but does not campaign."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -380,7 +382,7 @@ def test_replica_without_its_state_votes_but_does_not_campaign() -> None:
 
 
 def test_leader_whose_state_is_lost_steps_down() -> None:
-    """It cannot serve; somebody else leads, and sends the snapshot."""
+    """A leader that loses its state steps down, and gets a snapshot from the next leader."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.propose(1, b"x")
@@ -396,7 +398,7 @@ def test_leader_whose_state_is_lost_steps_down() -> None:
 
 
 def test_snapshot_brings_the_change_that_was_missed() -> None:
-    """A replica that slept through a membership change acts under the new one after the snapshot."""
+    """A replica that missed a membership change uses the new configuration after a snapshot."""
     cluster = Cluster(3)
     cluster.elect(1)
     cluster.crash(3)
@@ -414,7 +416,7 @@ def test_snapshot_brings_the_change_that_was_missed() -> None:
 
 @pytest.mark.parametrize("reached", [0, 1])
 def test_crash_while_a_snapshot_is_installed_leaves_old_or_new(reached: int) -> None:
-    """Either the write had reached the disk whole or not at all; the replica starts from the one or the other."""
+    """After a crash during a snapshot installation, the replica starts from either the old state or the new one."""
     shell = Shell(1, log=(1, 1), term=1)
     shell.deliver(beat(2, 1, 3))
     shell.stalled = True
@@ -456,7 +458,7 @@ def test_requested_snapshot_is_under_way_once() -> None:
 
 @pytest.mark.parametrize("asks_on", [False, True])
 def test_request_that_crossed_its_snapshot_is_forgotten(asks_on: bool) -> None:
-    """The follower refuses the second snapshot as old, and must not pass for one without a state until the term ends."""
+    """A leader forgets a snapshot request that is not repeated, so the follower becomes a transfer candidate again."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.checkpoint()
     request = SnapshotRequest(ONE, TWO, Term(2), Index(1))
@@ -472,8 +474,8 @@ def test_request_that_crossed_its_snapshot_is_forgotten(asks_on: bool) -> None:
     assert asks_on != shell.raft.is_transfer_candidate(TWO)
 
 
-def test_wish_for_a_checkpoint_ends_with_the_leadership() -> None:
-    """Who does not lead any more needs no checkpoint for a follower's sake."""
+def test_checkpoint_wanted_ends_with_the_leadership() -> None:
+    """A leader that steps down clears `checkpoint_wanted`."""
     shell = Shell(1).become_leader(acknowledged_by=(2, 3))
     shell.deliver(SnapshotRequest(ONE, TWO, Term(2), Index(9)))
     assert shell.raft.checkpoint_wanted == 9

@@ -32,7 +32,7 @@ HOT, COLD, NEW = named("hot", 20), named("cold", 80), named("new", 50)
 
 
 def full_cache(policy: str) -> Cache:
-    """By their writes alone, the hot keys are the first to go."""
+    """Returns a full cache in which the hot keys were written first, so they are evicted first unless they are read."""
     cache = Cache(InProcessCluster(3), policy, keys_max=100)
     cache.put(HOT + COLD)
     cache.nodes.tick(3)
@@ -44,7 +44,7 @@ def follower(cache: Cache) -> InProcessNode:
 
 
 def hot_survivors(cache: Cache) -> list[bytes]:
-    """After half of the cache was replaced."""
+    """Replaces half of the cache with new keys, and returns the hot keys that are left."""
     cache.put(NEW * 3)
     cache.nodes.tick(3)
     assert (100, True) == (cache.table.usage[CACHE].keys, cache.nodes.caught_up())
@@ -53,13 +53,13 @@ def hot_survivors(cache: Cache) -> list[bytes]:
 
 @by_use
 def test_unused_keys_go(policy: str) -> None:
-    """The canary of the tests below: without reads no hot key survives."""
+    """Without reads, none of the oldest keys survives eviction, which is the baseline for the other tests."""
     assert [] == hot_survivors(full_cache(policy))
 
 
 @by_use
 def test_stale_reads_at_a_follower_count_without_a_log_entry(policy: str) -> None:
-    """The follower tells the leader."""
+    """Stale reads at a follower protect keys from eviction, without any log entry."""
     cache = full_cache(policy)
     index = cache.nodes.lead().replica().raft.last_index
     cache.read(HOT, stale_at=follower(cache))
@@ -69,7 +69,7 @@ def test_stale_reads_at_a_follower_count_without_a_log_entry(policy: str) -> Non
 
 
 def test_reads_in_transactions_count() -> None:
-    """Each replica sees them in the log."""
+    """A read inside a transaction protects its key from eviction."""
     cache = full_cache("lru")
     transaction = Transaction((), (Get(HOT[0], CACHE),), namespace=CACHE)
     asked = cache.nodes.ask(cache.nodes.lead(), transaction, shard=SHARD, run=False)
@@ -80,7 +80,7 @@ def test_reads_in_transactions_count() -> None:
 @pytest.mark.slow
 @by_use
 def test_a_new_leader_knows_what_was_read(policy: str) -> None:
-    """The old one crashes, and hands nothing over."""
+    """Keys that were read stay protected from eviction after the leader crashes."""
     cache = full_cache(policy)
     cache.read(HOT)
     cache.nodes.tick()
@@ -92,7 +92,9 @@ def test_a_new_leader_knows_what_was_read(policy: str) -> None:
 @pytest.mark.interpreted
 @by_use
 def test_a_rolling_restart_forgets_no_read(policy: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each node applies the old writes again, and then copies an eviction order, page by page."""
+    """After a rolling restart, keys that were read stay protected, because each node copies the eviction order from a
+    peer.
+    """
     monkeypatch.setattr(eviction_warmup, "STEP_KEYS", 7)
     cache = full_cache(policy)
     cache.read(HOT)
@@ -106,7 +108,7 @@ def test_a_rolling_restart_forgets_no_read(policy: str, monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 def test_a_replica_copies_the_eviction_order_after_a_snapshot() -> None:
-    """It has missed the reads, and becomes the leader."""
+    """A replica that caught up by snapshot copies the eviction order, and respects earlier reads once it leads."""
     cache = full_cache("lru")
     nodes, leader, late = cache.nodes, cache.nodes.lead(), follower(cache)
     nodes.away(late)
@@ -123,11 +125,13 @@ def test_a_replica_copies_the_eviction_order_after_a_snapshot() -> None:
 
 @pytest.mark.slow
 @by_use
-@pytest.mark.parametrize("answers", [True, False])
-def test_a_policy_that_is_switched_on_goes_by_the_last_writes(policy: str, answers: bool) -> None:
-    """Nobody has an eviction order to copy, or nobody answers."""
+@pytest.mark.parametrize("peers_respond", [True, False])
+def test_a_policy_that_is_switched_on_goes_by_the_last_writes(policy: str, peers_respond: bool) -> None:
+    """When eviction is switched on and no peer has an order to copy, keys are evicted in the order of their last
+    writes.
+    """
     cache, keys = Cache(InProcessCluster(3), "none"), named("k", 600)
-    cache.nodes.hold_calls = lambda call: call.kind == EVICTION_ORDER.number and not answers
+    cache.nodes.hold_calls = lambda call: call.kind == EVICTION_ORDER.number and not peers_respond
     cache.put(keys[::-1])
     cache.set(policy, keys_max=600)
     cache.nodes.tick(30)
@@ -137,7 +141,7 @@ def test_a_policy_that_is_switched_on_goes_by_the_last_writes(policy: str, answe
 
 
 def test_expired_keys_go_before_others() -> None:
-    """They are counted as expired, too."""
+    """Expired keys are removed before any live key is evicted, and count as expirations."""
     cache = Cache(InProcessCluster(1), "lru", keys_max=100)
     cache.put(HOT)
     cache.put(COLD, ttl_ms=1)
@@ -149,7 +153,7 @@ def test_expired_keys_go_before_others() -> None:
 
 
 def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
-    """Keys without a TTL stay. The refusal ends by itself."""
+    """The `ttl` policy evicts the key that expires first, and refuses writes only while no key has a TTL."""
     cache = Cache(InProcessCluster(3), "ttl", keys_max=2)
     nodes, keys = cache.nodes, [b"never", b"late", b"soon"]
     for key, ttl_ms in zip(keys, (0, 900_000, 600_000), strict=True):
@@ -167,7 +171,7 @@ def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
 
 @pytest.mark.parametrize("policy", ["lru", "lfu", "ttl"])
 def test_keys_with_a_lease_are_never_victims(policy: str) -> None:
-    """They are the oldest and expire first. The same holds after a restart, and for a victim that an entry names."""
+    """Leased keys are never evicted, not after a restart and not if an `Evict` entry names them."""
     cache, leased = Cache(InProcessCluster(1), policy, keys_max=10), named("{lock}", 6)
     nodes, node = cache.nodes, cache.nodes[1]
     lease = nodes.ask(node, GrantLease(b"{lock}", 600_000)).result.lease
@@ -187,7 +191,7 @@ def test_keys_with_a_lease_are_never_victims(policy: str) -> None:
 
 
 def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
-    """And no more."""
+    """A large value evicts only as many small ones as it needs to fit."""
     cache = Cache(InProcessCluster(1), "lru", bytes_max=100_000)
     cache.put(named("small", 1000), b"v" * 20)
     cache.put([b"large"], b"v" * 80_000)
@@ -199,7 +203,7 @@ def test_a_large_value_evicts_as_many_small_ones_as_it_needs() -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each entry brings five times what one eviction removes. Writes wait; none is refused."""
+    """Writes that arrive faster than eviction frees space are delayed, and none is refused."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
     monkeypatch.setattr(eviction, "VICTIMS_MAX", 10)
     cache = Cache(InProcessCluster(3, entry_commands_max=1), "lru", keys_max=100)
@@ -214,7 +218,7 @@ def test_writers_cannot_outrun_eviction(monkeypatch: pytest.MonkeyPatch) -> None
 
 @pytest.mark.interpreted
 def test_writes_do_not_wait_for_the_copy_of_an_eviction_order(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The peers do not answer. Other namespaces and leases would wait, too."""
+    """Writes go on while the leader waits for peers to send their eviction order."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
     cache = full_cache("none")
     cache.nodes.hold_calls = lambda call: call.kind == EVICTION_ORDER.number
@@ -227,7 +231,7 @@ def test_writes_do_not_wait_for_the_copy_of_an_eviction_order(monkeypatch: pytes
 
 
 def test_a_key_that_only_a_transaction_saw_is_not_ranked() -> None:
-    """It would be the next victim for ever."""
+    """A key that existed only inside a refused transaction does not enter the eviction order."""
     cache = Cache(InProcessCluster(1), "lru", bytes_max=1000)
     transaction = Transaction((), (Put(b"k", bytes(2000), namespace=CACHE), Get(b"k", CACHE)), namespace=CACHE)
     asked = cache.nodes.ask(cache.nodes.lead(), transaction, shard=SHARD, run=False)
@@ -239,7 +243,7 @@ def test_a_key_that_only_a_transaction_saw_is_not_ranked() -> None:
 
 @pytest.mark.interpreted
 def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The excess goes in small entries, and a write passes in between."""
+    """After a limit is lowered, the excess is evicted in small entries, and writes pass between them."""
     monkeypatch.setattr(eviction, "SLACK_KEYS", 40)
     cache = Cache(InProcessCluster(1), "lru", keys_max=2000)
     cache.put(named("k", 2000))
@@ -251,7 +255,7 @@ def test_a_lowered_limit_holds_up_no_write(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_evictions_share_entries_with_writes() -> None:
-    """A lone writer waits for no second sync."""
+    """Evictions travel in the log entries of the writes that cause them, so they cost no extra sync."""
     cache = full_cache("lru")
     raft = cache.nodes.lead().replica().raft
     index = raft.last_index
@@ -261,7 +265,7 @@ def test_evictions_share_entries_with_writes() -> None:
 
 
 def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
-    """Beside one that does, and after its policy is switched off."""
+    """A namespace without an eviction policy keeps no eviction order and reports no reads to peers."""
     cache = full_cache("lru")
     nodes = cache.nodes
     nodes.hold_calls = lambda call: call.kind == GOSSIP_READS.number
@@ -275,7 +279,7 @@ def test_namespaces_that_do_not_evict_are_neither_ranked_nor_told() -> None:
 
 
 def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
-    """Each tick has its share, and the leader itself counts the rest too."""
+    """A busy leader reports a bounded sample of its reads per tick, and still counts all of them itself."""
     cache = full_cache("lru")
     cache.nodes.hold_calls = lambda call: call.kind == GOSSIP_READS.number
     for _ in range(2):
@@ -286,7 +290,7 @@ def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
 
 
 def test_reads_are_not_piled_up_for_a_silent_peer() -> None:
-    """They are dropped."""
+    """Read reports beyond `MESSAGES_IN_FLIGHT_MAX` to a silent peer are dropped."""
     cache = full_cache("lru")
     cache.nodes.hold_calls = lambda call: call.kind == GOSSIP_READS.number
     cache.read(HOT[:1] * KEYS_PER_MESSAGE * (MESSAGES_IN_FLIGHT_MAX + 2), stale_at=follower(cache))
@@ -296,14 +300,14 @@ def test_reads_are_not_piled_up_for_a_silent_peer() -> None:
 @pytest.mark.slow
 @by_use
 def test_the_hit_ratio_is_that_of_the_reference_across_a_crash(policy: str) -> None:
-    """A small cell of the table that `benchmarks.features.hit_ratios` prints."""
+    """The cluster's hit ratio stays close to that of the reference policy across a crash."""
     ratios = measure(policy, "zipf", 10, keys=600)
     assert abs(ratios.ours - ratios.exact) < POINTS_MAX
 
 
 @pytest.mark.interpreted
 def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are far fewer than the slack of keys."""
+    """Writes are also delayed when the excess in bytes, not in keys, grows too large."""
     monkeypatch.setattr(eviction, "SLACK_BYTES", 1000)
     cache = Cache(InProcessCluster(1), "lru", bytes_max=10_000)
     cache.put(HOT, bytes(1000))
@@ -312,7 +316,7 @@ def test_large_values_make_writers_wait_too(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_copied_eviction_order_takes_no_key_with_a_lease() -> None:
-    """A peer that lags may still name it. It would be the next victim for ever."""
+    """A leased key is left out when an eviction order is copied from a peer."""
     cache = Cache(InProcessCluster(3), "lru", keys_max=10)
     nodes, late = cache.nodes, follower(cache)
     lease = nodes.ask(nodes.lead(), GrantLease(b"k", 600_000)).result.lease

@@ -13,7 +13,9 @@ TTLS = {"a": 0, "b": 7200, "c": 3600, "d": 0, "e": 9000}
 
 
 def test_the_same_keys_go_and_then_writes_are_refused(redis_cli: list[str]) -> None:
-    """The limit falls key by key, until only keys without a TTL are left."""
+    """As the limit falls, the `ttl` policy evicts the same keys as Redis, and both refuse writes when no key has a
+    TTL.
+    """
 
     def redis(command: str) -> bytes:
         return subprocess.run([*redis_cli, *command.split()], check=False, capture_output=True).stdout

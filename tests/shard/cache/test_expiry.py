@@ -17,7 +17,7 @@ WEEK_MS = 7 * DAY_MS
 
 @pytest.fixture
 def nodes() -> InProcessCluster:
-    """Led by node 1."""
+    """A cluster that node 1 leads."""
     nodes = InProcessCluster(3)
     for node in nodes:
         node.clock.jump_wall_ms(1_800_000_000_000 - node.clock.wall_ms())
@@ -27,7 +27,7 @@ def nodes() -> InProcessCluster:
 
 
 def put(nodes: InProcessCluster, ttl_ms: int, kind: TtlKind = TtlKind.FIXED) -> int:
-    """Returns when."""
+    """Puts the key with this TTL, and returns the time of the put in milliseconds."""
     asked = nodes.ask(nodes.lead(), Put(KEY, b"v", ttl_ms=ttl_ms, ttl_kind=kind))
     nodes.until(lambda: bool(asked.replies), "the put")
     assert not isinstance(asked.result, Exception), asked.result
@@ -39,7 +39,7 @@ def now_ms(nodes: InProcessCluster) -> int:
 
 
 def advance(nodes: InProcessCluster, ms: int) -> None:
-    """Without a tick."""
+    """Advances the nodes' clocks without a tick."""
     for node in nodes:
         node.clock.advance_ms(ms)
 
@@ -63,7 +63,9 @@ def records(node: InProcessNode) -> int:
 
 
 def test_read_of_a_due_key_waits_for_the_log(nodes: InProcessCluster) -> None:
-    """Only the leader's clock has reached the time: without the entry, the next leader would bring the key back."""
+    """A key is reported as expired only once an entry with that time is committed, so that no later leader brings it
+    back.
+    """
     put(nodes, 50)
     nodes[1].clock.advance_ms(49)
     last = nodes[1].replica().raft.last_index
@@ -75,7 +77,7 @@ def test_read_of_a_due_key_waits_for_the_log(nodes: InProcessCluster) -> None:
 
 
 def test_idle_shard_keeps_time_while_leaders_crash(nodes: InProcessCluster) -> None:
-    """Every node restarts, and every wall clock is wrong."""
+    """A TTL stays accurate on an idle shard while its leaders crash in turn and their wall clocks jump."""
     ends_ms = put(nodes, HOUR_MS) + HOUR_MS
     for _ in range(6):
         nodes.tick(45)
@@ -87,7 +89,7 @@ def test_idle_shard_keeps_time_while_leaders_crash(nodes: InProcessCluster) -> N
 
 
 def test_restarted_leader_takes_the_time_from_who_stayed(nodes: InProcessCluster) -> None:
-    """Its own estimate lacks the time since the last entry."""
+    """A restarted leader takes the shard time from the replicas that kept running."""
     ends_ms = put(nodes, HOUR_MS) + HOUR_MS
     nodes.tick(50)
     nodes[2].crash()
@@ -111,7 +113,9 @@ def test_restarted_leader_takes_the_time_from_who_stayed(nodes: InProcessCluster
 def test_outage_of_all_counts_by_the_median_wall_clock(
     nodes: InProcessCluster, end, set_ms: tuple[int, ...], late: int
 ) -> None:  # type: ignore[no-untyped-def]
-    """The table in docs/using/expiry.md."""
+    """An outage of all nodes counts against TTLs by the median wall clock, as the table in docs/using/expiry.md
+    says.
+    """
     ends_ms = put(nodes, WEEK_MS) + WEEK_MS
     for node, difference_ms in zip(nodes, set_ms, strict=True):
         end(node)
@@ -125,7 +129,7 @@ def test_outage_of_all_counts_by_the_median_wall_clock(
 @pytest.mark.parametrize("wrong_ms", [-DAY_MS, DAY_MS])
 @pytest.mark.parametrize("two_before", [False, True])
 def test_one_wrong_clock_of_two_expires_nothing_early(nodes: InProcessCluster, wrong_ms: int, two_before: bool) -> None:
-    """With the third node away before or after the outage, nobody can tell which of the two is right."""
+    """No key expires early after an outage if only two wall clocks can be compared and one of them is wrong."""
     nodes[2].clock.jump_wall_ms(wrong_ms)
     if two_before:
         nodes[3].crash()
@@ -139,7 +143,7 @@ def test_one_wrong_clock_of_two_expires_nothing_early(nodes: InProcessCluster, w
 
 
 def test_time_of_day_is_the_majoritys(nodes: InProcessCluster) -> None:
-    """Not the leader's own."""
+    """An absolute expiry time is converted by the majority's wall clocks, not by the leader's."""
     nodes[2].clock.jump_wall_ms(DAY_MS)
     nodes.make_leader(nodes[2])
     ends_ms = now_ms(nodes) + HOUR_MS
@@ -148,7 +152,7 @@ def test_time_of_day_is_the_majoritys(nodes: InProcessCluster) -> None:
 
 
 def test_leader_asks_for_the_time_until_it_is_told(nodes: InProcessCluster) -> None:
-    """Its writes wait meanwhile."""
+    """A new leader holds writes and keeps asking for the time until its peers respond."""
     nodes.hold_calls = lambda call: call.kind == READ_CLOCKS.number
     asked = nodes.put(nodes.make_leader(nodes[2]), KEY)
     nodes.tick(3)
@@ -160,7 +164,9 @@ def test_leader_asks_for_the_time_until_it_is_told(nodes: InProcessCluster) -> N
 
 @pytest.mark.parametrize("consistency", Consistency)
 def test_reads_renew_a_sliding_ttl_by_one_entry(nodes: InProcessCluster, consistency: Consistency) -> None:
-    """None while 0.9 of it is left, one for all who ask at the same time; the next leader knows of it."""
+    """Reads renew a sliding TTL with one shared entry once less than 90 % is left, and the renewal survives a
+    failover.
+    """
     put(nodes, 5_000, TtlKind.SLIDING)
     raft = nodes[1].replica().raft
     nodes.tick(5)
@@ -177,7 +183,7 @@ def test_reads_renew_a_sliding_ttl_by_one_entry(nodes: InProcessCluster, consist
 
 
 def test_stale_read_goes_by_shard_time(nodes: InProcessCluster) -> None:
-    """Carried on by a replica that is cut off, whatever its wall clock says."""
+    """An isolated replica expires keys for stale reads by its estimate of the shard time, not by its wall clock."""
     put(nodes, 1_000)
     nodes.tick(3)
     nodes.isolate(nodes[3])
@@ -188,7 +194,7 @@ def test_stale_read_goes_by_shard_time(nodes: InProcessCluster) -> None:
 
 
 def test_replica_that_is_too_old_leaves_the_read_to_the_leader(nodes: InProcessCluster) -> None:
-    """One that is young enough answers by itself."""
+    """A replica serves a stale read within `max_age_ms` itself, and forwards a stricter one to the leader."""
     nodes.tick(3)
     nodes.isolate(nodes[3])
     put(nodes, HOUR_MS)
@@ -201,7 +207,7 @@ def test_replica_that_is_too_old_leaves_the_read_to_the_leader(nodes: InProcessC
 
 @pytest.mark.slow
 def test_keys_that_expire_together_are_removed_at_a_bounded_rate(nodes: InProcessCluster) -> None:
-    """By a leader that has restarted since they were written, and has collected its index from the records."""
+    """A restarted leader rebuilds its expiry index, and removes keys that expire together at a bounded rate."""
     keys = [b"%d" % number for number in range(4 * REMOVALS_PER_TICK)]
     nodes.ask(nodes[1], PutMany(keys, keys, 5_000), shard=SHARD)
     nodes.tick(3)
@@ -215,7 +221,7 @@ def test_keys_that_expire_together_are_removed_at_a_bounded_rate(nodes: InProces
 
 @pytest.mark.slow
 def test_removal_keeps_up_with_clients(nodes: InProcessCluster) -> None:
-    """They create keys faster than the base rate removes them."""
+    """Expired keys are removed as fast as clients create them, even above the base rate."""
     for round_ in range(6):
         keys = [b"%d.%d" % (round_, number) for number in range(2 * REMOVALS_PER_TICK)]
         nodes.ask(nodes[1], PutMany(keys, keys, 1), shard=SHARD)
@@ -224,10 +230,10 @@ def test_removal_keeps_up_with_clients(nodes: InProcessCluster) -> None:
 
 
 def test_read_that_needs_an_entry_is_refused_where_the_log_has_no_space(nodes: InProcessCluster) -> None:
-    """The last free space is reserved for elections."""
+    """A read that needs a log entry fails with `StorageFull` when the log's last space is reserved for elections."""
     put(nodes, 5)
-    room = nodes[1].engine.space_guard
-    room.write_refusal, room.refuses_deletes = "full", True
+    space_guard = nodes[1].engine.space_guard
+    space_guard.write_refusal, space_guard.refuses_deletes = "full", True
     advance(nodes, 5)
     assert isinstance(nodes.get(nodes[1], KEY).result, StorageFull)
 
@@ -247,7 +253,7 @@ def test_first_leader_sets_the_shard_time_by_the_wall_clocks() -> None:
 def test_outage_of_a_majority_counts_though_the_survivor_lags(
     nodes: InProcessCluster, survivor: int, set_ms: int
 ) -> None:
-    """The entries that it catches up on are an hour old. Its own count bounds what the wall clocks say."""
+    """An outage of the majority counts against TTLs, even if the surviving replica then catches up on old entries."""
     put(nodes, WEEK_MS)
     nodes.isolate(nodes[survivor])
     nodes.tick(40)
@@ -264,7 +270,9 @@ def test_outage_of_a_majority_counts_though_the_survivor_lags(
 
 
 def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: InProcessCluster) -> None:
-    """By that replica's estimate nearly all of the TTL is left."""
+    """A stale read renews a sliding TTL although its replica got the key late and thinks that the TTL is nearly
+    full.
+    """
     nodes.isolate(nodes[3])
     put(nodes, 9_000, TtlKind.SLIDING)
     nodes.tick(50)
@@ -275,7 +283,7 @@ def test_stale_read_renews_a_sliding_ttl_that_its_replica_got_late(nodes: InProc
 
 
 def test_shards_without_due_keys_leave_the_removal_rate_to_the_others() -> None:
-    """Keys with one tag lie in one shard."""
+    """A shard with expired keys gets the node's whole removal rate if the other shards have none."""
     nodes = InProcessCluster(1, shards=4)
     nodes.tick(30)
     for number in range(20):
@@ -290,7 +298,9 @@ def test_shards_without_due_keys_leave_the_removal_rate_to_the_others() -> None:
 
 
 def test_large_values_are_removed_a_few_at_a_time() -> None:
-    """Each replica verifies the records of an entry in one turn of its event loop."""
+    """Expired large values are removed a few per entry, because each replica verifies an entry's records in one
+    step.
+    """
     nodes = InProcessCluster(1)
     raft = nodes.lead().replica().raft
     for number in range(4):
@@ -301,7 +311,7 @@ def test_large_values_are_removed_a_few_at_a_time() -> None:
 
 
 def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: InProcessCluster) -> None:
-    """The time that it gained before a put does not count against the key."""
+    """Time that a follower's fast clock gained before a put does not count against the key once the follower leads."""
     put(nodes, HOUR_MS)
     nodes[2].clock.advance_ms(500)
     ends_ms = put(nodes, HOUR_MS) + HOUR_MS
@@ -314,7 +324,9 @@ def test_follower_whose_clock_ran_fast_begins_anew_with_each_entry(nodes: InProc
 def test_estimate_of_a_voter_that_lacks_entries_does_not_count(
     nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch, set_ms: int
 ) -> None:
-    """Its clock ran fast before the put that it has missed. Nor do wall clocks count, while another voter has kept the time."""
+    """A new leader ignores the time estimate of a voter that lacks entries, and the wall clocks while any voter kept
+    the time.
+    """
     put(nodes, HOUR_MS)
     nodes[3].clock.advance_ms(5_000)
     monkeypatch.setattr(nodes[3].engine, "on_messages", lambda *_: None)
@@ -328,7 +340,7 @@ def test_estimate_of_a_voter_that_lacks_entries_does_not_count(
 
 
 def test_old_entries_do_not_tell_a_restarted_replica_the_time(nodes: InProcessCluster) -> None:
-    """It catches up after an outage of all, which still counts."""
+    """An outage of all nodes counts against TTLs, even if a restarted replica then catches up on old entries."""
     nodes[3].crash()
     ends_ms = put(nodes, WEEK_MS) + WEEK_MS
     nodes[1].crash()
@@ -340,7 +352,9 @@ def test_old_entries_do_not_tell_a_restarted_replica_the_time(nodes: InProcessCl
 
 
 def test_restarted_replica_goes_on_from_the_entries_that_it_applies_again(nodes: InProcessCluster) -> None:
-    """Its stale reads count the time since."""
+    """A restarted replica resumes the shard time from the entries that it replays, and its stale reads count from
+    there.
+    """
     put(nodes, HOUR_MS)
     nodes[3].crash()
     nodes[3].start()
@@ -350,7 +364,9 @@ def test_restarted_replica_goes_on_from_the_entries_that_it_applies_again(nodes:
 
 
 def test_clocks_that_were_set_long_before_an_outage_expire_nothing(nodes: InProcessCluster) -> None:
-    """An idle shard has the new time of day in its log after 20 s."""
+    """Wall clocks that were changed 20 s before an outage expire no key, because the new time of day is in the log by
+    then.
+    """
     nodes.tick(200)  # Until leaders are balanced: a new one would ask for the time anyway.
     ends_ms = put(nodes, HOUR_MS) + HOUR_MS
     for node in nodes:
@@ -363,7 +379,7 @@ def test_clocks_that_were_set_long_before_an_outage_expire_nothing(nodes: InProc
 
 
 def test_read_waits_until_the_leader_knows_the_time(nodes: InProcessCluster) -> None:
-    """The key has expired during the outage."""
+    """After an outage, a read waits until the leader knows the time, and so misses a key that expired meanwhile."""
     put(nodes, HOUR_MS)
     for node in nodes:
         node.crash()
@@ -376,7 +392,7 @@ def test_read_waits_until_the_leader_knows_the_time(nodes: InProcessCluster) -> 
 
 
 def test_puts_of_one_entry_keep_their_own_ttls(nodes: InProcessCluster) -> None:
-    """Only neighbours with the same TTL become one command."""
+    """Puts with different TTLs that share one entry each keep their own TTL."""
     ttls_ms = {b"a": 0, b"b": 50, b"c": 50, b"d": 0}
     for key, ttl_ms in ttls_ms.items():
         nodes.ask(nodes[1], Put(key, b"", ttl_ms=ttl_ms), run=False)
@@ -385,10 +401,10 @@ def test_puts_of_one_entry_keep_their_own_ttls(nodes: InProcessCluster) -> None:
 
 
 def test_nothing_is_removed_where_the_log_has_no_space(nodes: InProcessCluster) -> None:
-    """The last free space is reserved for elections."""
+    """Expired keys are not removed when the log's last space is reserved for elections."""
     put(nodes, 5)
-    room = nodes[1].engine.space_guard
-    room.write_refusal, room.refuses_deletes = "full", True
+    space_guard = nodes[1].engine.space_guard
+    space_guard.write_refusal, space_guard.refuses_deletes = "full", True
     advance(nodes, 5)
     nodes[1].engine.expiry.tick()
     nodes.run()
@@ -396,7 +412,7 @@ def test_nothing_is_removed_where_the_log_has_no_space(nodes: InProcessCluster) 
 
 
 def test_put_in_the_millisecond_of_expiry_makes_a_new_key(nodes: InProcessCluster) -> None:
-    """A read at that time misses the old one."""
+    """A put in the millisecond in which a key expires creates a new key with version 1."""
     put(nodes, 5)
     advance(nodes, 5)
     put(nodes, 5)

@@ -35,8 +35,8 @@ class Cluster:
         self.hot = self.nodes.lead().engine.owner(slot_of(b"{t}"))
         self.node = self.nodes.lead(self.hot)
         self.requests: list[Request] = []
-        places, self._sink = self.node.engine.registry, CollectingSink()
-        routes = MetadataRoutes(lambda: places.metadata, places.slot_owners, places.known_leader, places.node)
+        registry, self._sink = self.node.engine.registry, CollectingSink()
+        routes = MetadataRoutes(lambda: registry.metadata, registry.slot_owners, registry.known_leader, registry.node)
         self._submit = KvService(Gateway(self, routes, self.node.clock, KvLimits(), GatewaySettings())).attach(
             self._sink
         )
@@ -61,10 +61,10 @@ class Cluster:
         self._submit([call_of(method, getattr(messages, f"{method}Request")(**fields).SerializeToString(), token)])
         self.nodes.run()
         self.nodes.until(lambda: token in self._sink.answers, "the answer")
-        answer = self._sink.answers[token]
-        if isinstance(answer, ErrorStatus):
-            return details_of(answer.details)[1]["ErrorInfo"].reason
-        return getattr(messages, f"{method}Response").FromString(answer)
+        outcome = self._sink.answers[token]
+        if isinstance(outcome, ErrorStatus):
+            return details_of(outcome.details)[1]["ErrorInfo"].reason
+        return getattr(messages, f"{method}Response").FromString(outcome)
 
     def fill(self, count: int, prefix: bytes = b"{t}", session: int = 0) -> list[str]:
         """A batch of puts; the reason of each, empty where it succeeded."""
@@ -76,7 +76,7 @@ class Cluster:
 
 
 def test_every_kind_of_request_stays_in_its_namespace() -> None:
-    """And gets are counted there."""
+    """Every kind of request affects only its own namespace, and hits and misses are counted there."""
     cluster = Cluster()
     call = cluster.call
     call("Put", key=b"k", value=b"default")
@@ -94,7 +94,7 @@ def test_every_kind_of_request_stays_in_its_namespace() -> None:
 
 
 def test_a_value_that_ends_like_a_namespace_names_none() -> None:
-    """The decoder by hand looks for the name at the end of a request."""
+    """The fast decoder does not mistake the end of a value for a namespace field."""
     cluster = Cluster()
     value = b"v" + kv_pb2.PutRequest(namespace="ours").SerializeToString()
     cluster.call("Put", key=b"a", value=value)
@@ -104,7 +104,7 @@ def test_a_value_that_ends_like_a_namespace_names_none() -> None:
 
 @pytest.mark.parametrize("stamped", [False, True])
 def test_a_batch_travels_as_one_request_and_is_refused_put_by_put(stamped: bool) -> None:
-    """The shard's share is a third of the limit at first."""
+    """A batch of puts is forwarded as one `PutMany`, and only the puts beyond the shard's share are refused."""
     cluster = Cluster(keys_max=9)
     session = cluster.call("OpenSession", key=b"{t}").session if stamped else 0
     (share,) = [share.keys_max for share in cluster.info().shares if share.shard == cluster.hot]
@@ -117,7 +117,7 @@ def test_a_batch_travels_as_one_request_and_is_refused_put_by_put(stamped: bool)
 def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The shard refuses the batch, and each put is sent again. They fill two entries, whose retries must not pass each other."""
+    """Puts that are retried because their shard does not know the namespace yet keep their order."""
     cluster, large = Cluster(), bytes(600_000)
     puts = [{"key": b"{t}k", "value": large}, {"key": b"{t}other", "value": large}, {"key": b"{t}k", "value": b"last"}]
     with monkeypatch.context() as patch:
@@ -137,7 +137,9 @@ def test_puts_of_one_key_keep_their_order_while_their_shard_learns_the_namespace
 
 @pytest.mark.slow
 def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
-    """The catalog changes its leader meanwhile. A delete then makes space in any shard."""
+    """A full shard borrows quota up to the namespace's limit, also across a catalog failover, and a delete frees it for
+    any shard.
+    """
     cluster = Cluster(keys_max=60)
     for node in list(cluster.nodes) * 5:
         assert cluster.fill(70).count("") <= 60
@@ -151,7 +153,7 @@ def test_a_full_shard_borrows_up_to_the_limit_and_no_further() -> None:
 
 
 def test_a_write_larger_than_any_share_gets_space() -> None:
-    """The quota is kept until its client tries again."""
+    """A write that exceeds its shard's share is refused at first, and succeeds on a later retry."""
     cluster = Cluster(bytes_max=100_000)
     assert FULL == cluster.call("Put", key=b"k", value=bytes(80_000), namespace="ours")
     cluster.nodes.tick(40)
@@ -162,7 +164,7 @@ def test_a_write_larger_than_any_share_gets_space() -> None:
 @pytest.mark.parametrize("eviction", [Eviction.NONE, Eviction.LRU, Eviction.LFU])
 @pytest.mark.parametrize("limit", [{"keys_max": 3}, {"bytes_max": 70_000}])
 def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Eviction, limit: dict[str, int]) -> None:
-    """A share may be too small for one key. The second attempt finds space."""
+    """With a limit of three keys and eight shards, any three shards can each store a key by the second attempt."""
     cluster = Cluster(InProcessCluster(1, shards=8), eviction=eviction, **limit)
     by_shard = {cluster.node.engine.owner(slot_of(b"%d" % number)): b"%d" % number for number in range(99)}
     for count, place in enumerate((3, 4, 6), 1):
@@ -174,7 +176,7 @@ def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Evic
 
 @pytest.mark.slow
 def test_keys_that_cannot_be_evicted_keep_their_space() -> None:
-    """One shard has borrowed it for keys without a TTL, so the others cannot have it back."""
+    """Quota that a shard borrowed for keys that cannot be evicted is not taken back by other shards."""
     cluster = Cluster(InProcessCluster(1, shards=3), keys_max=60, eviction=Eviction.TTL)
     for number in range(160):
         cluster.fill(1, b"{t}%d" % number if number < 80 else b"%d" % number)
@@ -184,7 +186,7 @@ def test_keys_that_cannot_be_evicted_keep_their_space() -> None:
 
 @pytest.mark.slow
 def test_a_limit_below_what_is_stored_loses_nothing_until_it_evicts() -> None:
-    """The operator is told, and overwrites go on."""
+    """Lowering a limit below the usage warns and refuses new keys, and removes none until eviction is switched on."""
     cluster = Cluster()
     cluster.fill(100)
     assert "over its limit, and refuses" in cluster.admin("change", NamespaceChange(keys_max=50))
@@ -197,7 +199,7 @@ def test_a_limit_below_what_is_stored_loses_nothing_until_it_evicts() -> None:
 
 
 def test_expiry_clears_a_full_namespace() -> None:
-    """And is counted once, not by each replica."""
+    """Expiry frees the quota of a full namespace, and each expiration is counted once, not once per replica."""
     cluster = Cluster(keys_max=9, default_ttl_ms=500)
     taken = cluster.fill(10).count("")
     cluster.nodes.until(lambda: not cluster.keys(), "the keys to expire")
@@ -207,7 +209,9 @@ def test_expiry_clears_a_full_namespace() -> None:
 
 @pytest.mark.slow
 def test_a_namespace_is_dropped_while_it_is_used() -> None:
-    """Its successor is empty, a late write reaches neither, and the next leader removes the rest, a leased key included."""
+    """A dropped namespace is purged, also by the next leader, and late writes reach neither it nor a new one of its
+    name.
+    """
     cluster = Cluster()
     nodes, number = cluster.nodes, cluster.info().namespace.number
     lease = cluster.call("GrantLease", key=b"{t}", ttl_ms=3000).lease
@@ -225,7 +229,9 @@ def test_a_namespace_is_dropped_while_it_is_used() -> None:
 
 
 def test_large_values_are_purged_a_megabyte_at_a_time() -> None:
-    """Each replica reads and verifies them on its loop."""
+    """A dropped namespace's large values are purged in separate entries, because each replica verifies them on its
+    event loop.
+    """
     cluster = Cluster(InProcessCluster(1))
     for key in (b"a", b"b", b"c"):
         cluster.call("Put", key=key, value=bytes(600_000), namespace="ours")
@@ -238,7 +244,9 @@ def test_large_values_are_purged_a_megabyte_at_a_time() -> None:
 
 @pytest.mark.slow
 def test_a_silent_shard_holds_up_no_other() -> None:
-    """It follows when it is heard again. Without limits nodes then stop asking."""
+    """A shard that sends no usage report delays no other, gets its share later, and is not polled when there are no
+    limits.
+    """
     cluster = Cluster(keys_max=30)
     nodes = cluster.nodes
     nodes.make_leader(cluster.node, CATALOG)
@@ -265,13 +273,15 @@ def test_a_silent_shard_holds_up_no_other() -> None:
 def test_what_cannot_be_a_namespace_is_refused(
     name: str, settings: dict[str, Any], error: type[RaftCacheError]
 ) -> None:
-    """Bad names, eviction without a limit, a TTL out of range, a name that is taken."""
+    """A namespace with a bad or taken name, eviction without a limit, or a TTL out of range is refused."""
     with pytest.raises(error):
         initial_namespaces().with_new(name, NamespaceChange(**settings))
 
 
 def test_the_list_is_bounded_and_keeps_the_default_namespace() -> None:
-    """A repeated creation succeeds even then."""
+    """There are at most `NAMESPACES_MAX` namespaces, repeated creation still succeeds, and `default` cannot be
+    dropped.
+    """
     listed = initial_namespaces()
     for number in range(1, NAMESPACES_MAX):
         listed = listed.with_new(f"n{number}", NamespaceChange())
@@ -282,14 +292,14 @@ def test_the_list_is_bounded_and_keeps_the_default_namespace() -> None:
         listed.without(listed.named("default"))
 
 
-def test_no_share_moves_while_an_allotment_may_still_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its quota would be given out twice."""
+def test_no_share_moves_while_an_allocation_may_still_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No share is moved while an allocation is in flight, because its quota could be given out twice."""
     cluster = Cluster(InProcessCluster(1, shards=3), keys_max=60)
     cluster.nodes.tick(4)
-    allotting, cold = cluster.node.engine.controller.parts.quota_allocator, cluster.hot % 3 + 1
-    monkeypatch.setattr(allotting, "_submit", lambda requests, sink: None)
-    allotment = cluster.node.replica(cold).machine.namespaces.allocation
-    allotting._send(cold, replace(allotment, stamp=(allotment.stamp[0], allotment.stamp[1] + 1)))
+    allocator, cold = cluster.node.engine.controller.parts.quota_allocator, cluster.hot % 3 + 1
+    monkeypatch.setattr(allocator, "_submit", lambda requests, sink: None)
+    allocation = cluster.node.replica(cold).machine.namespaces.allocation
+    allocator._send(cold, replace(allocation, stamp=(allocation.stamp[0], allocation.stamp[1] + 1)))
     monkeypatch.undo()
     taken = cluster.fill(30)
     cluster.nodes.tick(12)

@@ -51,7 +51,7 @@ def slow(count: int = 1, **options: object) -> InProcessCluster:
 
 @pytest.mark.interpreted
 def test_readies_are_persisted_in_the_order_in_which_they_were_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    """While a sync runs in its thread more of them gather; each is reported after the sync that covers it, in order."""
+    """Each `Ready` is reported as persisted in order, after the sync that covers it."""
     nodes = slow()
     node = nodes.lead()
     synced, persisted, reported = [0], Raft.persisted, []
@@ -82,8 +82,8 @@ def test_readies_are_persisted_in_the_order_in_which_they_were_taken(monkeypatch
     assert len(numbers) > before
 
 
-def test_no_promise_leaves_while_its_sync_is_in_flight() -> None:
-    """A follower whose disk hangs acknowledges nothing and votes for nobody, and answers heartbeats all the same."""
+def test_no_acknowledgement_or_vote_leaves_while_its_sync_is_in_flight() -> None:
+    """A follower whose disk hangs acknowledges nothing and votes for nobody, but still responds to heartbeats."""
     nodes = slow(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
@@ -123,7 +123,7 @@ def test_slow_disk_stops_neither_heartbeats_nor_the_other_shards_reads() -> None
 
 
 def test_writes_that_come_during_a_sync_are_one_entry_when_it_ends() -> None:
-    """A group of their own for each would cost every node a sync each."""
+    """Writes that arrive during a sync become one log entry when it ends."""
     nodes = slow(3)
     leader = nodes.lead()
     nodes.run()
@@ -139,7 +139,7 @@ def test_writes_that_come_during_a_sync_are_one_entry_when_it_ends() -> None:
 
 
 def test_sync_that_ends_when_the_node_has_closed_is_followed_by_nothing() -> None:
-    """What waits for the log to be free must not touch one that is closed."""
+    """Work that waits for a sync to end is not run if the node has closed meanwhile."""
     nodes = slow()
     node = nodes.lead()
     node.scheduler.hold = True
@@ -154,7 +154,7 @@ def test_sync_that_ends_when_the_node_has_closed_is_followed_by_nothing() -> Non
 
 @pytest.mark.interpreted
 def test_housekeeping_comes_to_its_turn_between_two_syncs_under_load(monkeypatch: pytest.MonkeyPatch) -> None:
-    """There is always a next group to sync; what needs the log to itself gets it all the same, and does not pile up."""
+    """Housekeeping gets the log between two syncs even under constant load, and does not pile up."""
     nodes = slow()
     node = nodes.lead()
     collected = []
@@ -174,8 +174,8 @@ def test_housekeeping_comes_to_its_turn_between_two_syncs_under_load(monkeypatch
     assert 5 <= len(collected) <= 10
 
 
-def test_mark_that_vouches_for_the_last_batch_is_made_off_the_loop_on_a_slow_disk() -> None:
-    """It syncs three files: on the loop it would hold up the heartbeats once a second."""
+def test_sync_mark_is_written_off_the_loop_on_a_slow_disk() -> None:
+    """On a slow disk the log's sync mark is written off the event loop, where it would delay heartbeats."""
     nodes = slow()
     node = nodes.lead()
     nodes.put(node, b"k")
@@ -191,7 +191,7 @@ def test_mark_that_vouches_for_the_last_batch_is_made_off_the_loop_on_a_slow_dis
 
 
 def test_shutdown_waits_for_the_sync_in_flight() -> None:
-    """Nothing writes to the log beside a sync, not even its last words."""
+    """A shutdown waits for the sync in flight, and the write that it covers is acknowledged and kept."""
     nodes = slow()
     node = nodes.lead()
     node.scheduler.hold = True
@@ -204,8 +204,8 @@ def test_shutdown_waits_for_the_sync_in_flight() -> None:
     assert isinstance(nodes.get(node, b"k").result, GetResult)
 
 
-def test_readies_without_promises_are_not_kept_while_a_sync_is_in_flight() -> None:
-    """Heartbeats go on for as long as the disk hangs; nothing of them gathers."""
+def test_readies_with_nothing_to_persist_are_not_kept_while_a_sync_is_in_flight() -> None:
+    """While a disk hangs, the `Ready`s of heartbeats do not accumulate."""
     nodes = slow(3)
     leader = nodes.lead()
     nodes.run()
@@ -219,8 +219,7 @@ def test_readies_without_promises_are_not_kept_while_a_sync_is_in_flight() -> No
 @pytest.mark.slow
 @pytest.mark.parametrize("inline", [True, False])
 def test_group_of_one_loses_nothing_to_a_power_cut(inline: bool) -> None:
-    """Pitfall 22: there is nobody else who has it. The power is cut at the n-th operation of the disk, for every n; what was
-    answered until then is there afterwards."""
+    """Pitfall 22: a group of one keeps every acknowledged write after a power cut at any disk operation."""
     cuts = 0
     for step in range(200):
         nodes = InProcessCluster(1, seed=step) if inline else slow(seed=step)
@@ -277,8 +276,8 @@ def fill(nodes: InProcessCluster, node: InProcessNode) -> None:
     node.disk.capacity_bytes = node.disk.used_bytes()
 
 
-def test_full_disk_refuses_writes_hands_leadership_on_and_comes_back() -> None:
-    """The node lives, its shards are led by others within a second, and it takes part again when there is room."""
+def test_full_disk_refuses_writes_transfers_leadership_and_comes_back() -> None:
+    """A node with a full disk keeps running, loses its leaderships within a second, and rejoins when there is space."""
     nodes = InProcessCluster(3, segment_bytes=64 << 10)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -301,7 +300,7 @@ def test_full_disk_refuses_writes_hands_leadership_on_and_comes_back() -> None:
 
 
 def test_node_with_a_full_log_still_votes() -> None:
-    """What needs no room is not held back by what does: the vote of another shard's replica goes out."""
+    """A node whose log is full still sends votes, because they need no log space."""
     nodes = InProcessCluster(3, shards=2, segment_bytes=64 << 10)
     leader = nodes.lead()
     victim, third = others(nodes, leader)
@@ -327,7 +326,7 @@ def test_node_with_a_full_log_still_votes() -> None:
 
 @pytest.mark.interpreted
 def test_compaction_that_meets_a_full_log_is_not_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is what makes room: it is written before anything else once it fits."""
+    """A compaction that a full log refuses is retried first as soon as it fits."""
     nodes = InProcessCluster(1, segment_bytes=64 << 10)
     node = nodes.lead()
     for number in range(4):
@@ -355,8 +354,8 @@ def test_compaction_that_meets_a_full_log_is_not_lost(monkeypatch: pytest.Monkey
     assert "" == node.engine.log.full_reason
 
 
-def test_promises_held_back_by_a_full_log_are_bounded() -> None:
-    """A replica that can write nothing for hours still answers its leader; what it says is dropped past a limit."""
+def test_messages_held_back_by_a_full_log_are_bounded() -> None:
+    """A replica that cannot write its log holds back a bounded number of responses, and drops the rest."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     commit, replica = node.engine.log, node.replica()
@@ -371,46 +370,48 @@ def test_promises_held_back_by_a_full_log_are_bounded() -> None:
 
 @pytest.mark.interpreted
 def test_new_replica_waits_for_space() -> None:
-    """A directory that gives the node a replica while the log takes nothing: it is created when there is room."""
+    """A replica that the metadata assigns to a node with a full log is created once there is space."""
     from dataclasses import replace
 
     from raftcache.catalog.metadata import ReplicaMetadata
 
     nodes = InProcessCluster(1, shards=1)
     node = nodes.lead()
-    create, room = Wal.create, []
+    create, free_space = Wal.create, []
 
     def maybe(self: Wal, *args: object) -> None:
-        if not room:
+        if not free_space:
             raise StorageFull("no room")
         create(self, *args)  # type: ignore[arg-type]
 
-    directory = node.engine.metadata
+    metadata = node.engine.metadata
     shard = replace(
-        directory.shards[SHARD],
+        metadata.shards[SHARD],
         shard=ShardId(2),
         ranges=(),
-        replicas=(ReplicaMetadata(directory.next_replica, NodeId(node.node), "joining"),),  # type: ignore[arg-type]
+        replicas=(ReplicaMetadata(metadata.next_replica, NodeId(node.node), "joining"),),  # type: ignore[arg-type]
     )
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Wal, "create", maybe)
         node.engine.metadata_cache.adopt(
             replace(
-                directory,
-                epoch=directory.epoch + 1,
-                shards=directory.shards | {ShardId(2): shard},
-                next_replica=directory.next_replica + 1,
+                metadata,
+                epoch=metadata.epoch + 1,
+                shards=metadata.shards | {ShardId(2): shard},
+                next_replica=metadata.next_replica + 1,
             )
         )
         nodes.tick(3)
         assert node.engine.local(ShardId(2)) is None
-        room.append(True)
+        free_space.append(True)
         nodes.tick(BACKOFF_TICKS_MIN)
         assert node.engine.local(ShardId(2)) is not None
 
 
 def test_failed_sync_ends_the_process_and_the_others_go_on() -> None:
-    """An error of fdatasync: no reply, no retry; after its restart the node has what it had promised."""
+    """An fdatasync error ends the process without a reply or retry, and after a restart the node has all that it
+    acknowledged.
+    """
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"before")
@@ -426,7 +427,9 @@ def test_failed_sync_ends_the_process_and_the_others_go_on() -> None:
 
 
 def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The shard keeps its leader, reads and deletes go on, the other shards take everything; it resumes with room."""
+    """A shard near its size limit refuses puts until there is space, and still serves reads and deletes under the same
+    leader.
+    """
     taken = {SHARD: 0}
     nodes = InProcessCluster(3, shards=2)
     leader = nodes.lead()
@@ -467,26 +470,28 @@ def keys() -> Iterator[bytes]:
 
 
 def test_disk_below_its_floor_lets_the_metadata_through() -> None:
-    """Writes of clients are refused; taking a replica away is a way out, and must pass."""
+    """A disk below its minimum free space refuses client writes, but still accepts metadata changes such as removing a
+    replica.
+    """
     nodes = InProcessCluster(1)
     node = nodes.lead()
     nodes.lead(ShardId(0))
     node.disk_free = 0
     nodes.tick(10)
     assert isinstance(nodes.put(node, b"k").result, StorageFull)
-    answers = {node.node: node.server.status()}
-    (problem,) = cluster_info(node.engine.metadata, answers).problems
+    responses = {node.node: node.server.status()}
+    (problem,) = cluster_info(node.engine.metadata, responses).problems
     assert "the disk of this node is full" in problem
-    answers[node.node].write_refusal = ""
-    assert not cluster_info(node.engine.metadata, answers).problems
-    answers[node.node].findings.notices = {"a certificate expires": "certificate_expires"}
-    info = cluster_info(node.engine.metadata, answers)
+    responses[node.node].write_refusal = ""
+    assert not cluster_info(node.engine.metadata, responses).problems
+    responses[node.node].findings.notices = {"a certificate expires": "certificate_expires"}
+    info = cluster_info(node.engine.metadata, responses)
     assert info.healthy
     assert ["a certificate expires"] == [notice.partition(": ")[2] for notice in info.notices]
-    answers[node.node].findings.problems = {"a certificate has expired": "certificate_expired"}
-    assert not cluster_info(node.engine.metadata, answers).healthy
+    responses[node.node].findings.problems = {"a certificate has expired": "certificate_expired"}
+    assert not cluster_info(node.engine.metadata, responses).healthy
     outcomes: list[object] = []
-    node.engine.replicated_metadata.update(lambda directory: directory, outcomes.append)
+    node.engine.replicated_metadata.update(lambda metadata: metadata, outcomes.append)
     nodes.run()
     assert 1 == len(outcomes)
     assert not isinstance(outcomes[0], StorageFull)
@@ -496,7 +501,7 @@ def test_disk_below_its_floor_lets_the_metadata_through() -> None:
 
 
 def test_leadership_stays_where_every_disk_is_low() -> None:
-    """Nobody has room: writes are refused, reads go on, and no leadership is handed round and round."""
+    """When every disk is low, writes are refused, reads go on, and no leadership is transferred."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -517,7 +522,7 @@ def test_leadership_stays_where_every_disk_is_low() -> None:
 
 
 def test_replica_that_lost_what_it_acknowledged_is_reported() -> None:
-    """Where no handshake could tell (release 0.1.0, a lying disk) the leader can: the log ends before what it was told."""
+    """The leader reports a replica whose log ends before what it acknowledged, even if no handshake noticed."""
     nodes = InProcessCluster()
     leader = nodes.lead()
     follower = others(nodes, leader)[0]

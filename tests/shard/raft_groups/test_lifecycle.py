@@ -53,12 +53,12 @@ def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:
 
 
 def key_of(node: InProcessNode, shard: ShardId) -> bytes:
-    """A key in that shard."""
+    """Returns a key that belongs to `shard`."""
     return next(key for key in (b"k%d" % n for n in range(1000)) if node.engine.owner(slot_of(key)) == shard)
 
 
 def checkpoint(nodes: InProcessCluster, node: InProcessNode, shard: ShardId = SHARD) -> Index:
-    """Takes a checkpoint of the replica now; the index."""
+    """Takes a checkpoint of the replica now, and returns its index."""
     node.engine.checkpointer.begin(node.replica(shard))
     nodes.run()
     newest = node.replica(shard).log.snapshot()
@@ -76,7 +76,7 @@ def checkpoint(nodes: InProcessCluster, node: InProcessNode, shard: ShardId = SH
 def test_bug_in_one_replica_stops_that_replica_and_nothing_else(
     where: str, error: Exception, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Pitfall 41: the node's other shards go on, and so does the shard, with its other replicas; every request is answered."""
+    """Pitfall 41: a bug stops only its replica, while its shard and its node go on and every request gets a reply."""
     nodes = InProcessCluster(3, shards=2)
     with at_end_nothing_in_flight(nodes):
         victim = nodes.lead()
@@ -141,7 +141,7 @@ def test_poison_in_the_log_does_not_make_a_replica_spin(monkeypatch: pytest.Monk
 
 
 def test_lost_state_is_rebuilt_from_checkpoint_and_log() -> None:
-    """The live state is given up; the replica comes back by itself, level, and everything acknowledged is there."""
+    """A replica that loses its live state rebuilds it from checkpoint and log, with every acknowledged write."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -165,7 +165,7 @@ def test_lost_state_is_rebuilt_from_checkpoint_and_log() -> None:
 
 
 def test_state_without_any_intact_checkpoint_is_fetched_from_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Log and vote are intact: the replica starts, asks for a snapshot (though its log needs none) and is level again."""
+    """A replica without an intact checkpoint keeps its log and vote, and catches up by requesting a snapshot."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     for number in range(5):
@@ -187,7 +187,7 @@ def test_state_without_any_intact_checkpoint_is_fetched_from_the_leader(monkeypa
 
 @pytest.mark.interpreted
 def test_state_that_does_not_add_up_stops_no_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The bytes of the checkpoint are right and their sums are not: the replica starts without a state and fetches one."""
+    """A replica whose checkpoint has a valid digest but wrong hashes starts without a state, and fetches one."""
     nodes = InProcessCluster(3, shards=2)
     leader = nodes.lead()
     nodes.put(leader, b"k")
@@ -209,7 +209,7 @@ def test_state_that_does_not_add_up_stops_no_start(monkeypatch: pytest.MonkeyPat
 
 
 def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One state directory refuses at the start: the node serves its other shards, says so, and tries again."""
+    """If one replica cannot be opened at the start, the node reports it, serves its other shards and retries."""
     nodes = InProcessCluster(3, shards=2)
     nodes.lead()
     nodes.lead(SECOND)
@@ -235,7 +235,7 @@ def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monke
 
 
 def test_other_shards_go_on_while_a_state_is_rebuilt() -> None:
-    """Its checkpoint is copied beside the loop, however large it is."""
+    """A state is rebuilt off the event loop, so the node's other shards keep serving."""
     nodes = InProcessCluster(3, shards=2)
     node = nodes.make_leader(nodes.make_leader(nodes.lead()), SECOND)
     nodes.put(node, key_of(node, SHARD))
@@ -263,15 +263,15 @@ def test_other_shards_go_on_while_a_state_is_rebuilt() -> None:
 
 
 def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A disk without room for the rebuilt state: it comes back when there is room, and does not spin until then."""
+    """A rebuild that fails on a full disk is retried with backoff, and succeeds when there is space."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
     nodes.tick(2)
-    opened, attempts, room = StateStore.open, [], []
+    opened, attempts, free_space = StateStore.open, [], []
 
     def maybe(self: StateStore, *, keep_marker: bool) -> object:
-        if not room:
+        if not free_space:
             attempts.append(1)
             raise StateLost("no room")
         return opened(self, keep_marker=keep_marker)
@@ -281,12 +281,12 @@ def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pyte
     nodes.tick(10 * BACKOFF_TICKS_MIN)
     assert 2 <= len(attempts) <= 5
     assert victim.replica().stopped
-    room.append(True)
+    free_space.append(True)
     nodes.until(nodes.caught_up, "the replica to come back", ticks=700)
 
 
 def test_rebuild_while_its_readies_are_on_their_way_to_the_disk() -> None:
-    """Some are being synced, others wait for that; the rebuilt replica goes on from what was written, and loses nothing."""
+    """A replica that is rebuilt while its log writes are in flight loses none of them."""
     nodes = InProcessCluster(3, sync_inline_below_ns=-1)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
@@ -307,7 +307,7 @@ def test_rebuild_while_its_readies_are_on_their_way_to_the_disk() -> None:
 
 
 def test_rebuild_while_a_checkpoint_is_being_taken_does_not_end_all_checkpoints() -> None:
-    """The one in progress is given up with the state it is of; the next one is taken."""
+    """A rebuild cancels the checkpoint in progress, and the next checkpoint is still taken."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     nodes.put(node, b"k")
@@ -320,7 +320,7 @@ def test_rebuild_while_a_checkpoint_is_being_taken_does_not_end_all_checkpoints(
 
 @pytest.mark.interpreted
 def test_sender_that_was_rebuilt_hears_of_the_end_of_its_earlier_snapshot() -> None:
-    """A transfer outlives its replica object; the rebuilt one may wait for it, and must not for ever."""
+    """A leader that was rebuilt during a snapshot transfer is still told when that transfer ends."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
@@ -347,7 +347,7 @@ def test_sender_that_was_rebuilt_hears_of_the_end_of_its_earlier_snapshot() -> N
 
 
 def test_older_checkpoint_below_the_logs_beginning_is_not_gone_on_from() -> None:
-    """The newest checkpoint is damaged and an older one is still there: what the log lost in between must not be forgotten."""
+    """If the newest checkpoint is damaged, an older one from before the log's start is not used."""
     nodes = InProcessCluster(3, trailing_log_bytes=0)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
@@ -372,7 +372,7 @@ def test_older_checkpoint_below_the_logs_beginning_is_not_gone_on_from() -> None
 
 
 def test_follower_that_lags_behind_the_log_gets_a_snapshot_while_it_is_being_removed() -> None:
-    """Its replica is destroyed in the midst of the transfer: the sender is told, and nothing is left of it."""
+    """If a replica is destroyed while it receives a snapshot, the sender is told and no files remain."""
     nodes = InProcessCluster(3, trailing_log_bytes=0)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
@@ -396,21 +396,21 @@ def test_follower_that_lags_behind_the_log_gets_a_snapshot_while_it_is_being_rem
     assert not [path for path in victim.disk._visible if path.startswith(f"data/replicas/{replica_id}/")]
 
 
-# --- As the directory wants it ------------------------------------------------------------------------------------
+# --- Following the metadata -------------------------------------------------------------------------------------------
 
 
 def strike_off(node: InProcessNode) -> None:
-    """The node hears of a directory that does not list its replica."""
-    directory = node.engine.metadata
-    shard = directory.shards[SHARD]
+    """Gives the node metadata that does not list its replica."""
+    metadata = node.engine.metadata
+    shard = metadata.shards[SHARD]
     without = replace(shard, replicas=tuple(r for r in shard.replicas if r.node != node.node))
     node.engine.metadata_cache.adopt(
-        replace(directory, epoch=directory.epoch + 1, shards=directory.shards | {SHARD: without})
+        replace(metadata, epoch=metadata.epoch + 1, shards=metadata.shards | {SHARD: without})
     )
 
 
 def leave(nodes: InProcessCluster, node: InProcessNode) -> None:
-    """The group lets the node's replica go, and the directory lists it no more."""
+    """Removes the node's replica from its Raft group and from the metadata."""
     leader = nodes.make_leader(others(nodes, node)[0])
     leader.replica().raft.propose_configuration(ConfigurationChange(remove=(node.replica().replica_id,)))
     leader.engine.ready_queue.add(leader.replica())
@@ -420,7 +420,7 @@ def leave(nodes: InProcessCluster, node: InProcessNode) -> None:
 
 
 def test_voter_is_not_destroyed_by_the_metadata() -> None:
-    """Whatever it lists: the group still has the replica. It is destroyed as soon as the group has let it go."""
+    """A replica that the metadata no longer lists is destroyed only after its Raft group has removed it."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     node = others(nodes, leader)[0]
@@ -440,23 +440,23 @@ def test_voter_is_not_destroyed_by_the_metadata() -> None:
 
 
 def test_next_replica_comes_when_the_one_before_is_gone() -> None:
-    """Two replicas of a shard on one node would be two votes that fail together."""
+    """A node creates a new replica of a shard only after its previous one is gone."""
     nodes = InProcessCluster(3)
     node = others(nodes, nodes.lead())[0]
     replica_id = node.replica().replica_id
     strike_off(node)
-    directory = node.engine.metadata
-    shard = directory.shards[SHARD]
+    metadata = node.engine.metadata
+    shard = metadata.shards[SHARD]
     newcomer = replace(
-        shard.replicas[0], replica=ReplicaId(directory.next_replica), node=node.node, membership="learner"
+        shard.replicas[0], replica=ReplicaId(metadata.next_replica), node=node.node, membership="learner"
     )
     listed = replace(shard, replicas=(*shard.replicas, newcomer))
     node.engine.metadata_cache.adopt(
         replace(
-            directory,
-            epoch=directory.epoch + 1,
-            next_replica=directory.next_replica + 1,
-            shards=directory.shards | {SHARD: listed},
+            metadata,
+            epoch=metadata.epoch + 1,
+            next_replica=metadata.next_replica + 1,
+            shards=metadata.shards | {SHARD: listed},
         )
     )
     nodes.tick(3)
@@ -464,24 +464,24 @@ def test_next_replica_comes_when_the_one_before_is_gone() -> None:
 
 
 def test_replica_that_the_metadata_no_longer_lists_is_destroyed_for_good() -> None:
-    """It leaves a tombstone: not even a directory that lists it again brings it back."""
+    """A destroyed replica leaves a tombstone, so metadata that lists it again does not bring it back."""
     nodes = InProcessCluster(3)
     nodes.lead()
     node = nodes[1]
     replica_id = node.replica().replica_id
-    directory = node.engine.metadata
+    metadata = node.engine.metadata
     leave(nodes, node)
     nodes.run()
     assert node.engine.local(SHARD) is None
     assert replica_id in node.engine.wal.removed()
     assert not [path for path in node.disk._visible if path.startswith(f"data/replicas/{replica_id}")]
-    node.engine.metadata_cache.adopt(replace(directory, epoch=directory.epoch + 2))
+    node.engine.metadata_cache.adopt(replace(metadata, epoch=metadata.epoch + 2))
     nodes.run()
     assert node.engine.local(SHARD) is None
 
 
 def test_metadata_that_is_older_than_a_replica_does_not_destroy_it() -> None:
-    """An operator puts an old copy of the directory back: a voter that it does not know is not thrown away."""
+    """Restoring old metadata does not destroy a voter that was created after it."""
     nodes = InProcessCluster(3)
     nodes.lead()
     node = nodes[1]
@@ -498,7 +498,9 @@ def test_metadata_that_is_older_than_a_replica_does_not_destroy_it() -> None:
 
 
 def test_metadata_that_is_older_than_a_newcomer_does_not_destroy_it() -> None:
-    """No group has it as a member yet, and a tombstone would keep it out for ever."""
+    """Old metadata does not destroy a new replica that is no group member yet, whose tombstone would keep it out for
+    ever.
+    """
     nodes = InProcessCluster(4)
     nodes.lead()
     node = next(node for node in nodes if node.engine.local(SHARD) is None)
@@ -518,15 +520,15 @@ def test_voter_that_is_not_here_any_more_is_not_begun_anew() -> None:
     """Pitfall 35: a blank replica in the place of a voter would vote a second time. The node goes on without it, and says so."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
-    directory = node.engine.metadata
-    lost = ReplicaMetadata(ReplicaId(directory.next_replica), NodeId(node.node), "voter")
-    shard = replace(directory.shards[SHARD], shard=SECOND, ranges=(), replicas=(lost,))
+    metadata = node.engine.metadata
+    lost = ReplicaMetadata(ReplicaId(metadata.next_replica), NodeId(node.node), "voter")
+    shard = replace(metadata.shards[SHARD], shard=SECOND, ranges=(), replicas=(lost,))
     node.engine.metadata_cache.adopt(
         replace(
-            directory,
-            epoch=directory.epoch + 1,
-            shards=directory.shards | {SECOND: shard},
-            next_replica=directory.next_replica + 1,
+            metadata,
+            epoch=metadata.epoch + 1,
+            shards=metadata.shards | {SECOND: shard},
+            next_replica=metadata.next_replica + 1,
         )
     )
     nodes.run()
@@ -535,14 +537,14 @@ def test_voter_that_is_not_here_any_more_is_not_begun_anew() -> None:
     assert "was a voter here" in node.engine.lifecycle.absent[lost.replica].reason
     # Once it is replaced nothing of it is left.
     node.engine.metadata_cache.adopt(
-        replace(directory, epoch=directory.epoch + 2, next_replica=directory.next_replica + 1)
+        replace(metadata, epoch=metadata.epoch + 2, next_replica=metadata.next_replica + 1)
     )
     nodes.run()
     assert {} == node.engine.lifecycle.absent
 
 
 def test_node_whose_log_was_wiped_after_init_refuses_to_start() -> None:
-    """Pitfall 35: even in its first life, before its first restart, a node that had a log does not begin another one."""
+    """Pitfall 35: a node whose log was wiped refuses to start, even on its first restart."""
     nodes = InProcessCluster(3)
     nodes.lead()
     node = nodes[1]
@@ -554,7 +556,7 @@ def test_node_whose_log_was_wiped_after_init_refuses_to_start() -> None:
 
 
 def test_files_of_a_removed_replica_that_a_crash_left_are_deleted_at_the_start() -> None:
-    """The tombstone is durable before the files go: what is left over goes with the next start."""
+    """The files of a removed replica that a crash left behind are deleted at the next start."""
     nodes = InProcessCluster(3)
     nodes.lead()
     node = nodes[1]
@@ -570,7 +572,7 @@ def test_files_of_a_removed_replica_that_a_crash_left_are_deleted_at_the_start()
 
 
 def test_lost_or_damaged_metadata_file_is_replaced_by_the_others() -> None:
-    """The log says which replicas are here; the directory comes from a catalog replica, or from another node."""
+    """A node whose metadata file is lost or damaged gets the metadata from a catalog replica or another node."""
     nodes = InProcessCluster(4)
     nodes.lead()
     with_catalog = nodes[1]
@@ -592,7 +594,7 @@ def test_lost_or_damaged_metadata_file_is_replaced_by_the_others() -> None:
 
 
 def test_every_single_flipped_bit_of_the_metadata_file_is_noticed() -> None:
-    """One wrong digit would have a node look for replicas that are not its own, or throw its own away."""
+    """Every flipped bit of the metadata file is detected."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     node.crash()
@@ -611,7 +613,7 @@ def test_every_single_flipped_bit_of_the_metadata_file_is_noticed() -> None:
 
 
 def test_message_of_a_replica_from_another_node_than_its_own_is_dropped() -> None:
-    """Pitfall 43: a replica never moves; whoever speaks in its name from elsewhere is not heard."""
+    """Pitfall 43: a message in a replica's name from another node than its own is dropped."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower, third = others(nodes, leader)
@@ -672,7 +674,7 @@ def test_loop_that_stalled_for_two_election_timeouts_is_not_voted_out_for_ever()
 
 
 def test_shard_time_never_goes_back_whatever_the_wall_clocks_say() -> None:
-    """Leaders with clocks an hour apart follow each other: the shard's time goes on from where it was."""
+    """The shard time never goes back when leaders whose wall clocks are an hour apart follow each other."""
     nodes = InProcessCluster(3)
     times = []
     for number, node in enumerate((nodes[1], nodes[2], nodes[3], nodes[1])):
@@ -689,7 +691,7 @@ def test_shard_time_never_goes_back_whatever_the_wall_clocks_say() -> None:
 
 
 def test_wall_clock_before_1970_stops_nobody() -> None:
-    """A machine without a battery: its first leader begins at 0, and goes on by its monotonic clock."""
+    """With a wall clock before 1970, the shard time starts at 0 and advances by the monotonic clock."""
     nodes = InProcessCluster(1)
     node = nodes[1]
     node.clock.jump_wall_ms(-(1 << 40))
@@ -702,7 +704,7 @@ def test_wall_clock_before_1970_stops_nobody() -> None:
 
 @pytest.mark.slow
 def test_crash_at_any_step_of_installing_a_snapshot_leaves_the_old_state_or_the_new_one() -> None:
-    """Pitfall 25: the follower's disk stops at the n-th operation, for every n; it starts again, and is level in the end."""
+    """Pitfall 25: a follower that crashes at any disk operation of a snapshot installation restarts and catches up."""
     interrupted = 0
     for step in range(0, 200, 5):
         nodes = InProcessCluster(3, seed=step)
@@ -729,9 +731,8 @@ def test_crash_at_any_step_of_installing_a_snapshot_leaves_the_old_state_or_the_
     assert interrupted > 3
 
 
-def test_retry_through_another_node_after_a_lost_answer_does_not_count_twice() -> None:
-    """Pitfall 31: the increment was carried out and its answer was lost; the same stamp through another node gets the same
-    reply."""
+def test_retry_through_another_node_after_a_lost_response_does_not_count_twice() -> None:
+    """Pitfall 31: an increment whose response was lost gets the same reply when it is retried through another node."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     first, second = others(nodes, leader)
@@ -777,7 +778,9 @@ def test_session_arrives_with_the_snapshot() -> None:
 
 
 def test_one_dead_follower_costs_bounded_memory_and_no_latency() -> None:
-    """Pitfall 28: thousands of writes while it is away: each is answered at once, and the leader keeps no copy of them."""
+    """Pitfall 28: with one follower dead, thousands of writes are acknowledged at once and the leader keeps none in
+    memory.
+    """
     nodes = InProcessCluster(3, log_bytes_per_checkpoint=50_000)
     leader = nodes.lead()
     others(nodes, leader)[0].crash()

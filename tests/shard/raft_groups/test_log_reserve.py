@@ -1,4 +1,4 @@
-"""A full disk stops writes, and neither votes nor leaders."""
+"""A full disk stops client writes, but not votes and elections, which use the log's reserved space."""
 
 import pytest
 
@@ -33,8 +33,8 @@ def cluster() -> tuple[InProcessCluster, InProcessNode, InProcessNode, InProcess
 
 
 @pytest.mark.slow
-def test_node_with_a_full_disk_makes_a_leader_and_lets_it_answer() -> None:
-    """Its vote passes what waits for room, and the first entry of the term gets the last of it: before, nobody may be answered."""
+def test_node_with_a_full_disk_elects_a_leader_and_lets_it_serve() -> None:
+    """A node with a full disk still votes, and uses its log reserve for the new leader's first entry."""
     nodes, leader, other, full = cluster()
     for number in range(5):
         nodes.put(leader, b"last%d" % number, b"v")
@@ -47,7 +47,7 @@ def test_node_with_a_full_disk_makes_a_leader_and_lets_it_answer() -> None:
 
 @pytest.mark.slow
 def test_votes_need_no_space_at_all() -> None:
-    """Where even the last of it is too little, there is a leader all the same; it answers when there is room again."""
+    """With even the log reserve used up, a leader is elected, and serves requests once there is space."""
     nodes, leader, other, full = cluster()
     for number in range(60):
         nodes.put(leader, b"k%d" % number, b"v" * 4000)
@@ -59,7 +59,7 @@ def test_votes_need_no_space_at_all() -> None:
 
 @pytest.mark.slow
 def test_what_waits_for_space_does_not_grow() -> None:
-    """It is looked through in each turn. And when there is room, the leader hears at once what it waited for."""
+    """The queue of writes that wait for log space stays bounded, and is acknowledged as soon as there is space."""
     nodes, leader, other, full = cluster()
     nodes.put(leader, b"k", b"v")
     waiting = len(full.engine.log._batch)
@@ -72,8 +72,10 @@ def test_what_waits_for_space_does_not_grow() -> None:
     assert isinstance(late.result, WriteResult)
 
 
-def test_full_disk_with_the_longest_log_can_be_led_by() -> None:
-    """It refuses others its vote for entries that it could not write: so it writes them, and asks for votes itself."""
+def test_full_node_with_the_longest_log_can_become_leader() -> None:
+    """A full node with the longest log writes its held entries to the reserve and campaigns, because nobody else can
+    win.
+    """
     nodes, leader, other, full = cluster()
     nodes.isolate(other)
     nodes.put(leader, b"k", b"v")
@@ -84,7 +86,7 @@ def test_full_disk_with_the_longest_log_can_be_led_by() -> None:
 
 
 def test_nothing_is_taken_that_no_majority_could_keep() -> None:
-    """One disk is full, another node dies: what the leader took until it knew is kept, puts are refused, deletes are not."""
+    """With one disk full and another node dead, accepted writes are kept, new puts are refused and deletes succeed."""
     nodes, leader, other, full = cluster()
     full.disk_free = 0
     nodes.tick(30)
@@ -104,27 +106,27 @@ def test_nothing_is_taken_that_no_majority_could_keep() -> None:
 
 @pytest.mark.slow
 def test_full_nodes_do_not_ask_each_other_about_every_shard() -> None:
-    """All disks may be full for hours. Ten times a second and shard, that took a thousand shards most of their time."""
+    """Nodes with full disks do not poll each other about every shard on every tick."""
     nodes = InProcessCluster(3, shards=20)
     nodes.tick(12)
     for node in nodes:
         node.disk_free = 0
     nodes.tick(20)
-    questions: list[RecordedRpc] = []
+    requests: list[RecordedRpc] = []
 
     def noted(call: RecordedRpc) -> bool:
         if call.kind == PEER_HEALTH.number:
-            questions.append(call)
+            requests.append(call)
         return False
 
     nodes.hold_calls = noted
     nodes.tick(20)
-    assert 2 * len(nodes.nodes) * (len(nodes.nodes) - 1) == len(questions), "each node asks each other once a second"
+    assert 2 * len(nodes.nodes) * (len(nodes.nodes) - 1) == len(requests), "each node asks each other once a second"
 
 
 @pytest.mark.slow
 def test_leader_that_comes_back_does_not_refuse_for_what_was_once() -> None:
-    """The disks have had room for days; what it knew when it last led is no reason to refuse a write."""
+    """A re-elected leader does not refuse writes because of full disks that it saw in an earlier term."""
     nodes, leader, other, full = cluster()
     full.disk_free = 0
     nodes.tick(30)
@@ -141,7 +143,7 @@ def test_leader_that_comes_back_does_not_refuse_for_what_was_once() -> None:
 
 @pytest.mark.slow
 def test_deletes_go_on_until_the_reserve_is_for_leaders() -> None:
-    """With every disk full: puts are refused, deletes are not, and in the end they are refused too, and not left to wait."""
+    """With every disk full, puts are refused and deletes succeed, until only the reserve for elections is left."""
     nodes = InProcessCluster(3, segment_bytes=64 << 10)
     leader = nodes.lead()
     nodes.tick(12)
@@ -162,7 +164,7 @@ def test_deletes_go_on_until_the_reserve_is_for_leaders() -> None:
 
 
 def test_state_is_not_stored_where_it_would_be_lost() -> None:
-    """LMDB gives the state up when a commit finds no room, and a replica without a state that cannot be rebuilt is no voter."""
+    """The state is not flushed to a disk without space, because a failed LMDB commit would lose it."""
     nodes = InProcessCluster(1, memtable_bytes=1)
     node = nodes.lead()
     nodes.put(node, b"before")
@@ -189,14 +191,14 @@ def batch(*operations: Operation) -> bytes:
 
 
 def test_what_adds_to_the_state_is_told_by_its_first_command() -> None:
-    """Deletes are the way out of a full state, and clients make them in sessions."""
+    """Whether a batch grows the state is decided by its first command, also for deletes in sessions."""
     assert adds_data(batch(Put(b"k", b"v"), Delete(b"k")))
     assert not adds_data(batch(Delete(b"k")))
     assert not adds_data(batch(OpenSession()))
 
 
 def test_reserve_goes_to_what_has_no_data_of_clients() -> None:
-    """... and to what was held back before it, if it fits."""
+    """The log reserve goes to entries without client data, and to the entries held back before them if those fit."""
     replica = InProcessCluster(1)[1].replica()
     key = replica.replica_id
 
@@ -213,8 +215,8 @@ def test_reserve_goes_to_what_has_no_data_of_clients() -> None:
     assert {} == allot_reserve([(replica, put), (replica, first)], 1_000)
 
 
-def test_promises_about_the_log_wait_for_it_and_votes_do_not() -> None:
-    """What leaves at once has no number: the core hears of its `Ready` when its entries are durable."""
+def test_acknowledgements_wait_for_the_log_and_votes_do_not() -> None:
+    """On a full log, votes leave at once and acknowledgements wait until their entries are durable."""
     state = HardState(Term(2), PEER)
     acknowledged = AppendEntriesReply(PEER, ME, Term(1), Index(7))
     refused = AppendEntriesReply(PEER, ME, Term(2), Index(0), rejected=True)
@@ -228,7 +230,7 @@ def test_promises_about_the_log_wait_for_it_and_votes_do_not() -> None:
 
 
 def test_data_behind_a_removal_counts_as_data() -> None:
-    """In a cache most entries begin with an eviction. They would use up the room that a full follower keeps for elections."""
+    """An entry that has puts behind an eviction counts as client data, so it cannot use the reserve for elections."""
     removal, put = Command(Delete(b"k"), slot_of(b"k")), Command(Put(b"k", b"v"), slot_of(b"k"))
     entries = [encode_batch([removal, last], proposed_ms=1, time_of_day=(1, 1)) for last in (removal, put)]
     assert [False, True] == [adds_data(entry) for entry in entries]

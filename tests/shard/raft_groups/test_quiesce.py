@@ -47,7 +47,7 @@ def age_ms(nodes: InProcessCluster, node: InProcessNode) -> int:
 
 
 def test_no_timer_unquiesces_a_group() -> None:
-    """Neither a consistency check nor a key with a TTL unquiesces it, and its heartbeats are digests only."""
+    """Neither a consistency check nor a key with a TTL unquiesces a group, and its heartbeats are digests only."""
     nodes, leader, _ = quiesced_group(ttl_ms=3_600_000)
     leader.network.sent.clear()
     stay_quiesced(nodes, 150)
@@ -59,7 +59,7 @@ def test_no_timer_unquiesces_a_group() -> None:
 
 
 def test_a_request_needs_no_tick_and_no_election() -> None:
-    """Writes and reads are served at once, in the old term; coalesced heartbeats have given no lease."""
+    """A quiesced group serves writes and reads at once in its old term, and coalesced heartbeats give it no lease."""
     nodes, leader, followers = quiesced_group()
     term = leader.replica().raft.term
     assert isinstance(nodes.put(followers[0], b"k").result, WriteResult)
@@ -89,7 +89,7 @@ def mute(nodes: InProcessCluster, leader: InProcessNode) -> None:
 
 @pytest.mark.parametrize("fault", [crashed, restarted, stopped, mute])
 def test_failover_takes_no_longer(fault: Fault) -> None:
-    """Without any request, the first follower is elected when its timeout has passed since the fault."""
+    """After a quiesced leader fails, a follower is elected within its election timeout, without any request."""
     nodes, leader, (first, second) = quiesced_group()
     first.replica().raft.randomized_timeout_ticks = TIMEOUT_TICKS
     second.replica().raft.randomized_timeout_ticks = 2 * TIMEOUT_TICKS - 1
@@ -104,13 +104,13 @@ def test_failover_takes_no_longer(fault: Fault) -> None:
     [("quiesced_through_silence", mute), ("silence_forgotten", crashed), ("heartbeat_outlives_leader", stopped)],
 )
 def test_slow_failover_is_caught(bug: str, fault: Fault) -> None:
-    """By the test above."""
+    """`test_failover_takes_no_longer` fails for builds with a slow failover."""
     with broken(bug), pytest.raises(AssertionError, match="no failover"):
         test_failover_takes_no_longer(fault)
 
 
 def test_a_deaf_leader_steps_down() -> None:
-    """If its heartbeats get no responses, that takes two election timeouts at most, as without quiescing."""
+    """A quiesced leader whose heartbeats get no responses steps down within two election timeouts."""
     nodes, leader, _ = quiesced_group()
     nodes.cuts |= {(node.node, leader.node) for node in nodes}
     nodes.tick(2 * TIMEOUT_TICKS)
@@ -119,7 +119,7 @@ def test_a_deaf_leader_steps_down() -> None:
 
 
 def test_a_leader_without_running_followers_steps_down() -> None:
-    """Their nodes respond to the heartbeats, and refuse them for this group."""
+    """A quiesced leader steps down if its followers' replicas have stopped, although their nodes still respond."""
     nodes, leader, followers = quiesced_group()
     for follower in followers:
         stopped(nodes, follower)
@@ -128,7 +128,9 @@ def test_a_leader_without_running_followers_steps_down() -> None:
 
 
 def test_a_follower_that_hears_nothing_deposes_nobody() -> None:
-    """The other one has heard coalesced heartbeats, and refuses its vote."""
+    """A follower that hears no heartbeats cannot depose a quiesced leader, because the other follower refuses its
+    vote.
+    """
     nodes, leader, (deaf, _) = quiesced_group()
     term = leader.replica().raft.term
     nodes.cuts.add((leader.node, deaf.node))
@@ -137,7 +139,7 @@ def test_a_follower_that_hears_nothing_deposes_nobody() -> None:
 
 
 def test_a_group_quiesces_beside_a_dead_node_and_refills_it() -> None:
-    """Its return unquiesces the leader, which tells it the time as well."""
+    """A group quiesces although one node is dead, and brings that node's log and clock up to date when it returns."""
     nodes, leader, (away, _) = quiesced_group(ttl_ms=3_600_000)
     peer = away.replica().replica_id
     nodes.away(away)
@@ -153,7 +155,9 @@ def test_a_group_quiesces_beside_a_dead_node_and_refills_it() -> None:
 
 
 def test_the_age_of_a_quiesced_replica_is_that_of_the_last_heartbeat() -> None:
-    """Watches ask for it without unquiescing anybody, and a stale read unquiesces only its follower."""
+    """A quiesced replica's age counts from the last coalesced heartbeat, and a stale read unquiesces only that
+    follower.
+    """
     nodes, leader, (reader, cut_off) = quiesced_group()
     stay_quiesced(nodes, 2 * TIMEOUT_TICKS)
     assert all(node.engine.watches.histories.age_ns(SHARD) <= 200 * MS for node in nodes)
@@ -176,14 +180,14 @@ def age_after_a_pause_ms() -> int:
 
 @pytest.mark.interpreted
 def test_a_pause_counts_as_age() -> None:
-    """The quiesced leader may have been replaced meanwhile."""
+    """A process pause counts towards a quiesced leader's age, because the leader may have been replaced meanwhile."""
     assert 60_000 <= age_after_a_pause_ms()
     with broken("quiesced_through_pause"):
         assert age_after_a_pause_ms() < 60_000
 
 
 def test_a_key_is_removed_in_the_tick_in_which_it_is_due() -> None:
-    """The group stays quiesced until then."""
+    """A group stays quiesced until a key expires, and removes the key in that very tick."""
     nodes, leader, _ = quiesced_group()
     nodes.ask(leader, Put(b"k", b"v", ttl_ms=8_000))
     machine = leader.replica().machine
@@ -195,7 +199,7 @@ def test_a_key_is_removed_in_the_tick_in_which_it_is_due() -> None:
 
 
 def test_the_log_of_a_quiesced_replica_learns_of_clocks_that_were_set() -> None:
-    """Else the next outage would seem an hour longer, and expire the key."""
+    """A quiesced group logs a change of the wall clocks, so that the next outage does not expire keys early."""
     nodes, leader, _ = quiesced_group(ttl_ms=600_000)
     machine = leader.replica().machine
     assert machine is not None
@@ -207,7 +211,9 @@ def test_the_log_of_a_quiesced_replica_learns_of_clocks_that_were_set() -> None:
 
 @pytest.mark.parametrize("strayed_ms", [500, -500])
 def test_a_followers_time_does_not_stay_wrong(strayed_ms: int) -> None:
-    """Its clock drifts, or it got the last entry late. Should it lead, keys would expire that much early or late."""
+    """A quiesced follower's shard time is corrected if it drifts, so that keys expire on time should it become
+    leader.
+    """
     nodes, leader, (_, follower) = quiesced_group(ttl_ms=3_600_000)
 
     def time_ms(node: InProcessNode) -> int:
@@ -218,7 +224,7 @@ def test_a_followers_time_does_not_stay_wrong(strayed_ms: int) -> None:
 
 
 def test_a_quiesced_replica_whose_disk_hangs_takes_no_leadership(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It could not store its vote (TiKV #16368)."""
+    """A quiesced replica whose disk hangs does not campaign on a leader transfer (TiKV #16368)."""
     nodes, leader, (hung, _) = quiesced_group()
     term = leader.replica().raft.term
     monkeypatch.setattr(hung.engine.log.latency, "_hang_ns", 0)
@@ -229,7 +235,7 @@ def test_a_quiesced_replica_whose_disk_hangs_takes_no_leadership(monkeypatch: py
 
 
 def test_nobody_quiesces_where_it_is_not_allowed() -> None:
-    """The setting turns quiescing off."""
+    """With `quiesce_after_ticks=0`, no replica quiesces."""
     nodes = InProcessCluster(3, quiesce_after_ticks=0)
     nodes.lead()
     nodes.tick(2 * TIMEOUT_TICKS)
@@ -237,7 +243,9 @@ def test_nobody_quiesces_where_it_is_not_allowed() -> None:
 
 
 def test_heartbeats_for_other_groups_do_not_vouch_for_one_that_unquiesced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The follower misses the Raft messages of a write, and its age says so."""
+    """A follower that misses a write's Raft messages grows stale, although coalesced heartbeats for other groups
+    arrive.
+    """
     nodes = InProcessCluster(3, shards=2, quiesce_after_ticks=3)
     leader, deaf = nodes[1], nodes[2]
     for shard in (SHARD, ShardId(2)):
@@ -250,7 +258,7 @@ def test_heartbeats_for_other_groups_do_not_vouch_for_one_that_unquiesced(monkey
 
 
 def test_a_heartbeat_that_waited_through_a_pause_vouches_for_nothing() -> None:
-    """It is read before the first tick."""
+    """A coalesced heartbeat that was queued during a process pause does not make a replica look fresh."""
     nodes, _, (paused, _) = quiesced_group()
     nodes.hold_calls = lambda call: call.kind == COALESCED_HEARTBEAT.number and call.target == paused.node
     nodes.tick(SETTINGS.heartbeat_ticks)
@@ -261,7 +269,7 @@ def test_a_heartbeat_that_waited_through_a_pause_vouches_for_nothing() -> None:
 
 
 def test_a_follower_that_missed_the_commit_refuses_the_heartbeat() -> None:
-    """Only a heartbeat would tell it (TiKV #18233)."""
+    """A follower that has the last entry but not its commit does not count as caught up (TiKV #18233)."""
     nodes, leader, (follower, _) = quiesced_group()
     nodes.put(leader, b"k")
     raft = follower.replica().raft
@@ -270,7 +278,7 @@ def test_a_follower_that_missed_the_commit_refuses_the_heartbeat() -> None:
 
 
 def test_a_broken_connection_leaves_no_follower_probed() -> None:
-    """CockroachDB #103828."""
+    """After a broken connection, a group quiesces only once the follower is back in REPLICATE (CockroachDB #103828)."""
     nodes, leader, (follower, _) = quiesced_group()
     leader.engine.on_disconnected(follower.node)
     quiesce(nodes)
@@ -279,21 +287,21 @@ def test_a_broken_connection_leaves_no_follower_probed() -> None:
 
 def refuses_heartbeat(follower: InProcessNode, leader: InProcessNode, *, sender: InProcessNode) -> bool:
     """The heartbeat names the group as its leader has it now."""
-    roll, answers = QuiescedLeaders(), []
-    roll.add(follower.replica().replica_id, leader.replica())
-    follower.engine.quiescer.on_heartbeat(sender.node, roll.encode_heartbeat(), answers.append)
-    return [leader.replica()] == roll.on_response(answers[0])
+    leaders, responses = QuiescedLeaders(), []
+    leaders.add(follower.replica().replica_id, leader.replica())
+    follower.engine.quiescer.on_heartbeat(sender.node, leaders.encode_heartbeat(), responses.append)
+    return [leader.replica()] == leaders.on_response(responses[0])
 
 
 def test_only_the_leaders_node_vouches_for_a_group() -> None:
-    """The right term and index are not enough."""
+    """A follower accepts a coalesced heartbeat only from its leader's node, even if term and index are right."""
     _, leader, (follower, other) = quiesced_group()
     assert not refuses_heartbeat(follower, leader, sender=leader)
     assert refuses_heartbeat(follower, leader, sender=other)
 
 
 def test_a_quiesced_replica_refuses_a_heartbeat_that_names_a_newer_index(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has missed a write, and would pass its state off as fresh."""
+    """A quiesced replica that missed a write refuses a coalesced heartbeat with the newer index."""
     nodes, leader, (deaf, _) = quiesced_group()
     monkeypatch.setattr(deaf, "take", lambda *_: None)
     nodes.put(leader, b"k")
@@ -301,20 +309,24 @@ def test_a_quiesced_replica_refuses_a_heartbeat_that_names_a_newer_index(monkeyp
     assert refuses_heartbeat(deaf, leader, sender=leader)
 
 
-def test_a_node_that_has_forgotten_the_roll_gets_it_again() -> None:
-    """It has restarted, and cannot read a digest alone."""
+def test_a_node_that_has_forgotten_the_list_of_groups_gets_it_again() -> None:
+    """A coalesced heartbeat is only a digest once the peer has confirmed it, and the whole list again if the peer
+    forgets it.
+    """
     _, leader, (follower, _) = quiesced_group()
-    roll = QuiescedLeaders()
-    roll.add(follower.replica().replica_id, leader.replica())
-    whole = roll.encode_heartbeat()
-    roll.on_response(whole[:DIGEST_BYTES])
-    assert whole[:DIGEST_BYTES] == roll.encode_heartbeat()
-    roll.on_response(b"")
-    assert whole == roll.encode_heartbeat()
+    leaders = QuiescedLeaders()
+    leaders.add(follower.replica().replica_id, leader.replica())
+    whole = leaders.encode_heartbeat()
+    leaders.on_response(whole[:DIGEST_BYTES])
+    assert whole[:DIGEST_BYTES] == leaders.encode_heartbeat()
+    leaders.on_response(b"")
+    assert whole == leaders.encode_heartbeat()
 
 
 def test_a_leader_stays_active_for_a_silent_replica_on_a_live_node() -> None:
-    """Only heartbeats notice its return."""
+    """A leader does not quiesce while a replica on a live node is silent, because only Raft heartbeats notice its
+    return.
+    """
     nodes, leader, (follower, _) = quiesced_group()
     stopped(nodes, follower)
     nodes.tick(3 * TIMEOUT_TICKS)
@@ -324,11 +336,11 @@ def test_a_leader_stays_active_for_a_silent_replica_on_a_live_node() -> None:
 
 
 def test_a_leader_unquiesces_when_the_metadata_changes_its_shard() -> None:
-    """In the next tick, here for another preferred leader."""
+    """A leader unquiesces in the next tick when the metadata gives its shard another preferred leader."""
     nodes, leader, _ = quiesced_group()
     shard = leader.engine.metadata.shards[SHARD]
     changed = replace(shard, replicas=shard.replicas[::-1])
-    leader.engine.replicated_metadata.update(lambda directory: directory.with_shard(changed), lambda _: None)
+    leader.engine.replicated_metadata.update(lambda metadata: metadata.with_shard(changed), lambda _: None)
     nodes.run()
     nodes.tick()
     assert not leader.replica().is_quiesced

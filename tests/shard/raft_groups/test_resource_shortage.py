@@ -18,7 +18,7 @@ PLENTY = 1 << 40
 
 
 def three(**options: int) -> tuple[InProcessCluster, InProcessNode, InProcessNode, InProcessNode]:
-    """The leader comes first."""
+    """Returns a cluster of three and its nodes, the leader first."""
     nodes = InProcessCluster(3, **options)  # type: ignore[arg-type]
     leader = nodes.lead()
     nodes.tick(12)
@@ -50,7 +50,9 @@ ONLY_GETS: list[type] = [StorageFull, StorageFull, GetResult]
 
 @pytest.mark.slow
 def test_two_of_three_disks_are_full_in_turn() -> None:
-    """Each time the leader's. Only puts stop, only while both are full, and nobody is restarted."""
+    """When two of three disks fill up in turn, only puts are refused, only while both are full, and no node
+    restarts.
+    """
     nodes, *_ = three()
     for _ in nodes:
         victims = []
@@ -69,7 +71,9 @@ def test_two_of_three_disks_are_full_in_turn() -> None:
 
 @pytest.mark.slow
 def test_leader_with_space_spares_the_reserve_of_its_followers() -> None:
-    """Deletes are refused before they have used it up, so the next leader can still answer."""
+    """A leader refuses deletes before its full followers have used up their log reserve, so the next leader can still
+    serve.
+    """
     nodes, leader, first, second = three(segment_bytes=256 << 10)
     fill(first)
     fill(second)
@@ -84,7 +88,7 @@ def test_leader_with_space_spares_the_reserve_of_its_followers() -> None:
 
 
 def test_deletes_are_refused_where_the_full_replica_is_too_far_behind() -> None:
-    """A clear error at once, not an unknown outcome at the deadline."""
+    """Deletes are refused at once if the majority depends on a full replica that is too far behind."""
     nodes, leader, full, other = three()
     fill(full)
     for number in range(40):
@@ -98,7 +102,7 @@ def test_deletes_are_refused_where_the_full_replica_is_too_far_behind() -> None:
 
 
 def test_deletes_do_not_wait_behind_a_put_that_found_no_space() -> None:
-    """The disk of a single node fills after the put was accepted."""
+    """When a single node's disk fills after a put was accepted, that put completes and deletes still succeed."""
     nodes = InProcessCluster(1, sync_inline_below_ns=-1)
     node = nodes.lead()
     nodes.tick(12)
@@ -119,7 +123,7 @@ def test_deletes_do_not_wait_behind_a_put_that_found_no_space() -> None:
 
 
 def write(nodes: InProcessCluster, ticks: int, sync_ms: Callable[[InProcessNode], int]) -> None:
-    """Two puts a tick. Whatever a node asks of its disk takes that long."""
+    """Runs two puts per tick, with each node's disk latency given by a function."""
     for step in range(2 * ticks):
         for node in nodes:
             node.scheduler.hold = True
@@ -135,66 +139,68 @@ def write(nodes: InProcessCluster, ticks: int, sync_ms: Callable[[InProcessNode]
 
 
 @pytest.mark.slow
-def test_leader_leaves_a_disk_that_is_slow_but_answers_within_a_tick() -> None:
-    """Within an election timeout. It stays away while the disk is slow, and returns afterwards, also without load."""
-    nodes, home = cluster()
+def test_leader_leaves_a_disk_that_is_slow_but_syncs_within_a_tick() -> None:
+    """A leader moves off a slow disk within an election timeout, and returns once the disk is fast again, also without
+    load.
+    """
+    nodes, preferred = cluster()
     write(nodes, 12, lambda _: 1)
-    write(nodes, SETTINGS.election_timeout_ticks, lambda node: 30 if node is home else 1)
-    assert not home.leads()
-    term = home.replica().raft.term
-    write(nodes, 170, lambda node: 30 if node is home else 1)
-    assert term == home.replica().raft.term
-    (notice,) = administer(nodes, home.administration.cluster()).notices
-    assert f"n{home.node} ({home.node}) transfers its leaderships" in notice
-    nodes.until(home.leads, "the leadership to go home", ticks=HOME_TICKS)
+    write(nodes, SETTINGS.election_timeout_ticks, lambda node: 30 if node is preferred else 1)
+    assert not preferred.leads()
+    term = preferred.replica().raft.term
+    write(nodes, 170, lambda node: 30 if node is preferred else 1)
+    assert term == preferred.replica().raft.term
+    (notice,) = administer(nodes, preferred.administration.cluster()).notices
+    assert f"n{preferred.node} ({preferred.node}) transfers its leaderships" in notice
+    nodes.until(preferred.leads, "the leadership to go home", ticks=HOME_TICKS)
 
 
 def test_single_slow_syncs_and_equal_disks_move_nothing() -> None:
-    """As beside a checkpoint, and on a disk that all nodes share."""
-    nodes, home = cluster()
-    term, syncs = home.replica().raft.term, iter([90, 1, 1] * 1000)
-    write(nodes, 30, lambda node: next(syncs) if node is home else 1)
+    """Occasional slow syncs, and disks that are all equally slow, cause no leader transfer."""
+    nodes, preferred = cluster()
+    term, syncs = preferred.replica().raft.term, iter([90, 1, 1] * 1000)
+    write(nodes, 30, lambda node: next(syncs) if node is preferred else 1)
     write(nodes, 30, lambda _: 30)
-    assert term == home.replica().raft.term
+    assert term == preferred.replica().raft.term
 
 
 def test_node_that_has_not_synced_yet_outpaces_nobody() -> None:
-    """All disks are alike, and one node was restarted in a quiet minute."""
-    nodes, home = cluster()
+    """A restarted node that has not synced yet does not make the leader's disk look slow."""
+    nodes, preferred = cluster()
     write(nodes, 20, lambda _: 5)
-    other = next(node for node in nodes if node is not home)
+    other = next(node for node in nodes if node is not preferred)
     other.stop()
     other.start()
     for node in nodes:
         node.observer.events.clear()
     nodes.tick(30)
-    assert home.leads()
-    assert "disk_slow" not in home.observer.names()
+    assert preferred.leads()
+    assert "disk_slow" not in preferred.observer.names()
 
 
 @pytest.mark.slow
 def test_disk_near_the_threshold_loses_its_leadership_once() -> None:
-    """It is now nine, now seven times as slow as the others."""
-    nodes, home = cluster()
-    write(nodes, 25, lambda node: 9 if node is home else 1)
-    write(nodes, 170, lambda node: 7 if node is home else 1)
-    assert not home.leads()
+    """A disk that varies around the threshold for slowness loses its leadership and does not get it back."""
+    nodes, preferred = cluster()
+    write(nodes, 25, lambda node: 9 if node is preferred else 1)
+    write(nodes, 170, lambda node: 7 if node is preferred else 1)
+    assert not preferred.leads()
 
 
 @pytest.mark.slow
 def test_busy_leader_does_not_blame_its_disk() -> None:
-    """The load would follow the leadership, round and round."""
-    nodes, home = cluster()
-    home.busy = True
-    write(nodes, 30, lambda node: 30 if node is home else 1)
-    assert home.leads()
+    """A busy leader keeps its leadership despite slow syncs, because the load would follow a transfer."""
+    nodes, preferred = cluster()
+    preferred.busy = True
+    write(nodes, 30, lambda node: 30 if node is preferred else 1)
+    assert preferred.leads()
 
 
 # --- Memory -------------------------------------------------------------------------------------------------------------
 
 
 def test_entries_that_wait_for_a_stuck_disk_are_bounded() -> None:
-    """By the node: the windows of many leaders would add up to gigabytes."""
+    """The entries that wait for a stuck disk are bounded per node by `backlog_bytes_max`."""
     nodes, leader, stuck, _ = three(backlog_bytes_max=50_000, sync_inline_below_ns=-1)
     stuck.scheduler.hold = True
     for _ in range(30):
@@ -207,7 +213,9 @@ def test_entries_that_wait_for_a_stuck_disk_are_bounded() -> None:
 
 @pytest.mark.slow
 def test_full_memory_refuses_puts_until_there_is_space() -> None:
-    """One node hands over; with all of them full, the error says what to do. A little room is not enough."""
+    """A node out of memory transfers its leaderships, and if all are, puts are refused with advice until enough is
+    free.
+    """
     nodes, leader, *_ = three()
     leader.memory_free = RESERVE - 1
     nodes.tick(SETTINGS.election_timeout_ticks)
@@ -226,7 +234,7 @@ def test_full_memory_refuses_puts_until_there_is_space() -> None:
 
 
 def test_follower_without_memory_stops_growing() -> None:
-    """The others have room and go on without it."""
+    """A follower without free memory stops applying while the others go on, and catches up later."""
     nodes, leader, starved, _ = three()
     starved.memory_free = 0
     nodes.tick()
@@ -240,7 +248,9 @@ def test_follower_without_memory_stops_growing() -> None:
 
 @pytest.mark.parametrize("case", ["majority", "other dies", "election"])
 def test_starved_follower_reaches_the_deletes_behind_puts(case: str) -> None:
-    """As soon as the shard needs it, an entry without data pushes them through."""
+    """A follower without free memory applies puts to reach the deletes behind them as soon as the shard depends on
+    it.
+    """
     nodes, leader, first, second = three()
     nodes.put(leader, b"a")
     nodes.until(nodes.caught_up, "all to apply")
@@ -262,7 +272,7 @@ def test_starved_follower_reaches_the_deletes_behind_puts(case: str) -> None:
 CAUGHT_BY = {
     "bad_disk_keeps_leading": test_two_of_three_disks_are_full_in_turn,
     "reserve_spent_on_deletes": test_leader_with_space_spares_the_reserve_of_its_followers,
-    "outpaced_disk_unnoticed": test_leader_leaves_a_disk_that_is_slow_but_answers_within_a_tick,
+    "outpaced_disk_unnoticed": test_leader_leaves_a_disk_that_is_slow_but_syncs_within_a_tick,
     "backlog_unbounded": test_entries_that_wait_for_a_stuck_disk_are_bounded,
     "memory_unwatched": test_full_memory_refuses_puts_until_there_is_space,
 }
@@ -272,6 +282,6 @@ CAUGHT_BY = {
 @pytest.mark.interpreted
 @pytest.mark.parametrize("bug", CAUGHT_BY)
 def test_broken_build_is_caught(bug: str) -> None:
-    """Each test fails without its mechanism."""
+    """Each test of this file fails for a build without the mechanism that it covers."""
     with broken(bug), pytest.raises(AssertionError):
         CAUGHT_BY[bug]()

@@ -20,7 +20,7 @@ from tests.framework.nodes.slow_disk_cluster import HOME_TICKS, SHARDS, cluster
 
 
 def crawl(nodes: InProcessCluster, slow: list[InProcessNode], syncs: int, sync_ticks: int = 7) -> None:
-    """Clients write, and each sync of the slow disks takes so long."""
+    """Runs client writes while each sync on the given nodes is slow."""
     for number in range(syncs):
         for node in slow:
             node.scheduler.hold = True
@@ -33,7 +33,9 @@ def crawl(nodes: InProcessCluster, slow: list[InProcessNode], syncs: int, sync_t
 
 
 def test_leader_whose_disk_hangs_gives_way_within_an_election_timeout() -> None:
-    """It answers heartbeats, so nobody else would notice. The write that hangs with it is left to its client."""
+    """A leader whose disk hangs transfers its leadership within an election timeout, although its heartbeats still
+    work.
+    """
     nodes, hung = cluster()
     terms = {shard: hung.replica(shard).raft.term for shard in SHARDS}
     hung.scheduler.hold = True
@@ -48,31 +50,33 @@ def test_leader_whose_disk_hangs_gives_way_within_an_election_timeout() -> None:
 
 
 def test_leaders_return_to_the_preferred_node_when_the_disk_has_been_sound_for_a_while() -> None:
-    """Not at once: a disk that hung once hangs again. An idle node, too, finds out that its disk is fast again."""
-    nodes, home = cluster()
-    home.scheduler.hold = True
-    nodes.put(home, b"k")
+    """Leadership returns to the preferred node only after its disk has been fast for a while, even if the node is
+    idle.
+    """
+    nodes, preferred = cluster()
+    preferred.scheduler.hold = True
+    nodes.put(preferred, b"k")
     nodes.tick(30)
-    home.scheduler.hold = False
+    preferred.scheduler.hold = False
     nodes.tick(WORST_WINDOW_NS // SETTINGS.tick_ns - 1)
-    assert not home.leads()
-    nodes.until(home.leads, "the leadership to go home", ticks=HOME_TICKS)
+    assert not preferred.leads()
+    nodes.until(preferred.leads, "the leadership to go home", ticks=HOME_TICKS)
 
 
 @pytest.mark.slow
 def test_nobody_is_given_a_leadership_while_its_disk_is_slow() -> None:
-    """0.7 s a sync: the leader leaves, and stays away for as long as it is so."""
-    nodes, home = cluster()
-    crawl(nodes, [home], 3)
-    assert not home.leads()
+    """A node whose syncs take 0.7 s loses its leadership, and does not get it back while they stay slow."""
+    nodes, preferred = cluster()
+    crawl(nodes, [preferred], 3)
+    assert not preferred.leads()
     term = nodes.lead().replica().raft.term
-    crawl(nodes, [home], 60)
-    assert (False, term) == (home.leads(), nodes.lead().replica().raft.term)
+    crawl(nodes, [preferred], 60)
+    assert (False, term) == (preferred.leads(), nodes.lead().replica().raft.term)
 
 
 @pytest.mark.slow
 def test_leaderships_do_not_circle_where_all_disks_are_slow() -> None:
-    """Nodes that share a disk slow down together: wherever a leadership went, it would be no better."""
+    """No leadership is transferred when all disks are equally slow."""
     nodes, leader = cluster()
     term = leader.replica().raft.term
     crawl(nodes, list(nodes), 60)
@@ -80,22 +84,24 @@ def test_leaderships_do_not_circle_where_all_disks_are_slow() -> None:
 
 
 def test_leader_transfer_that_failed_goes_to_another_voter_next() -> None:
-    """The only active voter has a disk that hangs. Each attempt on it holds the writes for an election timeout."""
+    """After a leader transfer to a voter with a hanging disk fails, the next attempt chooses another voter."""
     nodes, leader = cluster()
     hung, drained = (node for node in nodes if node is not leader)
     administer(nodes, leader.administration.jobs.submit(DrainSpec((drained.node,))))
     hung.scheduler.hold = True
     nodes.put(leader, b"k")
 
-    def handed_over() -> bool:
+    def transferred() -> bool:
         leader.engine.leader_transfers.drain()
         return drained.leads()
 
-    nodes.until(handed_over, "the drained voter to lead", ticks=2 * SETTINGS.election_timeout_ticks)
+    nodes.until(transferred, "the drained voter to lead", ticks=2 * SETTINGS.election_timeout_ticks)
 
 
 def test_node_whose_disk_hangs_does_not_campaign() -> None:
-    """Whoever votes for it votes for nobody else in that term, and its own vote, which it cannot save, never comes."""
+    """A node whose disk hangs does not campaign, because it could not save its own vote and would waste those of
+    others.
+    """
     nodes, leader = cluster()
     hung = next(node for node in nodes if node is not leader)
     elections = hung.replica().election.campaigns
@@ -110,23 +116,23 @@ def test_node_whose_disk_hangs_does_not_campaign() -> None:
 
 
 def test_status_names_the_slow_disk() -> None:
-    """While it is slow, by the name of its node."""
-    nodes, home = cluster()
-    other = next(node for node in nodes if node is not home)
+    """`status` names the node with a slow disk, and is healthy again once the disk is fast."""
+    nodes, preferred = cluster()
+    other = next(node for node in nodes if node is not preferred)
     assert other.server is not None
-    home.scheduler.hold = True
-    nodes.put(home, b"k")
+    preferred.scheduler.hold = True
+    nodes.put(preferred, b"k")
     nodes.tick(12)
     info = administer(nodes, other.administration.cluster())
     (problem,) = info.problems
-    assert f"the disk of node n{home.node}" in problem
-    home.scheduler.hold = False
+    assert f"the disk of node n{preferred.node}" in problem
+    preferred.scheduler.hold = False
     nodes.tick(150)
     assert administer(nodes, other.administration.cluster()).healthy
 
 
 def test_delay_of_a_log_is_its_age_while_it_is_silent() -> None:
-    """Then a mean that forgets soon, and a worst that is remembered for half a minute."""
+    """A log's delay is the age of its pending sync, and afterwards a short-lived mean and a maximum kept for 30 s."""
     clock = ManualClock()
     delay = LogLatency(clock, hang_ns=500 * MS, cpu_ns=lambda: 0)
     delay.on_started(clock.monotonic_ns())
@@ -150,17 +156,17 @@ def test_delay_of_a_log_is_its_age_while_it_is_silent() -> None:
 
 
 def test_a_log_that_is_left_is_not_gone_back_to() -> None:
-    """Whatever two nodes measure: who would hand a leadership over at once does not get it."""
+    """For any measured latencies, a node that would transfer a leadership away at once does not receive it."""
     measured = [0, *(SLOW_NS * factor // 4 for factor in (1, 3, 4, 5, 9, 16, 17, 40, 400))]
     delays = [LatencyReport(now_ns, worst_ns) for now_ns in measured for worst_ns in measured if now_ns <= worst_ns]
     for here in delays:
-        for home in delays:
-            if may_return_to_preferred(here=here, preferred=home):
-                assert not is_much_slower(here_ns=home.current_ns, there_ns=here.current_ns)
+        for preferred in delays:
+            if may_return_to_preferred(here=here, preferred=preferred):
+                assert not is_much_slower(here_ns=preferred.current_ns, there_ns=here.current_ns)
 
 
 def test_leader_leaves_a_disk_that_hangs_for_one_that_hung_before() -> None:
-    """All that counts then is who can write now."""
+    """A leader whose disk hangs transfers to a voter whose disk works now, even if that disk hung earlier."""
     nodes, _ = cluster()
     for _ in nodes:
         hung = nodes.lead()
@@ -173,7 +179,7 @@ def test_leader_leaves_a_disk_that_hangs_for_one_that_hung_before() -> None:
 
 
 def test_disk_that_was_slow_is_written_to_until_it_is_fast() -> None:
-    """An idle node would else take nothing for fast, and the leaderships would come back to a disk that nobody has tried."""
+    """An idle node keeps probing a disk that was slow, so that leaderships return only when it is really fast."""
     nodes, leader = cluster()
     node = next(node for node in nodes if node is not leader)
     nodes.tick(30)

@@ -1,4 +1,4 @@
-"""Replicas that come and go, carried out by the shards' leaders through crashes, partitions and changes of mind."""
+"""Replica changes, carried out by the shards' leaders despite crashes, partitions and cancellations."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -71,7 +71,7 @@ def reads_back(nodes: InProcessCluster, node: InProcessNode, key: bytes) -> None
 @pytest.mark.parametrize("shard", [SHARD, CATALOG])
 @pytest.mark.parametrize("leads", [True, False])
 def test_replica_moves_while_writes_go_on(shard: ShardId, leads: bool) -> None:
-    """Of the leader or of a follower, of a shard or of the catalog: the newcomer catches up, then takes the place at once."""
+    """A replica of a shard or the catalog, leader or follower, moves to another node while writes go on."""
     nodes = four()
     source = nodes[2]
     if leads:
@@ -95,7 +95,7 @@ def test_replica_moves_while_writes_go_on(shard: ShardId, leads: bool) -> None:
 
 
 def test_group_grows_to_five_and_shrinks_to_three() -> None:
-    """One by one, and it is the leader that goes each time."""
+    """A group grows from three voters to five, and shrinks to three by removing its leader twice."""
     nodes = four()
     fifth = nodes.add()
     join(nodes, fifth, nodes[1])
@@ -116,17 +116,17 @@ def test_group_grows_to_five_and_shrinks_to_three() -> None:
 
 @pytest.mark.slow
 def test_many_changes_that_end_together_are_recorded_together() -> None:
-    """One write for each leading node, not for each shard: those of a hundred shards would be in each other's way for a minute."""
+    """Changes of many shards that end together are recorded with one metadata write per leading node."""
     count = 24
     nodes = four(shards=count)
     shards = [ShardId(number) for number in range(1, count + 1)]
     for shard in shards:
         nodes.lead(shard)
 
-    def begin(directory: ClusterMetadata) -> ClusterMetadata:
+    def begin(metadata: ClusterMetadata) -> ClusterMetadata:
         for shard in shards:
-            directory = with_replica_change(directory, shard, action="add", node=nodes[4].node)
-        return directory
+            metadata = with_replica_change(metadata, shard, action="add", node=nodes[4].node)
+        return metadata
 
     begun: list[ClusterMetadata | RaftCacheError] = []
     nodes[1].engine.replicated_metadata.update(begin, begun.append)
@@ -138,7 +138,7 @@ def test_many_changes_that_end_together_are_recorded_together() -> None:
 
 
 def test_blank_learner_is_not_promoted() -> None:
-    """Pitfall 33: before it has received a first snapshot, and caught up with what came since, it gets no vote."""
+    """Pitfall 33: a learner is not promoted until it has received a snapshot and caught up."""
     nodes = four()
     nodes.put(nodes[1], b"k")
     nodes.hold_snapshots = True
@@ -160,7 +160,7 @@ def test_blank_learner_is_not_promoted() -> None:
 
 
 def test_learner_that_lags_is_not_promoted() -> None:
-    """Pitfall 33: it has a state and does not keep up: no vote."""
+    """Pitfall 33: a learner that has a state but lags is not promoted until it catches up."""
     nodes = four(learner_lag_entries_max=5)
     nodes.hold_snapshots = True
     change(nodes, nodes[1], "add", nodes[4])
@@ -189,7 +189,7 @@ def test_learner_that_lags_is_not_promoted() -> None:
 
 
 def test_dead_node_is_replaced() -> None:
-    """Its replica moves although it does not answer, although the tolerance is 0: what is missing can only get better."""
+    """A dead node's replica can be moved although the shard tolerates no further failure."""
     nodes = four()
     nodes.put(nodes[1], b"k")
     nodes.make_leader(nodes[1])
@@ -212,7 +212,7 @@ def test_dead_node_is_replaced() -> None:
 
 
 def test_removed_node_takes_nothing_until_it_is_taken_in_again() -> None:
-    """It says so to whoever asks, also after a restart: what it would answer is nobody's concern any more."""
+    """A removed node refuses requests with that reason, also after a restart, until it joins again."""
     nodes = four()
     leaver = nodes[4]
     assert leaver.server is not None
@@ -235,7 +235,7 @@ def test_removed_node_takes_nothing_until_it_is_taken_in_again() -> None:
 
 
 def test_removed_replica_in_a_partition_comes_back_to_nothing() -> None:
-    """It was cut off while its group removed it; when it returns it disturbs nobody and is taken away."""
+    """A replica that was removed during a partition disturbs nobody when it returns, and is destroyed."""
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1], CATALOG)
     leader = nodes.make_leader(nodes[1])
@@ -286,7 +286,7 @@ def test_joint_configuration_outlives_the_leader_that_began_it() -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_change_survives_the_crash_of_every_leader_on_its_way(seed: int) -> None:
-    """Whoever leads decides from facts: crashes at arbitrary moments delay a move and do not confuse it."""
+    """A move completes although its leaders crash at arbitrary moments."""
     nodes = four(seed=seed)
     nodes.put(nodes[1], b"k")
     change(nodes, nodes[1], "move", nodes[2], nodes[4])
@@ -304,7 +304,7 @@ def test_change_survives_the_crash_of_every_leader_on_its_way(seed: int) -> None
 
 @pytest.mark.slow
 def test_change_whose_node_never_comes_is_cancelled_by_removing_it() -> None:
-    """The node died after it was named: `remove` of the replica that comes gives the change up, and another one can begin."""
+    """Removing the incoming replica cancels a change whose target node has died, and another change can begin."""
     nodes = four()
     nodes.make_leader(nodes[1])
     nodes.hold_snapshots = True
@@ -333,7 +333,7 @@ def test_change_whose_node_never_comes_is_cancelled_by_removing_it() -> None:
 
 @pytest.mark.slow
 def test_cancelling_before_anything_was_done_leaves_no_trace() -> None:
-    """The shard had no leader to take the first step: the metadata is as before, and the id is not used again."""
+    """Cancelling a change before its first step restores the shard's metadata, and the replica id is not reused."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
@@ -345,15 +345,15 @@ def test_cancelling_before_anything_was_done_leaves_no_trace() -> None:
     change(nodes, leader, "remove", nodes[4])
     del leader.engine.reconciler._reconcile_shards
     nodes.until(lambda: done(nodes), "the change to be given up")
-    directory = leader.engine.metadata
-    assert {1, 2, 3} == {placed.node for placed in directory.shards[SHARD].replicas}
-    assert directory.next_replica > incoming.incoming
+    metadata = leader.engine.metadata
+    assert {1, 2, 3} == {placed.node for placed in metadata.shards[SHARD].replicas}
+    assert metadata.next_replica > incoming.incoming
     nodes.until(lambda: nodes[4].engine.local(SHARD) is None, "its replica to be gone")
 
 
 @pytest.mark.slow
 def test_cancelling_too_late_finishes_the_change() -> None:
-    """The newcomer votes already: taking it out again would be another change, so this one is brought to its end."""
+    """A change whose new replica already votes is completed instead of cancelled."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
@@ -372,7 +372,7 @@ def test_cancelling_too_late_finishes_the_change() -> None:
 
 @pytest.mark.slow
 def test_leader_with_old_metadata_begins_nothing() -> None:
-    """It missed that a change was cancelled: before it goes on with it, it asks the catalog."""
+    """A leader that missed the cancellation of a change asks the catalog first, and so does not carry it out."""
     nodes = InProcessCluster(5, shards=2)
     shard = ShardId(2)
     join(nodes, nodes.add(), nodes[1])
@@ -403,7 +403,7 @@ def test_leader_with_old_metadata_begins_nothing() -> None:
 
 @pytest.mark.slow
 def test_voter_that_the_group_does_not_have_is_replaced() -> None:
-    """The metadata lists three and two vote, after a change by old metadata: a new replica comes on the same node."""
+    """A voter that the metadata lists but the group lacks is replaced by a new replica on the same node."""
     nodes = InProcessCluster(3)
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
@@ -425,7 +425,7 @@ def test_voter_that_the_group_does_not_have_is_replaced() -> None:
 @pytest.mark.interpreted
 @pytest.mark.parametrize("knows_learner", [False, True])
 def test_deposed_leader_repairs_nothing(monkeypatch: pytest.MonkeyPatch, knows_learner: bool) -> None:
-    """It was paused while a replica moved, and reaches the catalog before it hears of its successor."""
+    """A leader that was deposed during a pause does not repair the metadata from its outdated view of the group."""
     nodes = four()
     paused = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[2], CATALOG)
@@ -448,22 +448,22 @@ def test_deposed_leader_repairs_nothing(monkeypatch: pytest.MonkeyPatch, knows_l
 
 
 def test_repair_that_reaches_the_catalog_late_changes_nothing() -> None:
-    """Another leader has taken the missing replica in meanwhile, and it votes."""
+    """A repair of the metadata does nothing if the missing replica has become a voter meanwhile."""
     nodes = four()
     leader = nodes.lead()
-    directory, replica = nodes[1].engine.metadata, leader.replica()
-    shard, missing = directory.shards[SHARD], ReplicaMetadata(ReplicaId(99), nodes[4].node, "joining")
+    metadata, replica = nodes[1].engine.metadata, leader.replica()
+    shard, missing = metadata.shards[SHARD], ReplicaMetadata(ReplicaId(99), nodes[4].node, "joining")
     seen = replace(shard, replicas=(*shard.replicas, missing))
     step = next_repair_step(seen, replica.raft, own=replica.replica_id, next_replica=ReplicaId(100))
     assert isinstance(step, UpdateMetadataStep)
-    assert step.transform(directory.with_shard(seen)).shards[SHARD].change is not None
-    later = directory.with_shard(replace(shard, replicas=(*shard.replicas, replace(missing, membership="voter"))))
+    assert step.transform(metadata.with_shard(seen)).shards[SHARD].change is not None
+    later = metadata.with_shard(replace(shard, replicas=(*shard.replicas, replace(missing, membership="voter"))))
     assert later is step.transform(later)
 
 
 @pytest.mark.slow
 def test_response_that_all_is_done_is_not_given_from_old_metadata() -> None:
-    """Asked of a node that missed the last change: it asks the catalog before it says that there is nothing to do."""
+    """A node with old metadata asks the catalog before it responds that a change is already done."""
     nodes = four()
     asked = nodes.add()
     join(nodes, asked, nodes[1])
@@ -478,11 +478,11 @@ def test_response_that_all_is_done_is_not_given_from_old_metadata() -> None:
 
 
 def test_member_that_the_metadata_no_longer_lists_is_removed_from_the_group() -> None:
-    """A leader with old metadata added a learner after the change was given up: the next look takes it out again."""
+    """A learner that was added for an already cancelled change is removed from the group again."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
-    directory = leader.engine.metadata
-    stray = ReplicaId(directory.next_replica)
+    metadata = leader.engine.metadata
+    stray = ReplicaId(metadata.next_replica)
     nodes.make_leader(nodes[1], CATALOG)
     outcomes: list[object] = []
     leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), outcomes.append)
@@ -494,7 +494,7 @@ def test_member_that_the_metadata_no_longer_lists_is_removed_from_the_group() ->
 
 
 def test_member_that_is_newer_than_the_metadata_is_left_alone() -> None:
-    """This node has not heard yet of the change that brings it."""
+    """A group member with a newer replica id than the leader's metadata knows is not removed."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
     stray = ReplicaId(leader.engine.metadata.next_replica)
@@ -506,7 +506,7 @@ def test_member_that_is_newer_than_the_metadata_is_left_alone() -> None:
 
 @pytest.mark.interpreted
 def test_new_leader_repairs_nothing_before_it_knows_the_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until its first entry is committed, a change that it never heard of may still be the one that counts."""
+    """A new leader repairs no membership until its first entry is committed."""
     leader = InProcessCluster(3).lead()
     shard = ShardMetadata(SHARD, (), ())
     found = [leader.engine.reconciler._next_step(leader.replica(), shard)]
@@ -519,7 +519,7 @@ def test_new_leader_repairs_nothing_before_it_knows_the_group(monkeypatch: pytes
 
 
 def test_change_that_risks_the_quorum_is_refused_with_the_numbers() -> None:
-    """From three healthy voters to two, and from two live of three to one: the tolerance before and after is in the message."""
+    """A change that lowers the failure tolerance is refused, and the message gives the tolerance before and after."""
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     with pytest.raises(PreconditionFailed, match="failure tolerance 1 now, 0 after"):
@@ -535,7 +535,7 @@ def test_change_that_risks_the_quorum_is_refused_with_the_numbers() -> None:
 
 
 def test_change_without_a_quorum_is_refused() -> None:
-    """Nothing could be committed: it says so instead of waiting for ever."""
+    """A change to a shard without a quorum is refused with that reason, instead of waiting for ever."""
     nodes = four()
     nodes.make_leader(nodes[1])
     nodes[2].crash()
@@ -546,7 +546,9 @@ def test_change_without_a_quorum_is_refused() -> None:
 
 
 def test_change_waits_for_a_leader_that_is_being_elected() -> None:
-    """A lead that goes home, or a leader that died a moment ago, is no lost quorum."""
+    """A change waits for a leader transfer or an election in progress, instead of being refused for lack of a
+    quorum.
+    """
     nodes = four()
     nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[2], CATALOG)
@@ -558,7 +560,7 @@ def test_change_waits_for_a_leader_that_is_being_elected() -> None:
 
 @pytest.mark.parametrize("action", ["add", "move"])
 def test_dead_node_gets_no_replica(action: str) -> None:
-    """A replica on a node that does not answer would keep every other change waiting."""
+    """A change that would put a replica on a dead node is refused."""
     nodes = four()
     nodes[4].crash()
     target = nodes[4] if action == "move" else None
@@ -567,14 +569,14 @@ def test_dead_node_gets_no_replica(action: str) -> None:
 
 
 def test_refusal_names_nodes_as_operators_do() -> None:
-    """They typed names. The id stands beside it, because names may repeat after a replacement."""
-    directory = InProcessCluster(3).nodes[NodeId(1)].engine.metadata
+    """A refusal names nodes by name and id, because names may repeat after a replacement."""
+    metadata = InProcessCluster(3).nodes[NodeId(1)].engine.metadata
     with pytest.raises(PreconditionFailed, match=r"node n2 \(2\) already has a replica .* the one on node n1 \(1\)"):
-        with_replica_change(directory, SHARD, action="move", node=NodeId(1), target=NodeId(2))
+        with_replica_change(metadata, SHARD, action="move", node=NodeId(1), target=NodeId(2))
 
 
 def test_node_with_replicas_is_not_removed() -> None:
-    """Dead or alive: the commands that move its replicas are in the message; once they have moved, it goes."""
+    """Removing a node that holds replicas is refused with the commands that move them, and succeeds afterwards."""
     nodes = four()
     nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
@@ -607,7 +609,7 @@ def test_node_that_missed_many_epochs_gets_the_newest_metadata() -> None:
 
 
 def test_lost_push_is_made_up_for_by_asking() -> None:
-    """No push arrives anywhere: every node has the metadata within a few seconds all the same."""
+    """If every push of the metadata is lost, all nodes still get it by polling within a few seconds."""
     nodes = four()
     nodes.hold_calls = lambda call: call.kind == PUSH_METADATA.number
     leader = nodes.make_leader(nodes[1], CATALOG)
@@ -619,36 +621,36 @@ def test_lost_push_is_made_up_for_by_asking() -> None:
 
 
 def test_metadata_of_another_cluster_or_nonsense_is_not_adopted() -> None:
-    """Whatever another node sends as metadata: it is refused, reported, and ends nothing."""
+    """Malformed metadata, or that of another cluster, is refused and reported, and does not stop the node."""
     nodes = InProcessCluster(3)
     node = nodes.lead()
     assert node.server is not None
-    directory = node.engine.metadata
-    foreign = replace(directory, cluster=type(directory.cluster)(5), epoch=99)
+    metadata = node.engine.metadata
+    foreign = replace(metadata, cluster=type(metadata.cluster)(5), epoch=99)
     newer = replace(foreign, feature_level=9).encode()
-    answers: list[bytes] = []
+    responses: list[bytes] = []
     for data in (foreign.encode(), newer, b"{}", b"\xff", b"[]", b"\1"):
         changes = DocumentChanges(99, whole=data)
         node.server.env.rpc.on_request(
-            NodeId(2), PUSH_METADATA.number, PUSH_METADATA.request.encode(changes), answers.append
+            NodeId(2), PUSH_METADATA.number, PUSH_METADATA.request.encode(changes), responses.append
         )
         node.engine.replicated_metadata._on_pulled(changes)
     for payload in (b"", b"\xc1", b"\1" * 9):
-        node.server.env.rpc.on_request(NodeId(2), PULL_METADATA.number, payload, answers.append)
-    assert 9 == len(answers)
-    assert directory == node.engine.metadata
+        node.server.env.rpc.on_request(NodeId(2), PULL_METADATA.number, payload, responses.append)
+    assert 9 == len(responses)
+    assert metadata == node.engine.metadata
     assert "bad_request_from_node" in node.observer.names()
 
 
 def test_change_of_the_metadata_with_a_lost_response_is_made_once() -> None:
-    """The compare-and-swap may or may not have gone through: it is read again, and not made twice."""
+    """A metadata change whose response is lost is checked by a read, and not applied twice."""
     nodes = four()
     nodes.make_leader(nodes[1], CATALOG)
     asking = nodes[4]
     lost: list[object] = []
 
     def lose(call: object) -> bool:
-        # The first two answers of the catalog's leader: one to the read, one to the write.
+        # The first two responses of the catalog's leader: one to the read, one to the write.
         if call.kind == FORWARD.number and len(lost) < 4:  # type: ignore[attr-defined]
             lost.append(call)
             return len(lost) % 2 == 0
@@ -659,11 +661,11 @@ def test_change_of_the_metadata_with_a_lost_response_is_made_once() -> None:
     outcomes: list[ClusterMetadata | RaftCacheError] = []
     made: list[int] = []
 
-    def once(directory: ClusterMetadata) -> ClusterMetadata:
-        if directory.next_replica > before:
-            return directory
-        made.append(directory.epoch)
-        return replace(directory, next_replica=before + 1)
+    def once(metadata: ClusterMetadata) -> ClusterMetadata:
+        if metadata.next_replica > before:
+            return metadata
+        made.append(metadata.epoch)
+        return replace(metadata, next_replica=before + 1)
 
     asking.engine.replicated_metadata.update(once, outcomes.append)
     nodes.until(lambda: bool(outcomes), "the outcome", ticks=300)
@@ -674,7 +676,7 @@ def test_change_of_the_metadata_with_a_lost_response_is_made_once() -> None:
 
 
 def test_change_of_the_metadata_in_a_newer_format_is_an_error_and_no_crash() -> None:
-    """A newer release wrote the metadata: this one says so, to whoever wants to change it."""
+    """Changing metadata that a newer release wrote fails with an error, and does not crash the node."""
     nodes = InProcessCluster(1)
     node = nodes.lead(CATALOG)
     nodes.lead()
@@ -688,15 +690,15 @@ def test_change_of_the_metadata_in_a_newer_format_is_an_error_and_no_crash() -> 
 
 
 def test_change_that_is_cleared_twice_is_cleared_once() -> None:
-    """Two leaders, one after the other, see it done: the second finds nothing to clear."""
+    """When two successive leaders both record a change as done, the second write changes nothing."""
     nodes = four()
     leader = nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
     change(nodes, leader, "add", nodes[4])
     nodes.until(lambda: done(nodes), "the change")
     epoch = leader.engine.metadata.epoch
-    directory = leader.engine.metadata
-    old = ReplicaChange("add", directory.shards[SHARD].replicas[-1].replica, id=1)
+    metadata = leader.engine.metadata
+    old = ReplicaChange("add", metadata.shards[SHARD].replicas[-1].replica, id=1)
     clear = partial(with_change_finished, shard_id=SHARD, change=old, members=leader.replica().raft.configuration)
     for node in (nodes[1], nodes[2]):
         for _ in range(2):
@@ -707,7 +709,7 @@ def test_change_that_is_cleared_twice_is_cleared_once() -> None:
 
 @pytest.mark.slow
 def test_node_that_was_restarted_on_other_ports_corrects_its_entry() -> None:
-    """Its addresses in the metadata follow by themselves, and all others learn them."""
+    """A node that restarts on other ports updates its addresses in the metadata, and all nodes learn them."""
     nodes = InProcessCluster(3)
     nodes.lead(CATALOG)
     moved = nodes[2]
@@ -725,7 +727,7 @@ def test_node_that_was_restarted_on_other_ports_corrects_its_entry() -> None:
 
 @pytest.mark.slow
 def test_what_the_catalog_did_not_take_is_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The end of a change, and a node's own entry: a refusal delays them and is not the end of it."""
+    """The end of a change and a node's own entry are written again if the catalog refuses them at first."""
     nodes = four()
     leader = nodes.lead()
     change(nodes, leader, "add", nodes[4])
@@ -753,7 +755,7 @@ def test_what_the_catalog_did_not_take_is_written_again(monkeypatch: pytest.Monk
     )
 
 
-# --- Leaders go home ----------------------------------------------------------------------------------------------
+# --- Preferred leaders ------------------------------------------------------------------------------------------------
 
 
 def preferred(nodes: InProcessCluster) -> InProcessNode:
@@ -761,18 +763,18 @@ def preferred(nodes: InProcessCluster) -> InProcessNode:
     return nodes.nodes[placed.node]
 
 
-def test_leadership_goes_home_after_a_while() -> None:
-    """A leader that is not the preferred one hands over when it has led for long enough, and everything is level."""
+def test_leadership_returns_to_the_preferred_node_after_a_while() -> None:
+    """A leader transfers to the preferred node once it has led for long enough and that node has caught up."""
     nodes = InProcessCluster(3)
-    home = preferred(nodes)
-    away = others(nodes, home)[0]
+    preferred_node = preferred(nodes)
+    away = others(nodes, preferred_node)[0]
     nodes.make_leader(away)
     nodes.tick(TENURE_NS // nodes.settings.tick_ns + 20)
-    assert home.leads()
+    assert preferred_node.leads()
 
 
-def test_leadership_that_cannot_go_home_is_left_alone_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each attempt holds writes up: where one was in vain, the next has time."""
+def test_failed_transfer_to_the_preferred_node_is_retried_only_after_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A failed transfer to the preferred leader is retried only after a pause, because each attempt delays writes."""
     nodes = InProcessCluster(3)
     away = others(nodes, preferred(nodes))[0]
     nodes.make_leader(away)
@@ -785,28 +787,28 @@ def test_leadership_that_cannot_go_home_is_left_alone_for_a_while(monkeypatch: p
 @pytest.mark.slow
 @pytest.mark.parametrize("reason", ["draining", "disk"])
 def test_leadership_does_not_return_to_a_node_that_sheds_it(reason: str) -> None:
-    """A node that is leaving or has no space is left in peace: no shard goes back and forth between two nodes."""
+    """Leadership is not transferred back to a preferred node that is leaving or out of space."""
     nodes = InProcessCluster(3)
-    home = preferred(nodes)
-    away = others(nodes, home)[0]
+    preferred_node = preferred(nodes)
+    away = others(nodes, preferred_node)[0]
     nodes.make_leader(away)
     if reason == "draining":
-        home.engine.leader_transfers.draining = True
+        preferred_node.engine.leader_transfers.draining = True
     else:
-        home.disk_free = 0
+        preferred_node.disk_free = 0
         nodes.tick(10)
     changes = away.replica().election.leader_changes
     nodes.tick(4 * TENURE_NS // nodes.settings.tick_ns)
     assert away.leads()
     assert changes == away.replica().election.leader_changes
-    # When it is well again, the shard comes home.
-    home.engine.leader_transfers.draining = False
-    home.disk_free = 1 << 40
-    nodes.until(home.leads, "the leadership to go home", ticks=4 * TENURE_NS // nodes.settings.tick_ns)
+    # When the node has recovered, the leadership returns to it.
+    preferred_node.engine.leader_transfers.draining = False
+    preferred_node.disk_free = 1 << 40
+    nodes.until(preferred_node.leads, "the leadership to go home", ticks=4 * TENURE_NS // nodes.settings.tick_ns)
 
 
 def test_drained_node_leads_nothing_within_a_few_ticks_and_nobody_is_refused() -> None:
-    """Planned hand-over: all shards move, writes that come meanwhile wait and succeed."""
+    """Draining a node transfers all its leaderships within a few ticks, and writes meanwhile wait and succeed."""
     nodes = InProcessCluster(3, shards=2)
     node = nodes[1]
     for shard in (CATALOG, SHARD, ShardId(2)):
@@ -820,7 +822,7 @@ def test_drained_node_leads_nothing_within_a_few_ticks_and_nobody_is_refused() -
 
 
 def test_nodes_that_leave_together_do_not_pass_leaderships_round() -> None:
-    """SIGTERM for all of them: each would hand over to the next, dozens of times a second."""
+    """When all nodes shut down together, they do not keep transferring leaderships to each other."""
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     term = nodes[1].replica().raft.term
@@ -832,7 +834,7 @@ def test_nodes_that_leave_together_do_not_pass_leaderships_round() -> None:
 
 
 def test_transfer_of_leadership_is_waited_for() -> None:
-    """The operator's call ends when the other node leads, and says so when asked again."""
+    """An operator's leader transfer returns when the target leads, and a repeated call says that it already does."""
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     assert nodes[3].server is not None
@@ -842,7 +844,7 @@ def test_transfer_of_leadership_is_waited_for() -> None:
 
 
 def test_transfer_to_a_dead_node_ends_as_unknown_in_time() -> None:
-    """Its successor is not there: the call does not wait longer than it says, however slow the others answer."""
+    """A leader transfer to a dead node ends with an unknown outcome within its timeout."""
     nodes = InProcessCluster(3)
     nodes.make_leader(nodes[1])
     nodes.make_leader(nodes[1], CATALOG)
@@ -857,7 +859,7 @@ def test_transfer_to_a_dead_node_ends_as_unknown_in_time() -> None:
 
 
 def test_status_counts_on_nobody_who_cannot_lead() -> None:
-    """Two of three lack their states: the next failure could leave the group without a leader, and `status` says so."""
+    """`status` reports that a shard tolerates no failure when two of its three replicas lack their states."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"k")
@@ -884,7 +886,7 @@ def test_status_counts_on_nobody_who_cannot_lead() -> None:
 
 
 def test_status_of_a_stopped_leader_is_not_that_of_a_leader() -> None:
-    """A replica that a bug stopped while it led is shown as stopped, and does not count for the quorum."""
+    """`status` shows a leader that a bug stopped as stopped, and does not count it for the quorum."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     leader.engine.lifecycle.stop(leader.replica(), AssertionError("a bug"))
@@ -901,15 +903,15 @@ def test_status_of_a_stopped_leader_is_not_that_of_a_leader() -> None:
 
 
 def test_status_names_a_replica_that_is_not_running() -> None:
-    """A voter whose log is gone is a problem that an operator sees."""
+    """`status` reports a voter that the metadata lists but whose log is gone from its node."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
-    directory = node.engine.metadata
-    lost = ReplicaMetadata(ReplicaId(directory.next_replica), NodeId(node.node), "voter")
-    shard = replace(directory.shards[SHARD], shard=ShardId(2), ranges=(), replicas=(lost,))
-    shards = directory.shards | {ShardId(2): shard}
+    metadata = node.engine.metadata
+    lost = ReplicaMetadata(ReplicaId(metadata.next_replica), NodeId(node.node), "voter")
+    shard = replace(metadata.shards[SHARD], shard=ShardId(2), ranges=(), replicas=(lost,))
+    shards = metadata.shards | {ShardId(2): shard}
     node.engine.metadata_cache.adopt(
-        replace(directory, epoch=directory.epoch + 1, shards=shards, next_replica=directory.next_replica + 1)
+        replace(metadata, epoch=metadata.epoch + 1, shards=shards, next_replica=metadata.next_replica + 1)
     )
     nodes.run()
     assert node.server is not None
@@ -918,24 +920,24 @@ def test_status_names_a_replica_that_is_not_running() -> None:
 
 
 def test_status_names_a_member_that_is_not_let_in() -> None:
-    """Once, whoever refuses it; strangers that knock are not the cluster's problem."""
+    """`status` reports a member whose connections are refused once, and ignores refused non-members."""
     nodes = InProcessCluster()
     leader = nodes.lead()
-    answers = {node.node: node.server.status() for node in nodes}
-    for answer in answers.values():
-        answer.refused_peers = {NodeId(2): "an old copy", NodeId(99): "of another cluster"}
+    responses = {node.node: node.server.status() for node in nodes}
+    for response in responses.values():
+        response.refused_peers = {NodeId(2): "an old copy", NodeId(99): "of another cluster"}
     assert ["node n2 (2) is refused by the other nodes: an old copy"] == [
-        problem for problem in cluster_info(leader.engine.metadata, answers).problems if "refused" in problem
+        problem for problem in cluster_info(leader.engine.metadata, responses).problems if "refused" in problem
     ]
 
 
 def test_status_says_how_to_forget_a_dead_node_without_replicas() -> None:
-    """After healing, only its removal makes the cluster healthy."""
+    """`status` advises `node remove` for a dead node that holds no replicas."""
     nodes = InProcessCluster()
-    directory = nodes.lead().engine.metadata
-    empty = replace(directory.nodes[NodeId(1)], node=NodeId(4), name="n4")
-    directory = replace(directory, nodes={**directory.nodes, empty.node: empty})
+    metadata = nodes.lead().engine.metadata
+    empty = replace(metadata.nodes[NodeId(1)], node=NodeId(4), name="n4")
+    metadata = replace(metadata, nodes={**metadata.nodes, empty.node: empty})
     assert [
         "node n3 (3) does not answer",
         "node n4 (4) does not answer; it holds no replicas: `raftcache node remove n4` if it is gone for good",
-    ] == [problem for problem in cluster_info(directory, {}).problems if "does not answer" in problem][2:]
+    ] == [problem for problem in cluster_info(metadata, {}).problems if "does not answer" in problem][2:]

@@ -1,4 +1,4 @@
-"""Any document of the catalog is changed and spread as the metadata is; here one that counts."""
+"""`ReplicatedDocument` works for any document in the catalog; these tests use a counter."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -29,7 +29,7 @@ class Count:
 
 
 class CountCopy:
-    """What a node knows."""
+    """One node's copy of the counter."""
 
     def __init__(self) -> None:
         self.newest = Count()
@@ -49,7 +49,7 @@ class CountCopy:
 
 
 def share(node: InProcessNode) -> tuple[ReplicatedDocument[Count], CountCopy]:
-    """As `Engine` does it for the metadata."""
+    """Replicates the counter on a node, as `Engine` does for the metadata."""
     engine, copy = node.engine, CountCopy()
     assert node.server is not None
     document = ReplicatedDocument(KIND, copy, node.server.env, engine.registry, engine.submit)
@@ -59,7 +59,9 @@ def share(node: InProcessNode) -> tuple[ReplicatedDocument[Count], CountCopy]:
 
 
 def test_second_document_is_made_changed_and_spread() -> None:
-    """Two nodes count at the same time: both count, and all hear of it, also one that misses every push."""
+    """Concurrent updates of a second replicated document both apply and reach every node, even one that misses all
+    pushes.
+    """
     nodes = InProcessCluster(4)
     nodes.make_leader(nodes[1], CATALOG)
     shared = {node.node: share(node) for node in nodes}
@@ -80,7 +82,7 @@ def test_second_document_is_made_changed_and_spread() -> None:
 
 
 def test_each_change_is_pushed() -> None:
-    """Nobody has to ask for the second one either."""
+    """Every change of the metadata is pushed to all nodes, so none has to poll."""
     nodes = InProcessCluster(4)  # of which the last has no replica of the catalog
     leader = nodes.make_leader(nodes[1], CATALOG)
     nodes.hold_calls = lambda call: call.kind == PULL_METADATA.number
@@ -91,7 +93,7 @@ def test_each_change_is_pushed() -> None:
 
 
 def test_write_whose_outcome_is_unknown_is_looked_after(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It took effect, and only its answer is lost: whoever asked gets the document as it then stands."""
+    """If an update takes effect but its response is lost, the caller still gets the current document."""
     nodes = InProcessCluster(1)
     node = nodes.lead(CATALOG)
     write, lost = ReplicatedDocument._write, []

@@ -26,7 +26,9 @@ ROUND = COMPARE_EVERY_TICKS + STATE_SUMMARY.timeout_ms // 100 + 1
 
 
 def alter(machine: StateMachine) -> None:
-    """Another value than was written, with checksum, counts and sums that say so: the replica adds up."""
+    """Changes a value on one replica, with matching checksum, counts and hashes, so that the replica passes
+    verification.
+    """
     record_key, keys = DEFAULT_PREFIX + KEY, machine._keys
     record = keys.records.get(record_key)
     assert record is not None
@@ -60,7 +62,9 @@ def count_of(node: InProcessNode, event: str) -> int:
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
 def test_minority_fetches_the_state_of_the_majority(leads: bool) -> None:
-    """Also where its own checkpoint has the wrong state already, and where it is the leader: then another one leads."""
+    """A replica that differs from the majority fetches the majority's state, even if it leads or its checkpoint is
+    wrong too.
+    """
     nodes, leader, followers = written()
     wrong = leader if leads else followers[0]
     alter(machine_of(wrong))
@@ -78,7 +82,7 @@ def test_minority_fetches_the_state_of_the_majority(leads: bool) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("part", ["sessions", "namespaces", "ownership"])
 def test_tables_beside_the_records_are_compared(part: str) -> None:
-    """A kept reply, a count or an epoch that differs decides later commands differently, though all records are equal."""
+    """Replicas with equal records but a different stored reply, count or epoch are found to differ."""
     nodes, leader, (wrong, _) = written()
     opened = nodes.ask(leader, OpenSession(), shard=SHARD).result
     assert isinstance(opened, SessionResult)
@@ -101,7 +105,9 @@ def test_tables_beside_the_records_are_compared(part: str) -> None:
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A defect, and no damage: a new state does not help. Damage long after the first is repaired like the first."""
+    """A replica that diverges again soon after a repair is stopped, and one that diverges much later is repaired
+    again.
+    """
     nodes, leader, followers = written()
     wrong = followers[1]
     apply, broken = StateMachine.apply, True
@@ -134,7 +140,9 @@ def test_replica_that_applies_differently_is_stopped(monkeypatch: pytest.MonkeyP
 
 
 def test_of_two_that_differ_the_one_that_does_not_add_up_is_wrong() -> None:
-    """With the third away there is no majority: both recount, and the damaged one comes back from its own checkpoint and log."""
+    """If only two replicas are up and they differ, the one that fails its own verification is rebuilt from its
+    checkpoint and log.
+    """
     nodes, leader, followers = written()
     followers[0].crash()
     machine_of(leader)._keys.hashes.touch(slot_of(KEY)).low += 1
@@ -146,7 +154,7 @@ def test_of_two_that_differ_the_one_that_does_not_add_up_is_wrong() -> None:
 
 @pytest.mark.slow
 def test_verification_waits_for_space_on_the_disk() -> None:
-    """A replica that cannot write a checkpoint when it is asked recounts later, and serves no damaged state until chance finds it."""
+    """A replica without disk space for its verification checkpoint verifies itself once there is space."""
     nodes, leader, followers = written()
     followers[0].crash()
     machine_of(followers[1])._keys.hashes.touch(slot_of(KEY)).low += 1
@@ -159,7 +167,9 @@ def test_verification_waits_for_space_on_the_disk() -> None:
 
 @pytest.mark.slow
 def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
-    """Two that differ and both add up: `status` says so, each recounts once, and the third decides when it is back."""
+    """Two differing replicas that both pass verification are reported by `status`, and the third decides when it
+    returns.
+    """
     nodes, leader, followers = written()
     followers[0].crash()
     alter(machine_of(followers[1]))
@@ -180,7 +190,9 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
 
 
 def test_verdict_of_a_former_leader_is_ignored() -> None:
-    """It may come late, when the replica has fetched its state already: twice in the wrong, it would be stopped for good."""
+    """A late verdict from a former leader is ignored, because a second verdict would stop an already repaired
+    replica.
+    """
     nodes, leader, (replaced, other) = written()
     replica = replaced.replica()
     verdict = DivergenceVerdict(SHARD, replica.replica_id, replica.raft.applied, certain=True)
@@ -194,7 +206,7 @@ def test_verdict_of_a_former_leader_is_ignored() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("with_error", [True, False])
 def test_no_response_is_no_agreement(with_error: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that is silent, or answers with an error, is unknown; the others are still compared."""
+    """A replica that is silent or responds with an error counts as unknown, and the others are still compared."""
     nodes, leader, followers = written()
     silent = followers[0].node
 
@@ -216,7 +228,7 @@ def test_no_response_is_no_agreement(with_error: bool, monkeypatch: pytest.Monke
 
 
 def test_states_are_compared_while_clients_write() -> None:
-    """The index that is named lies ahead of everybody; nobody has to stand still."""
+    """Replicas are compared at a future index, so writes need not pause."""
     nodes, leader, _ = written()
     agreed = agree(nodes)
     for number in range(ROUND):
@@ -226,7 +238,7 @@ def test_states_are_compared_while_clients_write() -> None:
 
 
 def test_an_idle_shard_is_compared_once() -> None:
-    """Nothing was written since: nothing can differ since."""
+    """A shard without writes since its last consistency check is not checked again."""
     nodes = written()[0]
     nodes.until(agree(nodes), "the replicas to agree", ROUND)
     agreed = agree(nodes)
@@ -249,15 +261,15 @@ def test_an_idle_shard_is_compared_once() -> None:
     ],
 )
 def test_majority_is_of_all_voters(states: str, expected: bytes | None) -> None:
-    """Those that did not answer (-) count against it."""
+    """A majority state needs a majority of all voters, including silent ones (`-`), and learners do not count."""
     voters = tuple(ReplicaId(number) for number in range(len(states)))
-    answers = {voter: state.encode() for voter, state in zip(voters, states, strict=True) if state != "-"}
-    assert expected == state_of_majority(answers, voters)
-    assert expected == state_of_majority(answers | {ReplicaId(99): b"learner"}, voters)
+    responses = {voter: state.encode() for voter, state in zip(voters, states, strict=True) if state != "-"}
+    assert expected == state_of_majority(responses, voters)
+    assert expected == state_of_majority(responses | {ReplicaId(99): b"learner"}, voters)
 
 
 def test_leader_that_comes_back_does_not_tell_of_an_old_difference() -> None:
-    """It was settled while another one led."""
+    """A re-elected leader has forgotten the undecided difference that it saw in its earlier term."""
     nodes, leader, followers = written()
     leader.engine.consistency_check.undecided[SHARD] = [leader.replica().replica_id]
     nodes.make_leader(followers[0])

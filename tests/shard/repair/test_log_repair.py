@@ -51,8 +51,8 @@ def scrub(node: InProcessNode) -> None:
 
 
 def problems(nodes: InProcessCluster) -> list[str]:
-    answers = {node.node: node.server.status() for node in nodes if node.server is not None}
-    return cluster_info(nodes[min(answers)].engine.metadata, answers).problems
+    responses = {node.node: node.server.status() for node in nodes if node.server is not None}
+    return cluster_info(nodes[min(responses)].engine.metadata, responses).problems
 
 
 def assert_heals(nodes: InProcessCluster, count: int) -> None:
@@ -82,7 +82,7 @@ def restart_damaged(nodes: InProcessCluster, places: dict[int, list[int]]) -> No
 
 @pytest.mark.parametrize("cut", [False, True])
 def test_the_leader_of_an_idle_shard_refills_a_damaged_follower_without_an_election(cut: bool) -> None:
-    """Also if the follower cannot tell how long its log was."""
+    """The leader of an idle shard refills a follower's damaged or truncated log without an election."""
     nodes = InProcessCluster()
     leader = nodes.make_leader(nodes[1]).replica().raft
     put(nodes, range(9))
@@ -98,7 +98,7 @@ def test_the_leader_of_an_idle_shard_refills_a_damaged_follower_without_an_elect
 
 
 def test_damage_below_the_checkpoint_needs_no_other_replica() -> None:
-    """The entries behind the gap continue the checkpoint."""
+    """Damage to log entries that a checkpoint covers is repaired without another replica."""
     nodes = InProcessCluster(1, trailing_log_bytes=1 << 20)
     put(nodes, range(5))
     checkpoint(nodes, nodes[1])
@@ -109,7 +109,7 @@ def test_damage_below_the_checkpoint_needs_no_other_replica() -> None:
 
 
 def test_all_voters_damaged_at_different_places_lose_nothing() -> None:
-    """Some entries are left on one node only, and some are the first of their terms."""
+    """When the logs of all voters are damaged at different entries, they repair each other and lose nothing."""
     nodes = InProcessCluster()
     for first, node in zip((0, 3, 6), nodes, strict=True):
         nodes.make_leader(node)
@@ -120,7 +120,7 @@ def test_all_voters_damaged_at_different_places_lose_nothing() -> None:
 
 
 def test_a_sound_replica_that_is_behind_does_not_win_over_a_damaged_one() -> None:
-    """The shard waits for the third, which is damaged too, through a restart and the end of the damaged file."""
+    """An intact but lagging replica is not elected over a damaged one, and the shard waits for the third replica."""
     nodes = InProcessCluster()
     nodes.make_leader(nodes[1])
     nodes[3].crash()
@@ -138,7 +138,9 @@ def test_a_sound_replica_that_is_behind_does_not_win_over_a_damaged_one() -> Non
 
 
 def test_a_replica_that_is_behind_leads_if_only_its_checkpoint_covers_the_gap() -> None:
-    """It fetches the remnants of the others, and sends them its checkpoint."""
+    """A lagging replica whose checkpoint alone covers the damage fetches the others' later entries, leads, and repairs
+    them.
+    """
     nodes = InProcessCluster(trailing_log_bytes=0)
     nodes.make_leader(nodes[1])
     put(nodes, range(4))
@@ -152,7 +154,9 @@ def test_a_replica_that_is_behind_leads_if_only_its_checkpoint_covers_the_gap() 
 
 
 def test_a_shard_whose_entry_is_damaged_everywhere_stops_and_says_what_would_be_lost() -> None:
-    """The catalog goes on."""
+    """A shard whose entry is damaged on every replica elects no leader, and `status` says which writes would be
+    lost.
+    """
     nodes = InProcessCluster()
     put(nodes, range(4))
     sound = nodes.lead().replica().raft.last_index
@@ -166,7 +170,9 @@ def test_a_shard_whose_entry_is_damaged_everywhere_stops_and_says_what_would_be_
 
 @pytest.mark.parametrize("clean", [True, False])
 def test_lost_tails_on_a_majority_are_repaired_only_after_a_clean_stop(clean: bool) -> None:
-    """After a crash the two may have committed entries that the third never got."""
+    """Truncated logs on a majority are repaired after a clean stop, but not after a crash, which leaves their length
+    unknown.
+    """
     nodes = InProcessCluster()
     nodes.make_leader(nodes[1])
     put(nodes, range(9))
@@ -183,7 +189,9 @@ def test_lost_tails_on_a_majority_are_repaired_only_after_a_clean_stop(clean: bo
 
 
 def test_a_leader_that_reads_damage_for_a_follower_serves_on() -> None:
-    """A checkpoint takes the place of the entry."""
+    """A leader that finds its own log damaged while catching up a follower keeps serving, and sends a checkpoint
+    instead.
+    """
     nodes = InProcessCluster()
     leader = nodes.make_leader(nodes[1]).replica()
     nodes[3].crash()
@@ -200,7 +208,7 @@ def test_a_leader_that_reads_damage_for_a_follower_serves_on() -> None:
 
 
 def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_refills_its_log() -> None:
-    """The process goes on."""
+    """A replica that finds log damage during a rebuild refills its log, and the process keeps running."""
     nodes = InProcessCluster()
     put(nodes, range(9))
     replica = nodes[2].replica()
@@ -212,7 +220,7 @@ def test_a_replica_that_meets_damage_while_it_rebuilds_its_state_refills_its_log
 
 
 def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:
-    """They write the entries again, and a power cut afterwards loses nothing."""
+    """Running nodes rewrite their logs after all log files are deleted, and a later power cut loses nothing."""
     nodes = InProcessCluster()
     put(nodes, range(9))
     for node in nodes:
@@ -230,7 +238,7 @@ def test_running_nodes_survive_the_deletion_of_all_their_log_files() -> None:
 
 @pytest.mark.parametrize(("count", "disk_full"), [(1, False), (1, True), (3, False)])
 def test_state_of_a_clean_shutdown_replaces_damaged_entries(count: int, disk_full: bool) -> None:
-    """It is their last copy, and `verify` says that nothing is lost."""
+    """After a clean shutdown, the live state replaces log entries that are damaged on every node."""
     nodes = InProcessCluster(count)
     put(nodes, range(10))
     nodes.until(nodes.caught_up, "all to apply")
@@ -250,7 +258,7 @@ def test_state_of_a_clean_shutdown_replaces_damaged_entries(count: int, disk_ful
 
 @pytest.mark.slow
 def test_clean_state_survives_a_power_cut_during_the_start() -> None:
-    """It is the last copy of the damaged entries until its checkpoint is durable."""
+    """A clean state that is the last copy of damaged entries survives a power cut until its checkpoint is durable."""
     nodes = InProcessCluster(1)
     node = nodes[1]
     put(nodes, range(6))
@@ -272,7 +280,7 @@ def test_clean_state_survives_a_power_cut_during_the_start() -> None:
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_restart_completes_the_log_after_a_passing_read_error(count: int) -> None:
-    """All nodes have it at once, and finish their repairs meanwhile."""
+    """Logs that were incomplete because of a temporary read error are complete again after a restart."""
     nodes = InProcessCluster(count)
     put(nodes, range(6))
     restart_damaged(nodes, {})
@@ -291,6 +299,6 @@ def test_restart_completes_the_log_after_a_passing_read_error(count: int) -> Non
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_a_needless_vote_floor_is_caught() -> None:
-    """A build that distrusts a log which its checkpoint covers loses nothing, so only a test like this can notice it."""
+    """A broken build that sets a vote floor for damage below its checkpoint is caught."""
     with broken("checkpoint_bridges_no_gap"), pytest.raises(AssertionError, match="log_incomplete"):
         test_damage_below_the_checkpoint_needs_no_other_replica()

@@ -58,7 +58,7 @@ def passes(nodes: InProcessCluster, node: InProcessNode, count: int) -> None:
 @pytest.mark.parametrize("harm", ["flipped", "cut", "deleted"])
 @pytest.mark.parametrize("file", FILES)
 def test_damaged_file_is_repaired_while_the_node_runs(file: str, harm: str) -> None:
-    """It is reported once and by name, and a power cut afterwards finds nothing wrong."""
+    """The scrub reports a damaged file once and repairs it, so that a later power cut finds nothing wrong."""
     nodes, node = scrubbing()
     nodes.tick(12)  # An idle node does not write its hard state.
     path = path_of(node, file)
@@ -79,7 +79,7 @@ def test_damaged_file_is_repaired_while_the_node_runs(file: str, harm: str) -> N
 
 
 def test_live_record_is_repaired_though_the_checkpoint_is_damaged_too() -> None:
-    """No checkpoint is made of a damaged state: it comes from another replica."""
+    """If a live record and the checkpoint are both damaged, the state is fetched from another replica."""
     nodes, node = scrubbing()
     node.disk.flip_bit(path_of(node, "checkpoint"), 70, 3)
     machine_of(node).table.records.stored.delete(DEFAULT_PREFIX + KEY)
@@ -88,7 +88,7 @@ def test_live_record_is_repaired_though_the_checkpoint_is_damaged_too() -> None:
 
 
 def test_live_record_is_repaired_before_anybody_reads_it() -> None:
-    """And `status` advises to check the disk."""
+    """The scrub repairs a damaged live record that nobody reads, and `status` advises to check the disk."""
     nodes, node = scrubbing()
     machine_of(node).table.records.stored.put(DEFAULT_PREFIX + KEY, b"rotten")
     passes(nodes, node, 2)
@@ -99,7 +99,7 @@ def test_live_record_is_repaired_before_anybody_reads_it() -> None:
 
 
 def test_write_that_only_the_page_cache_has_is_found() -> None:
-    """The disk is read, and not the cache."""
+    """The scrub reads the disk, not the page cache, and so finds a write that was lost."""
     nodes, node = scrubbing()
     path = path_of(node, "checkpoint")
     content = read_file(node.disk, path)
@@ -113,7 +113,7 @@ def test_write_that_only_the_page_cache_has_is_found() -> None:
 
 @pytest.mark.interpreted
 def test_broken_scrubs_are_caught() -> None:
-    """The canaries of the two tests above."""
+    """The scrub tests fail for builds that skip live records or read the page cache."""
     with broken("scrub_skips_records"), pytest.raises(AssertionError):
         test_live_record_is_repaired_before_anybody_reads_it()
     with broken("scrub_reads_the_cache"), pytest.raises(AssertionError):
@@ -122,7 +122,9 @@ def test_broken_scrubs_are_caught() -> None:
 
 @pytest.mark.slow
 def test_files_that_go_while_they_are_read_are_no_damage() -> None:
-    """A slow pass is overtaken by checkpoints and compactions, and keeps to its rate."""
+    """Files that checkpoints and compactions delete during a slow scrub are not reported as damage, and the scrub keeps
+    its rate.
+    """
     nodes, node = scrubbing(rate := 100_000)
     scrub = node.engine.scrub
     for _ in range(3):
@@ -139,7 +141,7 @@ def test_files_that_go_while_they_are_read_are_no_damage() -> None:
 
 
 def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each is a page fault of a millisecond, as in a state that is larger than the memory."""
+    """Scrubbing records that each cost a 1 ms page fault does not stall the event loop."""
     nodes = InProcessCluster(1, scrub_bytes_per_second=2 << 20)
     node = nodes.lead()
     for number in range(60):
@@ -163,12 +165,12 @@ def test_records_that_are_not_cached_do_not_stall_the_loop(monkeypatch: pytest.M
 
 
 def test_file_that_was_saved_while_it_was_read_is_no_damage() -> None:
-    """The thread only names suspects, and the loop looks again."""
+    """A file that the scrub thread suspects is checked again on the event loop, and left alone if it is intact."""
     assert not InProcessCluster(1).lead().engine.scrub._files.repair("data/metadata.json")
 
 
 def test_pass_leaves_a_state_that_a_snapshot_replaces() -> None:
-    """Its records are closed then."""
+    """The scrub stops reading a state once a snapshot has replaced it."""
     nodes = InProcessCluster(1, scrub_bytes_per_second=0)
     node = nodes.lead()
     for key in (b"a", b"b", b"c"):
@@ -180,7 +182,7 @@ def test_pass_leaves_a_state_that_a_snapshot_replaces() -> None:
 
 
 def test_shortage_of_descriptors_is_no_damage() -> None:
-    """A flood of connections must not cost a node its checkpoints."""
+    """Running out of file descriptors during a scrub is not reported as damage."""
     nodes, node = scrubbing()
     for part in ("checkpoints", ".wal", "identity", "hard_state"):
         node.disk.inject("pread", errno.EMFILE, path_part=part, times=2)
@@ -189,7 +191,7 @@ def test_shortage_of_descriptors_is_no_damage() -> None:
 
 
 def test_checkpoint_that_is_damaged_when_it_is_sent_is_replaced() -> None:
-    """A follower does not have to wait for the leader's scrub."""
+    """A checkpoint that is found damaged while it is sent as a snapshot is replaced without waiting for the scrub."""
     nodes, node = scrubbing(rate=0)
     node.disk.flip_bit(path_of(node, "checkpoint"), 70, 3)
     follower = next(other for other in nodes if other is not node)
@@ -200,7 +202,7 @@ def test_checkpoint_that_is_damaged_when_it_is_sent_is_replaced() -> None:
 
 
 def test_opening_an_empty_shard_counts() -> None:
-    """Else a thousand of them would be scrubbed in one burst, twice a minute."""
+    """Opening an empty shard counts against the scrub's rate, so that many of them are not scrubbed in one burst."""
     nodes = InProcessCluster(1, shards=4, scrub_bytes_per_second=8 * FILE_BYTES)
     node = nodes.lead()
     nodes.until(lambda: "scrub_finished" in node.observer.names(), "the scrub", ticks=400)

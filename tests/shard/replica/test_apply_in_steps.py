@@ -154,7 +154,7 @@ def test_flush_waits_for_the_end_of_an_entry() -> None:
 
 
 def test_flush_does_not_wait_for_the_entries_behind_the_current_one() -> None:
-    """While a replica catches up with costly entries, a turn would otherwise hardly ever end between two of them."""
+    """A flush starts at the end of the current entry, even if more costly entries are waiting."""
     nodes, follower = follower_in_mid_entry()
     machine, flushed = machine_of(follower), []
     current = machine.applied_index + 1

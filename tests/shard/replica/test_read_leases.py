@@ -38,7 +38,7 @@ def heartbeats(node: InProcessNode) -> int:
 
 
 def test_read_by_lease_asks_nobody(nodes: InProcessCluster) -> None:
-    """Also not beside writes. Switched off, the setting has no effect left."""
+    """A lease read sends no heartbeats, also beside writes, and with leases off each read sends a round again."""
     leader = nodes.lead()
     before = heartbeats(leader)
     written = nodes.put(leader, b"k", b"new", run=False)
@@ -55,7 +55,7 @@ def test_read_by_lease_asks_nobody(nodes: InProcessCluster) -> None:
 
 
 def test_leader_that_is_cut_off_reads_only_while_its_lease_holds(nodes: InProcessCluster) -> None:
-    """Nobody can be elected before it ends; afterwards it answers nothing."""
+    """An isolated leader serves reads until its lease ends, and none afterwards."""
     leader = nodes.lead()
     nodes.isolate(leader)
     assert b"old" == value(nodes.get(leader, b"k").result)
@@ -64,7 +64,7 @@ def test_leader_that_is_cut_off_reads_only_while_its_lease_holds(nodes: InProces
 
 
 def test_read_is_answered_by_a_round_where_the_lease_has_ended(nodes: InProcessCluster) -> None:
-    """The clients of a leader that has handed over in vain, or was paused, notice nothing."""
+    """After a failed leader transfer or a pause has ended the lease, reads succeed through a round of heartbeats."""
     leader = nodes.lead()
     leader.clock.advance_ns(nodes.settings.tick_ns * nodes.settings.election_timeout_ticks)
     before = heartbeats(leader)
@@ -73,7 +73,9 @@ def test_read_is_answered_by_a_round_where_the_lease_has_ended(nodes: InProcessC
 
 
 def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: InProcessCluster) -> None:
-    """The time at which the turn began may be older than the read, and than the end of the lease."""
+    """The lease is checked against the clock after the read has arrived, not against the start of the event-loop
+    iteration.
+    """
     leader = nodes.lead()
     nodes.isolate(leader)
     began_ns = leader.clock.monotonic_ns()
@@ -89,7 +91,7 @@ def test_lease_is_checked_by_the_clock_after_the_read_has_come(nodes: InProcessC
 
 
 def test_setting_survives_the_metadata_encoding(nodes: InProcessCluster) -> None:
-    """Setting it a second time changes nothing."""
+    """The `read-leases` setting survives the metadata's encoding, and setting it again changes nothing."""
     changed = with_setting(nodes[1].engine.metadata, "read-leases", "on")
     assert ClusterSettings(read_leases=True) == ClusterMetadata.decode(changed.encode(), 2).settings
     assert changed is with_setting(changed, "read-leases", "on")
@@ -97,13 +99,13 @@ def test_setting_survives_the_metadata_encoding(nodes: InProcessCluster) -> None
 
 @pytest.mark.parametrize(("name", "value"), [("read_leases", "on"), ("read-leases", "yes"), ("", "on")])
 def test_unknown_settings_and_values_are_refused(nodes: InProcessCluster, name: str, value: str) -> None:
-    """With those that there are."""
+    """An unknown setting or value is refused with a message that lists the valid ones."""
     with pytest.raises(InvalidRequest, match=r"read-leases|on or off"):
         administer(nodes, nodes[1].administration.change_setting(name, value))
 
 
 def test_leases_need_the_same_election_timeout_everywhere() -> None:
-    """A leader would rely on more than what voters with a shorter one promise."""
+    """Read leases cannot be switched on while nodes have different election timeouts."""
     nodes = InProcessCluster(3)
     nodes[3].stop()
     nodes[3].settings = replace(nodes.settings, election_timeout_ticks=7)
@@ -143,7 +145,7 @@ def reads_stale_beside_a_voter_with(election_timeout_ticks: int) -> bool:
 @pytest.mark.interpreted
 @pytest.mark.parametrize("election_timeout_ticks", [3, 5])
 def test_voter_that_restarts_with_a_shorter_timeout_allows_no_stale_read(election_timeout_ticks: int) -> None:
-    """A lease that lasted as long as the leader's own election timeout would allow one."""
+    """A voter that restarts with a shorter election timeout does not allow a stale lease read."""
     assert not reads_stale_beside_a_voter_with(election_timeout_ticks)
     with broken("lease_by_own_timeout"):
         assert reads_stale_beside_a_voter_with(election_timeout_ticks)

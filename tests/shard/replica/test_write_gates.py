@@ -25,7 +25,7 @@ class KeyGate(WriteGate):
 
 @pytest.mark.interpreted
 def test_gate_holds_back_a_write_and_those_behind_it() -> None:
-    """Earlier writes and reads pass, and the waiting writes keep their order when the gate is lifted."""
+    """A gate holds back a write and all later ones in order, while earlier writes and reads pass."""
     nodes = InProcessCluster(1)
     leader, gate = nodes.lead(), KeyGate(b"b")
     leader.replica().writes.add_gate(gate)
@@ -43,7 +43,7 @@ def test_gate_holds_back_a_write_and_those_behind_it() -> None:
 
 @pytest.mark.interpreted
 def test_blocked_write_fails_definitely_at_its_deadline() -> None:
-    """It never entered the log, and no longer holds up the writes behind it."""
+    """A write that a gate blocks until its deadline fails definitely, and the writes behind it proceed."""
     nodes = InProcessCluster(1)
     leader = nodes.lead()
     leader.replica().writes.add_gate(KeyGate(b"b"))

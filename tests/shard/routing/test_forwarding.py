@@ -78,7 +78,7 @@ results: st.SearchStrategy[Result | RaftCacheError] = st.one_of(
 @settings(max_examples=100, deadline=None)
 @given(sent=requests, now_ns=st.integers(0, 10**12))
 def test_requests_come_out_as_they_went_in(sent: list[Request], now_ns: int) -> None:
-    """But for the token, which is the position, and the deadline, which is what is left of it."""
+    """Forwarded requests round-trip, except that the token becomes the position and the deadline the remaining time."""
     shard, got = decode_requests(encode_requests(SHARD, sent, now_ns), 10**15)
     assert SHARD == shard
     assert len(sent) == len(got)
@@ -101,7 +101,7 @@ def test_requests_come_out_as_they_went_in(sent: list[Request], now_ns: int) -> 
 def test_replies_find_their_requests_in_whatever_order_they_came(
     outcomes: list[Result | RaftCacheError], order: object
 ) -> None:
-    """By their positions."""
+    """Forwarded replies are matched to their requests by position, in any order."""
     sent = [Request(object(), Get(b"k"), Slot(0), 0) for _ in outcomes]
     replies = [Reply(position, outcome, SHARD, Index(7), 9) for position, outcome in enumerate(outcomes)]
     order.shuffle(replies)  # type: ignore[attr-defined]
@@ -119,7 +119,7 @@ def test_replies_find_their_requests_in_whatever_order_they_came(
 @settings(max_examples=200, deadline=None)
 @given(data=st.data())
 def test_damaged_payloads_raise_what_their_readers_expect(data: st.DataObject) -> None:
-    """Cut, extended or with flipped bytes: `ValueError` or `UnsupportedVersion`, whatever the damage, and nothing else."""
+    """Decoding a damaged payload raises nothing but `ValueError` or `UnsupportedVersion`."""
     sent = [Request(0, Put(b"k", b"v"), Slot(1), 5, stamp=SessionStamp(1, 2, 3)), Request(1, Get(b"k"), Slot(1), 5)]
     asked = bytearray(encode_requests(SHARD, sent, 0))
     told = bytearray(
@@ -141,7 +141,7 @@ def test_damaged_payloads_raise_what_their_readers_expect(data: st.DataObject) -
 
 
 def test_newer_formats_are_refused_as_such() -> None:
-    """An upgrade in progress is not mistaken for damage."""
+    """A payload of a newer format raises `UnsupportedVersion`, which advises to finish the upgrade."""
     payload = bytearray(encode_requests(SHARD, [], 0))
     payload[0] = 9
     with pytest.raises(UnsupportedVersion, match="finish the upgrade"):
@@ -149,7 +149,7 @@ def test_newer_formats_are_refused_as_such() -> None:
 
 
 def test_what_a_write_returned_is_never_left_out() -> None:
-    """Reads can be asked again, writes cannot: their replies go first, however large."""
+    """Replies to writes always fit into a forwarded response, however large, because only reads can be repeated."""
     big = KeyEntry(b"k", b"x" * 1000, 1, Revision(1), Revision(1))
     outcomes = [
         GetResult(Revision(1), big),

@@ -1,4 +1,4 @@
-"""What a shard's leader proposes by itself (`raftcache/shard/routing/internal_proposals.py`)."""
+"""Operations that a shard's leader proposes by itself, without a client."""
 
 import pytest
 
@@ -35,7 +35,7 @@ def epoch_of(node: InProcessNode) -> int:
 
 
 def test_a_leader_proposes_while_it_refuses_the_writes_of_clients() -> None:
-    """What makes room must not wait for room."""
+    """A leader's internal proposal succeeds while client writes are refused for lack of space."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -49,7 +49,7 @@ def test_a_leader_proposes_while_it_refuses_the_writes_of_clients() -> None:
 
 
 def test_only_the_leader_proposes() -> None:
-    """Elsewhere it is refused with a hint, and goes nowhere."""
+    """An internal proposal on a follower fails with `NotLeader` and a hint, and is not forwarded."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -64,7 +64,9 @@ def test_only_the_leader_proposes() -> None:
 
 
 def test_a_proposal_ends_with_its_term() -> None:
-    """What was not appended when leadership was lost never is, even where the same node leads again."""
+    """An internal proposal that was not appended when its leader stepped down is never appended, even if that node
+    leads again.
+    """
     nodes = InProcessCluster(3, batches_in_flight_max=1, leader_timeout_ns=60_000 * MS)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -80,7 +82,7 @@ def test_a_proposal_ends_with_its_term() -> None:
 
 
 def test_a_proposal_does_not_follow_a_leadership_that_is_transferred() -> None:
-    """It is the old leader's, and the new one may see things otherwise."""
+    """An internal proposal during a leader transfer fails with `NotLeader`, and does not reach the new leader."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -95,7 +97,7 @@ def test_a_proposal_does_not_follow_a_leadership_that_is_transferred() -> None:
 
 @pytest.mark.slow
 def test_own_proposals_are_bounded() -> None:
-    """Whoever proposes without waiting for results is refused, and clients are served all the same."""
+    """Internal proposals beyond their limit in flight are refused, and clients are still served."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -110,7 +112,7 @@ def test_own_proposals_are_bounded() -> None:
 
 
 def test_who_proposes_again_at_once_stops_no_node() -> None:
-    """Each try has its turn, in which others are served; and the node can be closed all the same."""
+    """A caller that proposes again from its callback blocks neither other requests nor the node's shutdown."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = next(node for node in nodes if node is not leader)

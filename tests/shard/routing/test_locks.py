@@ -31,7 +31,7 @@ def nodes() -> InProcessCluster:
     return nodes
 
 
-def answer(nodes: InProcessCluster, node: InProcessNode, operation: Operation) -> Any:
+def result_of(nodes: InProcessCluster, node: InProcessNode, operation: Operation) -> Any:
     asked = nodes.ask(node, operation)
     nodes.until(lambda: bool(asked.replies), "an answer")
     return asked.result
@@ -42,22 +42,24 @@ def pass_ms(nodes: InProcessCluster, ms: int) -> None:
 
 
 def test_remaining_time_survives_the_leader(nodes: InProcessCluster) -> None:
-    """A keep-alive through a follower counts, and the next leader adds nothing."""
-    lease = answer(nodes, nodes[2], Lock(b"l", 20_000)).claim
+    """A lease's remaining time, renewed through a follower, is neither shortened nor restarted by a failover."""
+    lease = result_of(nodes, nodes[2], Lock(b"l", 20_000)).claim
     pass_ms(nodes, 3_000)
-    answer(nodes, nodes[3], KeepAlive(lease))
+    result_of(nodes, nodes[3], KeepAlive(lease))
     renewed_ns = nodes[2].clock.monotonic_ns()
     pass_ms(nodes, 3_000)
     nodes[1].crash()
-    left_ms = answer(nodes, nodes.lead(), GetLease(lease)).left_ms
+    left_ms = result_of(nodes, nodes.lead(), GetLease(lease)).left_ms
     assert 20_000 <= left_ms + (nodes[2].clock.monotonic_ns() - renewed_ns) // MS <= 20_500
 
 
 @pytest.mark.parametrize("number", [1, 2])
 def test_a_release_wakes_the_next_waiter_and_observers(nodes: InProcessCluster, number: int) -> None:
-    """Without a tick. The others wait on for a second, and no waiter writes to the log."""
+    """Releasing a lock wakes the next waiter and the observers without a tick, and waiting writes nothing to the
+    log.
+    """
     node = nodes[number]
-    first, second, third = (answer(nodes, node, Lock(b"l", HOUR_MS)).claim for _ in range(3))
+    first, second, third = (result_of(nodes, node, Lock(b"l", HOUR_MS)).claim for _ in range(3))
     index = nodes[1].replica().raft.last_index
     reads = [
         ObserveLock(b"l", second, HOUR_MS),
@@ -75,17 +77,17 @@ def test_a_release_wakes_the_next_waiter_and_observers(nodes: InProcessCluster, 
 
 
 def test_a_holder_that_pauses_for_a_minute_is_fenced(nodes: InProcessCluster) -> None:
-    """Its lease cannot be renewed, either."""
-    old, new = (answer(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (15_000, HOUR_MS))
+    """A lock holder that pauses beyond its TTL is fenced, and cannot renew its lease."""
+    old, new = (result_of(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (15_000, HOUR_MS))
     pass_ms(nodes, 60_000)
-    assert new == answer(nodes, nodes[2], ObserveLock(b"l", new)).holder
-    assert answer(nodes, nodes[2], Put(b"k", b"new", guard(b"k", b"l", token_of(new)))).succeeded
-    assert isinstance(answer(nodes, nodes[3], Put(b"k", b"old", guard(b"k", b"l", token_of(old)))), Fenced)
-    assert isinstance(answer(nodes, nodes[3], KeepAlive(old)), LeaseExpired)
+    assert new == result_of(nodes, nodes[2], ObserveLock(b"l", new)).holder
+    assert result_of(nodes, nodes[2], Put(b"k", b"new", guard(b"k", b"l", token_of(new)))).succeeded
+    assert isinstance(result_of(nodes, nodes[3], Put(b"k", b"old", guard(b"k", b"l", token_of(old)))), Fenced)
+    assert isinstance(result_of(nodes, nodes[3], KeepAlive(old)), LeaseExpired)
 
 
 def test_expired_leases_are_removed_before_expired_keys(nodes: InProcessCluster) -> None:
-    """All of them, though the keys were due no later."""
+    """Expired leases are all removed before keys that expired at the same time."""
     nodes.ask(nodes[1], PutMany([b"%d" % number for number in range(200)], [b""] * 200, 500), shard=SHARD)
     for number in range(200):
         nodes.ask(nodes[1], Lock(b"%d" % number, 500), run=False)
@@ -100,32 +102,32 @@ def test_expired_leases_are_removed_before_expired_keys(nodes: InProcessCluster)
 def test_locks_are_renewed_and_pass_on_without_space(
     nodes: InProcessCluster, full: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By release and by expiry. Only new claims are refused."""
-    first, _, third = (answer(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (3_000, 3_000, HOUR_MS))
+    """Without free space, locks can be renewed and pass on by release or expiry, and only new claims are refused."""
+    first, _, third = (result_of(nodes, nodes[2], Lock(b"l", ttl_ms)).claim for ttl_ms in (3_000, 3_000, HOUR_MS))
     if full == "shard":
         monkeypatch.setattr("raftcache.storage.state.store.StateStore.space", lambda _: (950, 1000))
     else:
         for node in nodes:
             node.disk_free = 0
     pass_ms(nodes, 2_000)
-    assert isinstance(answer(nodes, nodes[2], Lock(b"l", 1)), StorageFull)
-    assert 3_000 == answer(nodes, nodes[2], KeepAlive(first)).left_ms
+    assert isinstance(result_of(nodes, nodes[2], Lock(b"l", 1)), StorageFull)
+    assert 3_000 == result_of(nodes, nodes[2], KeepAlive(first)).left_ms
     pass_ms(nodes, 2_000)
-    assert answer(nodes, nodes[2], RevokeLease(first)).deleted
-    assert third == answer(nodes, nodes[2], ObserveLock(b"l")).holder
+    assert result_of(nodes, nodes[2], RevokeLease(first)).deleted
+    assert third == result_of(nodes, nodes[2], ObserveLock(b"l")).holder
 
 
 def test_a_wait_ends_before_its_deadline(nodes: InProcessCluster) -> None:
-    """With time left for the read."""
+    """A wait for a lock returns its result before the request's deadline."""
     waiting = nodes.ask(nodes[2], ObserveLock(b"l", 0, HOUR_MS), timeout_ns=600 * MS)
     pass_ms(nodes, 500)
     assert 0 == waiting.result.holder
 
 
 def test_keep_alives_take_no_space_in_the_history(nodes: InProcessCluster) -> None:
-    """They would push out what watchers resume from, and all lie in one page."""
-    lease = answer(nodes, nodes[1], Lock(b"l", HOUR_MS)).claim
+    """Keep-alives take no space in the watch history."""
+    lease = result_of(nodes, nodes[1], Lock(b"l", HOUR_MS)).claim
     histories = nodes[1].engine.watches.histories
     held_bytes = histories.held_bytes
-    answer(nodes, nodes[1], KeepAlive(lease))
+    result_of(nodes, nodes[1], KeepAlive(lease))
     assert 0 < held_bytes == histories.held_bytes

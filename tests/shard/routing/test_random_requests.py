@@ -1,5 +1,8 @@
-"""The life of a request, over random sequences of requests, faults and rebuilds: whatever happens, it gets one answer, a tick after
-its deadline at the latest, and one that is true: a definite error means that nothing was done and never will be."""
+"""Random sequences of requests, faults and rebuilds.
+
+Every request gets exactly one reply, at most a tick after its deadline. A definite error means that the request had no
+effect and never will.
+"""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -22,15 +25,15 @@ KEYS = [b"k%d" % number for number in range(5)]
 
 @dataclass
 class Run:
-    """One seed."""
+    """A cluster and its random requests and faults, for one seed."""
 
     seed: int
     random: Random = field(init=False)
     nodes: InProcessCluster = field(init=False)
     asked: list[tuple[InProcessNode, int, PendingRequest]] = field(default_factory=list)
-    """Through which node, in which life of it."""
+    """Through which node, in which of its runs."""
     streams: dict[tuple[int, int, bytes], list[PendingRequest]] = field(default_factory=dict)
-    """The ordered writes of one key through one life of a node."""
+    """The ordered writes of one key through one run of a node."""
     forgets: bool = False
     """Queues lose what they hold now and then, as if by a bug."""
 
@@ -127,8 +130,8 @@ class Run:
         """Time passes, and nobody waits past a deadline."""
         for _ in range(count):
             self.nodes.tick()
-            for node, life, asked in self.asked:
-                if node.generation == life and asked.request.deadline_ns <= node.clock.monotonic_ns():
+            for node, generation, asked in self.asked:
+                if node.generation == generation and asked.request.deadline_ns <= node.clock.monotonic_ns():
                     assert asked.replies, f"seed {self.seed}: no reply in time to {asked.request}"
 
     def forget(self) -> None:
@@ -193,7 +196,9 @@ class Run:
 @pytest.mark.parametrize("forgets", [False, True])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_request_gets_one_true_reply_in_time(seed: int, forgets: bool) -> None:
-    """Crashes, partitions, lost answers, slow and full disks, rebuilds, hand-overs, queues that forget."""
+    """Under random crashes, partitions, lost responses, disk faults and leader transfers, each request gets one correct
+    reply in time.
+    """
     run = Run(seed, forgets=forgets)
     for _ in range(STEPS):
         run.step()
@@ -212,8 +217,8 @@ def test_every_request_gets_one_true_reply_in_time(seed: int, forgets: bool) -> 
     run.nodes.until(lambda: run.nodes.caught_up() and run.nodes.caught_up(ShardId(2)), "all to be level")
 
 
-def test_the_books_are_closed_by_a_shutdown_too() -> None:
-    """Whatever was going on: after `close` every request through that node has its reply."""
+def test_every_request_has_its_reply_after_a_shutdown() -> None:
+    """After `close`, every request that went through the node has had its reply."""
     for seed in range(5):
         run = Run(100 + seed)
         for _ in range(60):
@@ -222,13 +227,13 @@ def test_the_books_are_closed_by_a_shutdown_too() -> None:
             requests = node.engine.pending
             node.engine.close()
             assert (0, 0) == (len(requests), requests.bytes), f"seed {seed}: node {node.node} leaks"
-            for owner, life, asked in run.asked:
-                if owner is node and life == node.generation:
+            for owner, generation, asked in run.asked:
+                if owner is node and generation == node.generation:
                     assert 1 == len(asked.replies), f"seed {seed}: no reply to {asked.request}"
 
 
-def test_the_books_can_be_wrong() -> None:
-    """The canary: a node that forgets the requests themselves is found out."""
+def test_forgotten_request_is_caught() -> None:
+    """The checker notices a node that forgets its pending requests."""
     run = Run(1)
     run.submit(5)
     for node in run.nodes:

@@ -61,7 +61,9 @@ def others(nodes: InProcessCluster, node: InProcessNode) -> list[InProcessNode]:
 
 
 def test_replaced_proposals_do_not_stop_their_replica_when_it_leads_again() -> None:
-    """Batches of an old term beyond the log's new end: their indexes are proposed again, and the replica goes on."""
+    """A re-elected leader proposes again at indexes where its batches of an old term were replaced, and keeps
+    running.
+    """
     nodes = InProcessCluster(3, batches_in_flight_max=4, entry_commands_max=1)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
@@ -96,7 +98,9 @@ def test_replaced_proposal_is_refused_definitely_once_another_term_commits_at_it
 
 
 def test_a_commit_and_a_round_of_reads_are_timed_one_at_a_time() -> None:
-    """From the proposal until the majority has it, outages included; what waits beside the timed one is not timed itself."""
+    """One commit and one round of reads are timed at a time, from the start until a majority responds, outages
+    included.
+    """
     nodes = InProcessCluster(3, batches_in_flight_max=4, entry_commands_max=1, read_rounds_in_flight_max=4)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -116,7 +120,9 @@ def test_a_commit_and_a_round_of_reads_are_timed_one_at_a_time() -> None:
 
 
 def test_what_another_leader_committed_in_its_place_is_not_timed() -> None:
-    """The timed entry was replaced; the next one that this node proposes is timed as if nothing had been."""
+    """A timed entry that another leader replaced gives no measurement, and the node's next proposal is timed
+    normally.
+    """
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
@@ -134,7 +140,9 @@ def test_what_another_leader_committed_in_its_place_is_not_timed() -> None:
 
 
 def test_unproposed_writes_of_a_stream_are_not_overtaken_when_leadership_moves() -> None:
-    """A write that comes between the news of another leader and the next turn waits behind those that came before."""
+    """An ordered write that arrives just after a leader change waits behind the earlier ones that were not proposed
+    yet.
+    """
     nodes = InProcessCluster(3, batches_in_flight_max=1, entry_commands_max=1)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
@@ -163,8 +171,8 @@ def test_unproposed_writes_of_a_stream_are_not_overtaken_when_leadership_moves()
         assert b"3" == nodes.get(new, b"k").result.entry.value  # type: ignore[attr-defined]
 
 
-def test_writes_of_a_stream_keep_their_order_through_a_handover() -> None:
-    """Parked while leadership is handed over, and sent on: in the order in which they came, none refused."""
+def test_writes_of_a_stream_keep_their_order_through_a_leader_transfer() -> None:
+    """Ordered writes are parked during a leader transfer, and then forwarded in order without a refusal."""
     nodes = InProcessCluster(3, batches_in_flight_max=1, entry_commands_max=2)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
@@ -180,7 +188,7 @@ def test_writes_of_a_stream_keep_their_order_through_a_handover() -> None:
 
 
 def test_writes_of_a_stream_keep_their_order_when_their_replica_loses_leadership() -> None:
-    """What it gives back came before what is parked, and goes in front of it."""
+    """Ordered writes that a deposed leader gives back go before those that were parked later."""
     nodes = InProcessCluster(3, sync_inline_below_ns=0)
     old = nodes.lead()
     node, third = others(nodes, old)
@@ -287,7 +295,9 @@ def test_stale_reads_after_damage_do_not_touch_the_discarded_state(monkeypatch: 
 
 @pytest.mark.parametrize("ask", [InProcessCluster.get, InProcessCluster.put])
 def test_what_came_during_a_round_or_a_batch_goes_on_by_itself(ask: Callable[..., PendingRequest]) -> None:
-    """With a follower gone no later answer of that round or batch comes, and until the next tick nobody would think of it."""
+    """Requests that queued behind a read round or a batch start as soon as it ends, without a tick or another
+    message.
+    """
     nodes = InProcessCluster(3, batches_in_flight_max=1)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -304,7 +314,7 @@ def test_what_came_during_a_round_or_a_batch_goes_on_by_itself(ask: Callable[...
 
 
 def test_reads_wait_until_their_index_is_applied() -> None:
-    """Pitfall 15: a new leader has much to apply that was acknowledged by the one before, and reads see all of it."""
+    """Pitfall 15: reads on a new leader wait until it has applied all that the previous leader acknowledged."""
     nodes = InProcessCluster(3, committed_bytes_per_ready=1, entry_commands_max=1, batches_in_flight_max=100)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
@@ -323,7 +333,7 @@ def test_reads_wait_until_their_index_is_applied() -> None:
             assert b"19" == read.result.entry.value
 
 
-def test_superseded_leader_answers_no_linearizable_read() -> None:
+def test_superseded_leader_serves_no_linearizable_read() -> None:
     """Pitfall 17: cut off from the others, a leader that was replaced finds no quorum for its read index."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
@@ -341,7 +351,7 @@ def test_superseded_leader_answers_no_linearizable_read() -> None:
 
 
 def test_stale_read_of_a_caught_up_follower_is_young_in_an_idle_cluster() -> None:
-    """Heartbeats of a leader whose log it has completely are enough to know oneself level."""
+    """In an idle cluster, heartbeats alone keep a caught-up follower's stale reads fresh."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"k")
@@ -353,7 +363,7 @@ def test_stale_read_of_a_caught_up_follower_is_young_in_an_idle_cluster() -> Non
 
 
 def test_follower_that_is_behind_does_not_take_itself_for_caught_up() -> None:
-    """Heartbeats reach it but nothing else does: its stale reads grow old, although the heartbeats' commit is its own."""
+    """A follower that gets heartbeats but no entries reports a growing age for its stale reads."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
@@ -374,7 +384,7 @@ def test_follower_that_is_behind_does_not_take_itself_for_caught_up() -> None:
 
 
 def test_leader_that_has_not_committed_in_its_term_makes_nobody_caught_up() -> None:
-    """Raft §5.4.2: its commit index may lack what its predecessor acknowledged, and so do those who have applied that far."""
+    """Raft §5.4.2: a follower does not count as caught up with a leader that has not committed in its own term."""
     nodes = InProcessCluster(3, sync_inline_below_ns=-1)
     n1, n2, n3 = nodes
     nodes.make_leader(n1)
@@ -401,7 +411,7 @@ def test_leader_that_has_not_committed_in_its_term_makes_nobody_caught_up() -> N
 @pytest.mark.interpreted
 @pytest.mark.parametrize("leads", [True, False])
 def test_paused_node_does_not_call_its_state_young(leads: bool) -> None:
-    """A process that stood still for seconds believes neither itself nor messages that waited as long, until a leader answers."""
+    """After a process pause, a node reports its state as old until a leader responds to a new request."""
     nodes = InProcessCluster(3)
     paused = nodes.lead() if leads else others(nodes, nodes.lead())[0]
     nodes.put(paused, b"k", b"old")
@@ -430,8 +440,8 @@ def test_paused_node_does_not_call_its_state_young(leads: bool) -> None:
     assert asked.reply.age_ms <= 200, asked.reply
 
 
-def test_age_after_a_pause_counts_from_the_question() -> None:
-    """The answer says what was committed when the leader was asked, and may have been long on its way."""
+def test_age_after_a_pause_counts_from_the_request() -> None:
+    """After a pause, a replica's age counts from when it asked the leader, not from when the response arrived."""
     nodes = InProcessCluster(3)
     replica = others(nodes, nodes.lead())[0].replica()
     freshness, asked_ns = replica.staleness, nodes[1].clock.monotonic_ns()
@@ -443,8 +453,8 @@ def test_age_after_a_pause_counts_from_the_question() -> None:
     assert 300 == freshness.age_ms(asked_ns + 300 * MS)
 
 
-def test_answer_that_waited_through_another_pause_ends_no_doubt() -> None:
-    """The leader asked after one pause, and the answers lay in its socket during the next: it may be deposed by now."""
+def test_response_that_waited_through_another_pause_confirms_nothing() -> None:
+    """Responses that were queued during a second pause do not confirm that a paused leader still leads."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     replica = leader.replica()
@@ -460,7 +470,7 @@ def test_answer_that_waited_through_another_pause_ends_no_doubt() -> None:
 
 
 def test_leader_that_was_paused_tells_nobody_what_is_committed() -> None:
-    """It may have been replaced, and who hears nobody else would take its word; once a quorum answers it goes on."""
+    """A leader that was paused tells no follower what is committed until a quorum has confirmed its leadership."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -485,7 +495,9 @@ def test_leader_that_was_paused_tells_nobody_what_is_committed() -> None:
 
 
 def test_last_node_shows_what_lies_in_its_log_and_denies_nothing() -> None:
-    """It applies what was known to be committed before its start, calls the age unknown, and cannot tell what is absent."""
+    """A lone restarted node serves stale reads of its committed entries with unknown age, and never reports a key as
+    absent.
+    """
     nodes = InProcessCluster(3, committed_bytes_per_ready=1)
     leader = nodes.lead()
     nodes.put(leader, b"k")
@@ -509,7 +521,7 @@ def test_last_node_shows_what_lies_in_its_log_and_denies_nothing() -> None:
 
 
 def test_stale_read_goes_to_another_node_where_there_is_no_replica() -> None:
-    """A node without a replica of the shard asks one that has it."""
+    """A node without a replica forwards a stale read to one that has it, and does not take that node for the leader."""
     nodes = InProcessCluster(4)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -528,7 +540,7 @@ def test_stale_read_goes_to_another_node_where_there_is_no_replica() -> None:
 
 
 def test_one_client_too_many_does_not_cost_every_write_its_session() -> None:
-    """In turn each would write just after its session was pushed out for the one before: now two in a round open a new one."""
+    """With one client more than sessions, only two writes per round lose their session, not all of them."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     for node in nodes:
@@ -552,7 +564,9 @@ def test_one_client_too_many_does_not_cost_every_write_its_session() -> None:
 
 
 def test_sessions_that_are_closed_for_others_go_with_their_entry() -> None:
-    """A leader that cannot append, as it hands over, gives back what clients asked for, and not what it added."""
+    """A leader that cannot append gives back the clients' commands, and drops the session closings that it had
+    added.
+    """
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     sessions = leader.replica().machine._sessions  # type: ignore[union-attr]
@@ -569,7 +583,9 @@ def test_sessions_that_are_closed_for_others_go_with_their_entry() -> None:
 
 
 def test_puts_under_numbers_of_one_session_get_their_own_results() -> None:
-    """Two batches and a put whose numbers follow each other are applied together, and answered apart."""
+    """Puts with consecutive sequence numbers from separate requests are applied together, and each request gets its own
+    result.
+    """
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -600,8 +616,10 @@ def test_puts_under_numbers_of_one_session_get_their_own_results() -> None:
 # --- Deadlines ----------------------------------------------------------------------------------------------------
 
 
-def test_parked_requests_are_refused_when_the_patience_ends() -> None:
-    """Without a leader a request is kept for a while, then refused definitely; its deadline, if earlier, ends it before."""
+def test_parked_requests_are_refused_after_the_leader_timeout() -> None:
+    """Without a leader, a request is refused definitely after the leader timeout, or at its deadline if that is
+    earlier.
+    """
     nodes = InProcessCluster(3, leader_timeout_ns=1_000 * MS)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -635,7 +653,7 @@ def test_limit_of_requests_in_flight_refuses_the_rest_at_once() -> None:
 
 @pytest.mark.interpreted
 def test_forwarded_request_is_never_forwarded_again() -> None:
-    """A node that is taken for the leader and is not answers with what it knows, and sends nothing on."""
+    """A follower that receives a forwarded request responds with its leader hint, and does not forward it again."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -668,7 +686,7 @@ def test_refusal_with_a_hint_is_followed_at_once() -> None:
 
 
 @pytest.mark.interpreted
-def test_two_nodes_that_name_each_other_do_not_play_ball() -> None:
+def test_circular_leader_hints_cause_no_storm() -> None:
     """Hints that lead in a circle are followed a bounded number of times a tick."""
     nodes = InProcessCluster(4)
     with at_end_nothing_in_flight(nodes):
@@ -690,7 +708,7 @@ def _hint(shard: ShardId, node: NodeId) -> NotLeader:
 
 
 def test_stranger_without_a_hint_asks_before_it_forwards() -> None:
-    """A stream's first writes through a node without a replica are not risked on a guess."""
+    """A node without a replica asks for the leader before it forwards the first ordered writes."""
     for seed in range(4):
         nodes = InProcessCluster(4, seed=seed)
         with at_end_nothing_in_flight(nodes):
@@ -723,7 +741,7 @@ def test_forwarding_to_a_guess_does_not_storm_while_there_is_no_leader() -> None
 
 
 def test_nothing_is_encoded_for_a_leader_that_cannot_be_reached(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until another is elected it is the one that is known; what waits for it is not tried at every tick."""
+    """Requests for a known but unreachable leader are not encoded and sent again on every tick."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -739,7 +757,7 @@ def test_nothing_is_encoded_for_a_leader_that_cannot_be_reached(monkeypatch: pyt
 
 
 def test_payloads_for_other_nodes_fit_their_frames() -> None:
-    """What one turn brings is divided, also where frames are small, and answers with large values go alone."""
+    """Forwarded requests are split to fit the frame size, and responses with large values go alone."""
     nodes = InProcessCluster(3, frame_bytes_max=256 << 10)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -757,7 +775,7 @@ def test_payloads_for_other_nodes_fit_their_frames() -> None:
 
 @pytest.mark.parametrize("consistency", [*Consistency])
 def test_large_values_are_read_as_they_are_taken(consistency: Consistency) -> None:
-    """No limit counts values that are read and not handed out, so there are few of them, however many are asked for."""
+    """Many requests for large values are read a few at a time, as their replies are taken."""
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -772,7 +790,9 @@ def test_large_values_are_read_as_they_are_taken(consistency: Consistency) -> No
 
 
 def test_large_values_of_many_shards_are_read_as_they_are_taken() -> None:
-    """The bytes of one turn are all replicas' together; those that got none come first in the next."""
+    """All replicas share one budget of read bytes per event-loop iteration, and those that got none go first in the
+    next.
+    """
     nodes = InProcessCluster(1, shards=16)
     with at_end_nothing_in_flight(nodes):
         node = nodes[1]
@@ -795,7 +815,7 @@ def test_large_values_of_many_shards_are_read_as_they_are_taken() -> None:
 
 
 def test_stale_reads_that_wait_are_not_overtaken() -> None:
-    """With new ones in every turn they would wait for ever."""
+    """Stale reads that wait for the read budget are served in order, although new ones keep arriving."""
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
@@ -820,7 +840,7 @@ def test_stale_reads_that_wait_are_not_overtaken() -> None:
 def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
     consistency: Consistency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The turn goes on, and everybody is answered."""
+    """A bug in a delayed read stops only its replica, and all other reads get their replies."""
     read = StateMachine.read
 
     def with_a_bug(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
@@ -844,7 +864,7 @@ def test_a_bug_met_by_a_read_that_waited_stops_its_replica_only(
 
 @pytest.mark.interpreted
 def test_a_stale_read_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would stop one replica after the other."""
+    """A stale read that triggers a bug fails after stopping one replica, and is not retried on the others."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     node = others(nodes, leader)[0]
@@ -860,7 +880,7 @@ def test_a_stale_read_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.Mon
 
 @pytest.mark.interpreted
 def test_a_write_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would stop one leader after the other. Writes that were only queued are taken up by the next leader."""
+    """A write that triggers a bug is not retried on the next leader, but writes that were only queued are."""
     encode = writes.encode_batch
 
     def with_a_bug(commands: list[Command], *, proposed_ms: int, time_of_day: tuple[int, int]) -> bytes:
@@ -883,7 +903,7 @@ def test_a_write_that_meets_a_bug_does_not_go_round(monkeypatch: pytest.MonkeyPa
 def test_large_reads_for_another_node_are_not_done_in_vain(
     consistency: Consistency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What does not fit into the answer is not read before it is asked for again."""
+    """Large values that would not fit into a forwarded response are not read until they are requested again."""
     read, done = StateMachine.read, [0]
 
     def counted(self: StateMachine, operation: Get | Scan, slot: Slot, now_ms: int = 0) -> object:
@@ -902,19 +922,21 @@ def test_large_reads_for_another_node_are_not_done_in_vain(
         ]
         rounds = 0
         while requests:
-            answers: list[bytes] = []
+            responses: list[bytes] = []
             leader.server.env.rpc.on_request(
-                follower.node, FORWARD.number, encode_requests(SHARD, requests, now_ns), answers.append
+                follower.node, FORWARD.number, encode_requests(SHARD, requests, now_ns), responses.append
             )
             nodes.run()
-            replies = decode_replies(answers[0], requests)
+            replies = decode_replies(responses[0], requests)
             requests = [each for each, reply in zip(requests, replies, strict=True) if is_again(reply)]
             rounds += 1
         assert (rounds, done[0]) <= (17, 150)
 
 
-def test_nothing_is_read_for_a_node_that_does_not_take_its_answers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They would pile up, until the transport cuts the link that Raft needs as well."""
+def test_nothing_is_read_for_a_node_that_does_not_take_its_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No values are read for a node that does not take its responses, because they would pile up until the link is
+    cut.
+    """
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -925,18 +947,18 @@ def test_nothing_is_read_for_a_node_that_does_not_take_its_answers(monkeypatch: 
         monkeypatch.setattr(leader.engine.network, "response_bytes_waiting", lambda node: waiting[0])
         found = []
         for _ in range(2):
-            answers: list[bytes] = []
+            responses: list[bytes] = []
             payload = encode_requests(SHARD, [request], now_ns)
-            leader.server.env.rpc.on_request(NodeId(3), FORWARD.number, payload, answers.append)
+            leader.server.env.rpc.on_request(NodeId(3), FORWARD.number, payload, responses.append)
             nodes.run()
-            (reply,) = decode_replies(answers[0], [request])
+            (reply,) = decode_replies(responses[0], [request])
             found.append((is_again(reply), type(reply.result)))
             waiting.pop(0)
         assert [(True, Unavailable), (False, GetResult)] == found
 
 
-def test_reads_wait_while_answers_to_their_node_are_incomplete() -> None:
-    """Their values are held until the last write of their payload is committed; beyond 16 MiB nothing is read for that node."""
+def test_reads_wait_while_responses_to_their_node_are_incomplete() -> None:
+    """Reads for a node pause while more than 16 MiB of its responses wait for writes in the same payloads."""
     nodes = InProcessCluster(3, sync_inline_below_ns=-1)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -962,8 +984,9 @@ def test_reads_wait_while_answers_to_their_node_are_incomplete() -> None:
 
 
 def test_writes_that_may_return_large_values_share_entries_and_payloads_within_limits() -> None:
-    """What they return is there at once when their entry is applied, and goes back in one answer. What returns nothing does not
-    count."""
+    """Writes that may return large values are limited per entry and per payload, and those that return nothing are
+    not.
+    """
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -991,7 +1014,9 @@ def test_writes_that_may_return_large_values_share_entries_and_payloads_within_l
 
 
 def test_reads_without_any_response_budget_are_asked_for_with_each_tick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All of them in one payload, and none after its deadline; at once they would go to and fro for ever."""
+    """Reads that get no response budget are retried in one payload per tick until their deadline, not in a tight
+    loop.
+    """
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -1018,8 +1043,10 @@ def test_reads_without_any_response_budget_are_asked_for_with_each_tick(monkeypa
         assert [GetResult] * 2 == [type(reply.result) for reply in sink.replies[1:]]  # type: ignore[attr-defined]
 
 
-def test_a_leader_whose_answer_was_dropped_still_leads() -> None:
-    """It did answer: the write's outcome is unknown, a read may be repeated, and nobody looks for another leader."""
+def test_a_leader_whose_response_was_dropped_still_leads() -> None:
+    """A dropped response leaves a write's outcome unknown and a read retryable, and does not discard the leader
+    hint.
+    """
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -1039,24 +1066,24 @@ def test_a_leader_whose_answer_was_dropped_still_leads() -> None:
 
 
 def test_what_is_forwarded_to_a_node_that_ends_is_answered() -> None:
-    """With a definite refusal; without, its sender would have to take it for unknown."""
+    """A node that shuts down refuses forwarded requests definitely, so their senders need not treat them as unknown."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     now_ns = leader.clock.monotonic_ns()
     request = Request(0, Put(b"k", b"v"), slot_of(b"k"), now_ns + 5_000 * MS)
-    answers: list[bytes] = []
+    responses: list[bytes] = []
     leader.engine.close()
     leader.server.env.rpc.on_request(
-        NodeId(3), FORWARD.number, encode_requests(SHARD, [request], now_ns), answers.append
+        NodeId(3), FORWARD.number, encode_requests(SHARD, [request], now_ns), responses.append
     )
-    (reply,) = decode_replies(answers[0], [request])
+    (reply,) = decode_replies(responses[0], [request])
     assert isinstance(reply.result, Unavailable)
     assert reply.result.definite
 
 
 @pytest.mark.slow
 def test_large_reads_through_another_node_all_come_back_without_delay() -> None:
-    """What does not fit into one payload between nodes is asked for again at once, gets and scans alike."""
+    """Gets and scans that do not fit into one forwarded response are requested again at once."""
     nodes = InProcessCluster(3, segment_bytes=32 << 20)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -1078,36 +1105,38 @@ def test_large_reads_through_another_node_all_come_back_without_delay() -> None:
 
 @pytest.mark.parametrize("slot", [-2, -1, 16384, 1 << 30])
 def test_impossible_slot_from_another_node_is_refused_and_leaks_nothing(slot: int) -> None:
-    """What another node sends can end neither this one nor its count of requests in flight."""
+    """A forwarded request with an invalid slot is refused, and does not stay counted as in flight."""
     from raftcache.shard.routing.forwarding import encode_requests
 
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
         assert node.server is not None
-        answers: list[bytes] = []
+        responses: list[bytes] = []
         payload = encode_requests(SHARD, [Request(0, Put(b"k", b""), Slot(slot), 10**12)], 0)
-        node.server.env.rpc.on_request(NodeId(9), FORWARD.number, payload, answers.append)
+        node.server.env.rpc.on_request(NodeId(9), FORWARD.number, payload, responses.append)
         nodes.run()
-        assert 1 == len(answers)
+        assert 1 == len(responses)
 
 
 @pytest.mark.parametrize("payload", [b"", b"\1", b"\1" + b"\0" * 8, b"\1" + b"\xff" * 8, b"\xff" * 40])
-def test_unreadable_forwarded_payload_gets_an_answer(payload: bytes) -> None:
-    """Garbage of kind `FORWARD` is answered with nothing, and counted nowhere."""
+def test_unreadable_forwarded_payload_gets_a_response(payload: bytes) -> None:
+    """A `FORWARD` request with an undecodable payload gets exactly one response, and leaves nothing in flight."""
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
         assert node.server is not None
-        answers: list[bytes] = []
-        node.server.env.rpc.on_request(NodeId(9), FORWARD.number, payload, answers.append)
+        responses: list[bytes] = []
+        node.server.env.rpc.on_request(NodeId(9), FORWARD.number, payload, responses.append)
         nodes.run()
-        assert 1 == len(answers)
+        assert 1 == len(responses)
 
 
 @pytest.mark.parametrize("payload", [b"", b"\1", b"\1" + b"\0" * 8, b"\1\1\0\0\0\1\0\0\0" + b"\0" * 16, b"\xff" * 40])
-def test_unreadable_answer_to_a_forwarded_write_is_an_unknown_outcome(payload: bytes) -> None:
-    """Whatever comes back instead of replies: the write may have been carried out."""
+def test_unreadable_response_to_a_forwarded_write_is_an_unknown_outcome(payload: bytes) -> None:
+    """An undecodable response to a forwarded write gives an unknown outcome, because the write may have been
+    applied.
+    """
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -1123,23 +1152,23 @@ def test_unreadable_answer_to_a_forwarded_write_is_an_unknown_outcome(payload: b
 
 
 def test_request_for_a_slot_that_nobody_owns_finds_its_shard_when_the_metadata_comes() -> None:
-    """It waits for a directory that names an owner, and then goes there."""
+    """A request for a slot without an owner waits until new metadata names one, and then succeeds."""
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
-        directory = node.engine.metadata
-        bare = replace(directory, shards={s: replace(d, ranges=()) for s, d in directory.shards.items()})
-        node.engine.metadata_cache.adopt(replace(bare, epoch=directory.epoch + 1))
+        metadata = node.engine.metadata
+        bare = replace(metadata, shards={s: replace(d, ranges=()) for s, d in metadata.shards.items()})
+        node.engine.metadata_cache.adopt(replace(bare, epoch=metadata.epoch + 1))
         nodes.run()
         asked = nodes.put(node, b"k")
         assert [] == asked.replies
-        node.engine.metadata_cache.adopt(replace(directory, epoch=directory.epoch + 2))
+        node.engine.metadata_cache.adopt(replace(metadata, epoch=metadata.epoch + 2))
         nodes.tick(2)
         assert isinstance(asked.result, WriteResult)
 
 
 def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_metadata() -> None:
-    """A slot that has moved: the request is sent again by the slot, not to the shard that refused it."""
+    """A request that a shard refuses because its slot has moved is routed again by the newer metadata."""
     nodes = InProcessCluster(1, shards=2)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
@@ -1151,18 +1180,19 @@ def test_request_that_met_the_wrong_shard_goes_to_the_owner_of_the_newer_metadat
         node.engine.local(new).machine.table.set_owned_slots([(slot, slot + 1)])
         asked = nodes.put(node, b"k")
         assert [] == asked.replies
-        directory = node.engine.metadata
-        ranges = {old: directory.shards[new].ranges, new: directory.shards[old].ranges, ShardId(0): ()}
-        shards = {s: replace(d, ranges=ranges[s]) for s, d in directory.shards.items()}
-        node.engine.metadata_cache.adopt(replace(directory, shards=shards, epoch=directory.epoch + 1))
+        metadata = node.engine.metadata
+        ranges = {old: metadata.shards[new].ranges, new: metadata.shards[old].ranges, ShardId(0): ()}
+        shards = {s: replace(d, ranges=ranges[s]) for s, d in metadata.shards.items()}
+        node.engine.metadata_cache.adopt(replace(metadata, shards=shards, epoch=metadata.epoch + 1))
         nodes.tick(2)
         assert isinstance(asked.result, WriteResult)
         assert new == asked.reply.shard
 
 
 def test_puts_next_to_each_other_are_one_command_and_keep_results_of_their_own() -> None:
-    """Plain puts are put together in the log, other writes stand between them; each gets its own revision, or its refusal. One by
-    itself stays what it is, which costs less."""
+    """Adjacent plain puts become one command in the log and each gets its own result, while a single put stays a
+    `Put`.
+    """
     nodes = InProcessCluster(1)
     node = nodes.lead()
     replica = node.replica()
@@ -1205,8 +1235,8 @@ def test_puts_next_to_each_other_are_one_command_and_keep_results_of_their_own()
 # --- The end ------------------------------------------------------------------------------------------------------
 
 
-def test_write_that_waits_for_a_handover_has_had_no_effect() -> None:
-    """The leader took it up and could not propose it: where its deadline ends it, its caller is told so."""
+def test_write_that_waits_for_a_leader_transfer_has_had_no_effect() -> None:
+    """A write whose deadline passes while it waits for a leader transfer fails definitely."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -1218,7 +1248,7 @@ def test_write_that_waits_for_a_handover_has_had_no_effect() -> None:
 
 
 def test_batches_beyond_the_end_of_a_log_are_forgotten_once_they_are_answered() -> None:
-    """Their places in the log may never come: they would count for ever."""
+    """A deposed leader forgets batches beyond the end of its truncated log once their requests have replies."""
     nodes = InProcessCluster(3, batches_in_flight_max=4, entry_commands_max=1)
     with at_end_nothing_in_flight(nodes):
         old = nodes.lead()
@@ -1232,7 +1262,7 @@ def test_batches_beyond_the_end_of_a_log_are_forgotten_once_they_are_answered() 
 
 
 def test_proposal_at_the_end_of_a_snapshot_is_given_up_with_it() -> None:
-    """What lies there is in the snapshot, whoever proposed it: nobody will tell."""
+    """A proposal at the last index that a snapshot covers ends with `OutcomeUnknown`."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -1244,7 +1274,9 @@ def test_proposal_at_the_end_of_a_snapshot_is_given_up_with_it() -> None:
 
 
 def test_what_a_node_surely_refused_begins_anew() -> None:
-    """Waiting for the next leader, a write has had no effect, and its deadline says so; a stale read is now the leader's."""
+    """After a definite refusal by another node, a write still fails definitely at its deadline, and a stale read goes
+    to the leader.
+    """
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
@@ -1268,7 +1300,7 @@ def test_what_a_node_surely_refused_begins_anew() -> None:
         assert isinstance(write.result, DeadlineExpired)
 
 
-def test_clean_shutdown_answers_everything_that_waits() -> None:
+def test_clean_shutdown_replies_to_every_waiting_request() -> None:
     """Parked, queued, proposed and forwarded requests: each gets its reply before the node is gone."""
     nodes = InProcessCluster(3, shards=2, batches_in_flight_max=1, entry_commands_max=1)
     node = nodes.make_leader(nodes[1], SHARD)
@@ -1291,7 +1323,7 @@ def test_clean_shutdown_answers_everything_that_waits() -> None:
 
 
 def test_sink_that_raises_loses_its_own_replies_only() -> None:
-    """A bug in a front, met by one caller: the turn goes on, the other callers have their replies, the node lives."""
+    """A reply sink that raises loses only its own replies, and the node and other callers go on."""
     nodes = InProcessCluster(1)
     with at_end_nothing_in_flight(nodes):
         node = nodes.lead()
@@ -1308,7 +1340,7 @@ def test_sink_that_raises_loses_its_own_replies_only() -> None:
 
 
 def test_request_after_the_shutdown_is_refused() -> None:
-    """The front may still hand one over while it stops."""
+    """A request that is submitted after the engine has closed fails with `Unavailable`."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     node.engine.close()
@@ -1318,7 +1350,7 @@ def test_request_after_the_shutdown_is_refused() -> None:
 
 @pytest.mark.slow
 def test_requests_leave_no_cycles_behind() -> None:
-    """The garbage collector runs seldom: what only it could take away would pile up."""
+    """Requests leave no reference cycles, which would pile up because the garbage collector rarely runs."""
     nodes = InProcessCluster(3)
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
@@ -1356,7 +1388,7 @@ class _Many:
 
 
 class _Lists(_Many):
-    """... and how much came in one list."""
+    """A sink for many requests that also records the size of each list of replies."""
 
     most = 0
 

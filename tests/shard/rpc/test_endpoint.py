@@ -93,7 +93,7 @@ def test_request_and_response_arrive_with_their_types(deferred: bool) -> None:
 
 
 def test_bytes_pass_without_a_copy() -> None:
-    """Forwarded requests and backups are megabytes, which the layer must not touch."""
+    """Requests and responses of type `bytes` pass through the RPC layer without a copy."""
     pair, bulk = Pair(), bytes(2 << 20)
     pair.server.serve(ECHO, lambda payload: payload)
     pair.client.call(SERVER, ECHO, bulk, pair.outcomes.append)
@@ -102,7 +102,7 @@ def test_bytes_pass_without_a_copy() -> None:
 
 
 def test_declared_timeout_applies_unless_the_caller_gives_a_deadline() -> None:
-    """This holds for calls by node id and by address."""
+    """A call by node id or by address uses the RPC's declared timeout, unless the caller gives a deadline."""
     pair = Pair()
     pair.client.call(SERVER, SUM, [], ignore_response)
     pair.client.call(SERVER, SUM, [], ignore_response, 0)
@@ -113,7 +113,7 @@ def test_declared_timeout_applies_unless_the_caller_gives_a_deadline() -> None:
 
 
 def test_call_to_the_own_node_skips_the_network() -> None:
-    """The peer network has no link from a node to itself."""
+    """A call to the node itself runs the handler without using the network."""
     pair = Pair()
     pair.client.serve(SUM, sum)
     pair.client.call(CLIENT, SUM, [1, 2], pair.outcomes.append)
@@ -133,14 +133,14 @@ def test_call_all_reports_once_when_every_node_has_an_outcome() -> None:
 
 
 def test_call_all_without_nodes_reports_at_once() -> None:
-    """Otherwise its caller would wait for ever."""
+    """`call_all` with no nodes reports an empty result at once."""
     pair = Pair()
     pair.client.call_all([], SUM, [], pair.outcomes.append)
     assert [{}] == pair.outcomes
 
 
 def test_deferred_handler_responds_later_and_only_once() -> None:
-    """A second response would break the transport's count of requests in flight."""
+    """A deferred handler can respond later, and its second response is ignored."""
     pair, waiting = Pair(), list[tuple[NodeId, OnResponse[int]]]()
     pair.server.serve_deferred(SUM, lambda from_node, _, respond: waiting.append((from_node, respond)))
     pair.client.call(SERVER, SUM, [], pair.outcomes.append)
@@ -154,7 +154,7 @@ def test_deferred_handler_responds_later_and_only_once() -> None:
 
 @both_ways
 def test_error_of_a_handler_goes_to_the_caller(deferred: bool) -> None:
-    """A refusal is part of the protocol, so it causes no event."""
+    """A handler's `RaftCacheError` reaches the caller, and causes no event."""
     pair, refusal = Pair(), PreconditionFailed("not now")
 
     def refuse(request: Division) -> int:
@@ -166,7 +166,7 @@ def test_error_of_a_handler_goes_to_the_caller(deferred: bool) -> None:
 
 @both_ways
 def test_handler_that_fails_on_a_request_leaves_the_outcome_unknown(deferred: bool) -> None:
-    """It may have had an effect before it failed."""
+    """An unexpected exception in a handler gives the caller `OutcomeUnknown`, and causes an event."""
     pair = Pair()
     serve_both_ways(pair, lambda request: [1][request.divisor], deferred=deferred)
     assert isinstance(pair.divide(1, 5), OutcomeUnknown)
@@ -174,7 +174,7 @@ def test_handler_that_fails_on_a_request_leaves_the_outcome_unknown(deferred: bo
 
 
 def test_rpc_without_a_handler_is_refused_definitely() -> None:
-    """A starting node has its port open before it serves anything."""
+    """An RPC without a handler fails definitely with `Unavailable`."""
     assert isinstance(Pair().divide(1, 1), Unavailable)
 
 
@@ -192,7 +192,7 @@ def test_rpc_without_a_handler_is_refused_definitely() -> None:
     ],
 )
 def test_bad_request_is_refused_before_the_handler(payload: bytes, deferred: bool) -> None:
-    """The caller gets a definite error, and the operator an event."""
+    """An undecodable request fails with `InvalidRequest` and causes an event, and the handler does not run."""
     pair = Pair()
     serve_both_ways(pair, lambda _: pytest.fail("the handler ran"), deferred=deferred)
     pair.server.on_request(CLIENT, DIVIDE.number, payload, pair.outcomes.append)
@@ -201,7 +201,7 @@ def test_bad_request_is_refused_before_the_handler(payload: bytes, deferred: boo
 
 
 def test_list_that_announces_billions_of_items_is_refused() -> None:
-    """Five bytes must not cost gigabytes."""
+    """A five-byte request that announces a list of four billion items is refused."""
     pair = Pair()
     pair.server.serve(SUM, sum)
     pair.server.on_request(CLIENT, SUM.number, b"\xdd\xff\xff\xff\xff", pair.outcomes.append)
@@ -210,7 +210,7 @@ def test_list_that_announces_billions_of_items_is_refused() -> None:
 
 @given(st.binary(max_size=40))
 def test_any_bytes_get_exactly_one_outcome(payload: bytes) -> None:
-    """Whether they come as a request or as a response, nothing is raised."""
+    """Arbitrary bytes, as a request or as a response, give exactly one outcome and raise nothing."""
     pair = Pair()
     pair.server.serve(DIVIDE, divide)
     pair.server.on_request(CLIENT, DIVIDE.number, payload, pair.outcomes.append)
@@ -222,19 +222,19 @@ def test_any_bytes_get_exactly_one_outcome(payload: bytes) -> None:
 
 
 def test_unknown_field_of_a_later_release_is_ignored() -> None:
-    """Releases run side by side during an upgrade."""
+    """A request with a field from a later release decodes without that field."""
     assert Division(6, 3) == DIVIDE.request.decode(msgpack.encode({"dividend": 6, "divisor": 3, "round": True}))
 
 
 @pytest.mark.parametrize("number", [DIVIDE.number, 0, 256])
 def test_number_that_is_taken_or_no_byte_is_refused(number: int) -> None:
-    """Two RPCs with one number would read each other's requests."""
+    """Declaring an RPC with a number that is taken or does not fit a byte raises `ValueError`."""
     with pytest.raises(ValueError, match=str(number)):
         Rpc(number, int, int, timeout_ms=1)
 
 
 def test_second_handler_is_refused() -> None:
-    """It would silently replace the first."""
+    """Registering a second handler for an RPC raises `ValueError`."""
     pair = Pair()
     pair.server.serve(SUM, sum)
     with pytest.raises(ValueError, match="already has a handler"):

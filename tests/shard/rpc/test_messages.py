@@ -34,7 +34,9 @@ def test_every_rpc_is_served_and_survives_garbage() -> None:
 
 @pytest.mark.parametrize("is_leader", [True, False])
 def test_only_a_leader_reports_the_members_of_its_group(is_leader: bool) -> None:
-    """A follower's configuration may be old, and a replica is deleted on this report."""
+    """Only a leader reports its group's members, because a follower's may be outdated and replicas are deleted on this
+    report.
+    """
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     node = leader if is_leader else next(other for other in nodes if other is not leader)

@@ -28,7 +28,7 @@ DAY_MS = 86_400_000
 
 @pytest.fixture
 def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcessCluster]:
-    """Their disks are simulated, so copies go to a real directory."""
+    """A cluster whose backup copies go to a real directory, because its disks are simulated."""
     monkeypatch.setattr(store, "BackupCopy", lambda _: BackupCopy(str(tmp_path)))
     yield (nodes := InProcessCluster(3))
     for node in nodes:
@@ -66,7 +66,7 @@ def copied(nodes: InProcessCluster, node: InProcessNode, backup: int = BACKUP) -
 
 
 def test_a_follower_catches_up_before_it_is_copied(nodes: InProcessCluster) -> None:
-    """A backup has every write that was acknowledged before it."""
+    """A follower catches up before it is copied, so that the backup has every write acknowledged before it."""
     late = follower(nodes)
     nodes.isolate(late)
     index = nodes.put(nodes.lead(), b"k").reply.index
@@ -83,7 +83,7 @@ def test_a_follower_catches_up_before_it_is_copied(nodes: InProcessCluster) -> N
 
 
 def test_a_copy_and_a_checkpoint_share_a_flush(nodes: InProcessCluster) -> None:
-    """Neither waits for the other."""
+    """A backup copy and a checkpoint that begin together both complete."""
     node = nodes.lead()
     nodes.put(node, b"k")
     node.engine.backups.on_copy(MakeCopyRequest(backup=7, shard=SHARD, index_min=0))
@@ -92,7 +92,7 @@ def test_a_copy_and_a_checkpoint_share_a_flush(nodes: InProcessCluster) -> None:
 
 
 def test_copies_give_way_to_a_full_disk(nodes: InProcessCluster) -> None:
-    """Before the node has to refuse writes."""
+    """A nearly full disk drops its backup copies and refuses new ones, before it has to refuse writes."""
     node = follower(nodes)
     copy = copied(nodes, node)
     node.disk_free = 2 * node.engine.settings.disk_free_bytes_min - 1
@@ -106,7 +106,7 @@ def test_copies_give_way_to_a_full_disk(nodes: InProcessCluster) -> None:
 def test_a_stuck_disk_leaves_the_backup_to_another_node(
     nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its node leads nothing, so a save prefers it. Later backups do not queue behind the stuck copy either."""
+    """A backup uses another node if the preferred one's disk is stuck, and later backups do not queue behind it."""
     monkeypatch.setattr(store.StateStore, "begin_backup_copy", lambda *_: None)
     monkeypatch.setattr(backups, "COPY_NS", 10**8)
     node = follower(nodes)
@@ -118,7 +118,7 @@ def test_a_stuck_disk_leaves_the_backup_to_another_node(
 
 
 def test_copies_are_bounded_in_number_and_time(nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Saves that die again and again do not fill the disk; `status` tells of what is held."""
+    """Backup copies of abandoned saves are limited in number and lifetime, and `status` reports them."""
     node = follower(nodes)
     first, *_ = [copied(nodes, node, BACKUP + number) for number in range(backups.BACKUPS_MAX + 1)]
     with pytest.raises(PreconditionFailed, match="no longer"):
@@ -133,7 +133,9 @@ def test_copies_are_bounded_in_number_and_time(nodes: InProcessCluster, monkeypa
 
 
 def test_clients_are_refused_until_a_restore_is_complete(nodes: InProcessCluster) -> None:
-    """Also after a power cut in its middle, after which it goes on with the same revisions."""
+    """Clients are refused until a restore completes, and a restore resumes after a power cut with the same
+    revisions.
+    """
     revision = begin(nodes)
     ask(nodes, "restore", "default", [SavedKey(b"a", b"1")])
     for node in nodes:
@@ -152,7 +154,7 @@ def test_clients_are_refused_until_a_restore_is_complete(nodes: InProcessCluster
 
 
 def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: InProcessCluster) -> None:
-    """The shard itself refuses it, whatever the metadata of a node says."""
+    """A late duplicate of a restore request is refused by the shard, and does not overwrite a client's write."""
     restore(nodes, SavedKey(b"k", b"old"))
     nodes.put(nodes.lead(), b"k", b"new")
     with pytest.raises(PreconditionFailed):
@@ -162,7 +164,7 @@ def test_a_late_duplicate_does_not_undo_a_clients_write(nodes: InProcessCluster)
 
 
 def test_only_a_new_cluster_takes_a_restore(nodes: InProcessCluster) -> None:
-    """Not one with clients' keys, or with another backup's."""
+    """A restore is refused if the cluster holds keys or is restoring another backup."""
     nodes.put(nodes.lead(), b"k")
     with pytest.raises(PreconditionFailed, match="holds keys"):
         begin(nodes)
@@ -172,7 +174,7 @@ def test_only_a_new_cluster_takes_a_restore(nodes: InProcessCluster) -> None:
 
 
 def test_keys_that_are_gone_do_not_prevent_a_restore(nodes: InProcessCluster) -> None:
-    """A health check has written to the new cluster, and its keys have expired or were deleted."""
+    """A cluster whose keys have all expired or been deleted accepts a restore."""
     leader = nodes.lead()
     watcher = Stream(leader).watch(prefix=b"k")
     nodes.ask(leader, Put(b"health", b"1", ttl_ms=100))
@@ -186,7 +188,7 @@ def test_keys_that_are_gone_do_not_prevent_a_restore(nodes: InProcessCluster) ->
 
 
 def test_keys_of_any_namespace_and_leases_prevent_a_restore(nodes: InProcessCluster) -> None:
-    """A cluster that only serves locks is in use too."""
+    """Keys in any namespace, leases and locks each prevent a restore."""
     leader = nodes.lead()
     administer(nodes, leader.administration.namespaces.create("pages", NamespaceChange()))
     nodes.tick(20)
@@ -201,7 +203,7 @@ def test_keys_of_any_namespace_and_leases_prevent_a_restore(nodes: InProcessClus
 
 
 def test_a_key_in_any_shard_prevents_a_restore() -> None:
-    """The other shard is empty."""
+    """A single key in any one shard prevents a restore."""
     nodes = InProcessCluster(1, shards=2)
     node = nodes.lead()
     nodes.lead(ShardId(2))
@@ -240,7 +242,9 @@ def test_a_cluster_made_for_a_restore_refuses_clients_from_its_start(closed: InP
 
 
 def test_a_cluster_that_waits_for_a_restore_is_opened_by_a_cancel(closed: InProcessCluster) -> None:
-    """It is then like any new cluster, and still takes a restore."""
+    """Cancelling the restore job of a cluster made for a restore opens it to clients, and it can still take a
+    restore.
+    """
     (job,) = closed.lead().engine.metadata.open_jobs()
     administer(closed, closed.lead().administration.jobs.cancel(job.id))
     closed.tick(3)
@@ -250,7 +254,7 @@ def test_a_cluster_that_waits_for_a_restore_is_opened_by_a_cancel(closed: InProc
 
 
 def test_init_for_a_restore_does_not_pass_off_an_open_cluster_as_closed() -> None:
-    """A repeated `init` continues the plan of the first one, and must ask for the same."""
+    """A repeated `init` is refused if it disagrees with the first one about waiting for a restore."""
     nodes = InProcessCluster(1, init=False)
     administer(nodes, nodes[1].administration.init([nodes[1].address], 1))
     with pytest.raises(PreconditionFailed, match="without --for-restore"):
@@ -258,7 +262,7 @@ def test_init_for_a_restore_does_not_pass_off_an_open_cluster_as_closed() -> Non
 
 
 def test_ttls_go_on_by_the_time_of_day(nodes: InProcessCluster) -> None:
-    """What has expired since is not even stored."""
+    """Restored keys expire at their original time of day, and those that are already expired are not stored."""
     now_ms = nodes.lead().clock.wall_ms()
     restore(nodes, SavedKey(b"gone", b"", 1, now_ms - 1_000), SavedKey(b"left", b"", 1, now_ms + 60_000, 61_000))
     leader = nodes.lead()
@@ -269,7 +273,7 @@ def test_ttls_go_on_by_the_time_of_day(nodes: InProcessCluster) -> None:
 
 
 def test_no_old_watcher_is_fooled(nodes: InProcessCluster) -> None:
-    """Even a position with the new cluster's id finds the history compacted; new watchers work."""
+    """A watch position from before a restore is reported as compacted, and new watchers work."""
     restore(nodes, SavedKey(b"old", b""))
     node = follower(nodes)
     position = WatchPosition(node.engine.metadata.cluster, [(0, SLOT_COUNT, 50)]).encode()
@@ -281,7 +285,7 @@ def test_no_old_watcher_is_fooled(nodes: InProcessCluster) -> None:
 
 
 def test_no_old_session_is_fooled(nodes: InProcessCluster) -> None:
-    """Both logs have the same indexes, and a client need not name its cluster."""
+    """A session id from another cluster is refused as expired after a restore."""
 
     def sessions(of: InProcessCluster) -> list[int]:
         return [of.ask(of.lead(), OpenSession(), shard=SHARD).result.session for _ in range(20)]
@@ -293,7 +297,9 @@ def test_no_old_session_is_fooled(nodes: InProcessCluster) -> None:
 
 
 def test_revisions_pass_those_of_an_earlier_restore() -> None:
-    """Of the same backup or a newer one, at 200,000 writes a second; and those of the backup, whatever the clock says."""
+    """Revisions after a restore exceed those of the backup, and those of any earlier restore at up to 200,000 writes a
+    second.
+    """
     noon_ms = COUNTED_FROM_MS + 400 * DAY_MS
     reached = first_revision(saved=10**9, saved_ms=noon_ms, now_ms=noon_ms) + LOADING_REVISIONS + 200 * DAY_MS
     assert first_revision(saved=5, saved_ms=noon_ms - DAY_MS, now_ms=noon_ms + DAY_MS) > reached
@@ -325,7 +331,7 @@ BROKEN = {
 def test_a_mechanism_that_is_switched_off_is_missed(
     target: str, nodes: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The canaries of the tests above."""
+    """The backup tests fail for builds in which the mechanism that they cover is switched off."""
     broken, test = BROKEN[target]
     monkeypatch.setattr(target, broken, raising=False)
     with pytest.raises((AssertionError, pytest.fail.Exception)):

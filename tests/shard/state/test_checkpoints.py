@@ -1,4 +1,4 @@
-"""When checkpoints are taken, what they let go of, and how snapshots come and go."""
+"""When checkpoints are taken, how far they compact the log, and how snapshots are sent and received."""
 
 import itertools
 from dataclasses import replace
@@ -23,7 +23,7 @@ Begun = list[tuple[SnapshotMeta, OnCheckpoint]]
 
 @pytest.fixture
 def begun(monkeypatch: pytest.MonkeyPatch) -> Begun:
-    """Checkpoints that were begun, with what ends them: by itself none does."""
+    """The checkpoints that were begun, each with its completion callback; none completes by itself."""
     begun: Begun = []
     monkeypatch.setattr(StateStore, "begin_checkpoint", lambda self, meta, done: begun.append((meta, done)))
     return begun
@@ -51,7 +51,7 @@ def test_checkpoints_are_taken_by_log_bytes_and_let_go_of_the_log() -> None:
 
 
 def test_log_past_its_limit_keeps_no_trailing_part() -> None:
-    """What holds the oldest segments goes first; kept for laggards, it would pin them for ever."""
+    """A log beyond its size limit is compacted without keeping a tail for lagging followers."""
     nodes = InProcessCluster(1, log_bytes_per_checkpoint=1 << 30, log_bytes_max=1, trailing_log_bytes=1 << 30)
     node = nodes.lead()
     for number in range(10):
@@ -64,7 +64,7 @@ def test_log_past_its_limit_keeps_no_trailing_part() -> None:
 
 
 def test_one_checkpoint_at_a_time(begun: Begun) -> None:
-    """Each costs a copy and a verification."""
+    """A node takes only one checkpoint at a time, however many shards are due."""
     nodes = InProcessCluster(1, shards=3, log_bytes_per_checkpoint=1)
     node = nodes.lead()
     for shard in (ShardId(2), ShardId(3)):
@@ -101,7 +101,7 @@ def test_a_node_pauses_twice_as_long_as_its_checkpoint_took(begun: Begun) -> Non
 
 @pytest.mark.interpreted
 def test_a_log_that_is_too_long_is_not_rested_for(begun: Begun, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The limit of the disk stands above the rest."""
+    """A node skips the pause between checkpoints when its log exceeds `log_bytes_max`."""
     nodes, node = two_due()
     nodes.tick()
     ((meta, done),) = begun
@@ -119,8 +119,7 @@ def test_a_log_that_is_too_long_is_not_rested_for(begun: Begun, monkeypatch: pyt
 @pytest.mark.slow
 @pytest.mark.parametrize("restarted", [False, True])
 def test_idle_shards_do_not_hold_the_log_of_a_busy_one(restarted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They hold its oldest segment: by what is kept for laggards, or by the empty entry of an election. Neither grows, so nothing
-    else would ever make them let go."""
+    """Idle shards are compacted when their few entries pin the oldest segment of a busy shard's log."""
     small = {"batch_bytes_max": 4 << 10, "cache_bytes_max": 64 << 10, "pinned_bytes_max": 4 << 10}
     monkeypatch.setattr(nodes_module, "WalConfig", lambda segment_bytes: WalConfig(segment_bytes=8 << 10, **small))
     limits = {"log_bytes_per_checkpoint": 8 << 10, "trailing_log_bytes": 4 << 10, "log_bytes_max": 64 << 10}
@@ -151,7 +150,7 @@ def test_idle_shards_do_not_hold_the_log_of_a_busy_one(restarted: bool, monkeypa
 
 
 def test_a_compaction_that_waits_makes_way_for_the_next() -> None:
-    """On a full disk one comes with every tick, and none can be written."""
+    """Of the compactions that wait for one replica, only the newest is kept."""
     nodes = InProcessCluster(1)
     commit = nodes.lead().engine.log
     for index in range(1, 100):
@@ -161,7 +160,9 @@ def test_a_compaction_that_waits_makes_way_for_the_next() -> None:
 
 @pytest.mark.interpreted
 def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its segments go with the next `collect` only; until then the others need not give up what they keep for laggards."""
+    """Only the replica that pins the oldest segment drops its tail for lagging followers, and the others keep
+    theirs.
+    """
     monkeypatch.setattr(nodes_module, "WalConfig", lambda segment_bytes: WalConfig(segment_bytes=8 << 10))
     nodes = InProcessCluster(1, shards=4, trailing_log_bytes=2 << 10, log_bytes_max=1 << 20, disk_free_bytes_min=0)
     node = nodes.lead()
@@ -203,7 +204,7 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_what_was_written_before_a_clean_restart_counts() -> None:
-    """It is not replayed now, but it would be after a crash: a node that restarts often takes its checkpoints all the same."""
+    """Log written before a clean restart counts towards the next checkpoint, because a crash would replay it."""
     nodes = InProcessCluster(1, log_bytes_per_checkpoint=20_000)
     node = nodes.lead()
     for _ in range(6):
@@ -219,7 +220,9 @@ def test_what_was_written_before_a_clean_restart_counts() -> None:
 
 
 def test_replicas_of_a_group_take_their_checkpoints_one_after_the_other() -> None:
-    """A majority has its disks for the log meanwhile: the nodes are an eighth of the log apart."""
+    """A group's replicas take their checkpoints an eighth of the log apart, so a majority's disks stay free for the
+    log.
+    """
     nodes = InProcessCluster(3, log_bytes_per_checkpoint=8_000)
     leader = nodes.lead()
     first: list[int] = []
@@ -237,7 +240,7 @@ def test_replicas_of_a_group_take_their_checkpoints_one_after_the_other() -> Non
 
 
 def test_no_sync_holds_the_loop_up_while_a_checkpoint_is_written(begun: Begun) -> None:
-    """The disk is busy with it, and a sync may take a tenth of a second: it is a thread's, until the checkpoint has ended."""
+    """While a checkpoint is written, log syncs run in a thread and not on the event loop."""
     nodes = InProcessCluster(1, log_bytes_per_checkpoint=500)
     node = nodes.lead()
     node.scheduler.hold = True
@@ -261,7 +264,7 @@ def test_no_sync_holds_the_loop_up_while_a_checkpoint_is_written(begun: Begun) -
 
 
 def test_checkpoint_that_does_not_add_up_condemns_the_live_state() -> None:
-    """It is also the scrub: the replica rebuilds itself, be it the leader."""
+    """A checkpoint that finds the live state damaged makes the replica rebuild itself, even if it leads."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"k")
@@ -274,7 +277,7 @@ def test_checkpoint_that_does_not_add_up_condemns_the_live_state() -> None:
 
 
 def test_flush_that_fails_before_a_checkpoint_rebuilds_that_replica_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The environment's word is gone; checkpoints of the others go on."""
+    """A flush that fails before a checkpoint rebuilds only that replica, and other replicas still take checkpoints."""
     nodes = InProcessCluster(1, shards=2)
     node = nodes.lead()
     nodes.lead(ShardId(2))
@@ -299,7 +302,9 @@ def test_flush_that_fails_before_a_checkpoint_rebuilds_that_replica_only(monkeyp
 
 
 def test_snapshot_of_what_is_known_or_of_an_old_leader_is_refused() -> None:
-    """Before its bytes are received."""
+    """A snapshot that is outdated, from an old term, or for another replica or shard is refused before its bytes are
+    sent.
+    """
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     nodes.put(leader, b"k")
@@ -326,7 +331,7 @@ def test_snapshot_of_what_is_known_or_of_an_old_leader_is_refused() -> None:
 
 
 def test_snapshot_that_is_damaged_on_its_way_is_not_installed_and_comes_again() -> None:
-    """Neither the core nor the state hears of it; Raft asks again, and the next one is good."""
+    """A snapshot that is damaged in transit is not installed, and the next attempt succeeds."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
@@ -384,7 +389,7 @@ def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
 
 
 def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
-    """Compacted past it, its receiver would need the next snapshot, and under load never come to an end."""
+    """The leader keeps the log after a snapshot in transit, so that its receiver does not need another one."""
     nodes = InProcessCluster(3, trailing_log_bytes=0)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
@@ -417,7 +422,7 @@ def test_log_after_a_snapshot_on_its_way_is_kept() -> None:
 
 @pytest.mark.slow
 def test_replica_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
-    """More is written while it travels than the log may hold, and the log is kept for it all the same."""
+    """A replica catches up by snapshot although more is written meanwhile than the log normally keeps."""
     limits = {"log_bytes_per_checkpoint": 16 << 10, "trailing_log_bytes": 4 << 10, "log_bytes_max": 96 << 10}
     nodes = InProcessCluster(3, segment_bytes=16 << 10, **limits)
     leader = nodes.lead()
@@ -448,7 +453,9 @@ def test_replica_that_needs_a_snapshot_catches_up_while_clients_write() -> None:
 
 
 def test_log_is_not_kept_for_followers_without_end() -> None:
-    """Neither past eight times its limit, nor where the disk gets short, nor for a follower that is gone."""
+    """The log is not kept for a follower beyond eight times its limit, on a nearly full disk, or if the follower is
+    gone.
+    """
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]
@@ -481,7 +488,7 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
 
 
 def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
-    """The leadership changes while it travels: what it holds is committed all the same."""
+    """A snapshot is installed although the leadership changed while it was in transit."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower, third = others(nodes, leader)
@@ -514,8 +521,9 @@ def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
 
 
 def test_snapshot_whose_acknowledgement_was_lost_is_not_offered_for_ever() -> None:
-    """Found by the simulator: the follower has it, and neither its acknowledgement nor the end of the transfer reaches the
-    leader, whose log begins right after it. The refusal of the next offer tells how far the follower is."""
+    """If a snapshot's acknowledgement is lost, the refusal of the next offer tells the leader how far the follower
+    is.
+    """
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     follower = others(nodes, leader)[0]

@@ -1,4 +1,4 @@
-"""Recent writes on their way from memory to the stored state: bounded, in slices, and never a mixture where a state is wanted."""
+"""Flushing the memtable to the stored state: memory is bounded, work is sliced, and checkpoints are consistent."""
 
 import pytest
 
@@ -46,7 +46,7 @@ def stored(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 @pytest.mark.interpreted
 def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
-    """Whatever clients send: new keys, the same ones again, large values, and all of it at once."""
+    """The memtable stays bounded under new keys, overwrites, large values and all of them together."""
     nodes = InProcessCluster(1, memtable_bytes=MEMTABLE_BYTES)
     node = nodes.lead()
     machine = machine_of(node.replica())
@@ -66,7 +66,7 @@ def test_memory_for_recent_writes_is_bounded(stored: list[int]) -> None:
 
 @pytest.mark.slow
 def test_memory_is_bounded_while_writes_never_pause() -> None:
-    """Each brings more than a slice stores, and the next one comes at once."""
+    """The memtable stays bounded under uninterrupted writes that each exceed one slice of storing."""
     nodes = InProcessCluster(1, memtable_bytes=10 * MEMTABLE_BYTES)
     node = nodes.lead()
     machine = machine_of(node.replica())
@@ -83,7 +83,7 @@ def test_memory_is_bounded_while_writes_never_pause() -> None:
 
 @pytest.mark.interpreted
 def test_what_came_while_the_disk_was_full_is_stored_in_slices(stored: list[int]) -> None:
-    """The event loop does its other work in between, however much it is."""
+    """Writes that accumulated in memory on a full disk are stored in slices, at most one per event-loop callback."""
     nodes = InProcessCluster(1, memtable_bytes=MEMTABLE_BYTES)
     node = nodes.lead()
     node.disk_free = 0
@@ -123,7 +123,7 @@ def test_states_of_many_shards_share_the_memory() -> None:
 
 
 def test_memory_that_was_stored_is_free_at_once() -> None:
-    """The next writes wait in memory again, also before a tick has recounted it."""
+    """Memory that a flush has freed is available to the next writes before the next tick."""
     nodes = InProcessCluster(1, memtable_bytes=MEMTABLE_BYTES)
     node = nodes.lead()
     machine = machine_of(node.replica())
@@ -133,8 +133,8 @@ def test_memory_that_was_stored_is_free_at_once() -> None:
     assert 0 < machine.unstored_bytes
 
 
-def test_memory_of_a_sleeping_shard_counts() -> None:
-    """Most ticks pass over such a shard, and its records wait in memory all the same."""
+def test_memory_of_a_quiesced_shard_counts() -> None:
+    """The memtable of a quiesced shard counts against the node's memory limit."""
     nodes = InProcessCluster(1, shards=2, memtable_bytes=MEMTABLE_BYTES, quiesce_after_ticks=3)
     node = nodes.lead()
     nodes.lead(ShardId(2))
@@ -148,7 +148,7 @@ def test_memory_of_a_sleeping_shard_counts() -> None:
 
 
 def test_little_waits_where_the_state_has_little_space(monkeypatch: pytest.MonkeyPatch) -> None:
-    """What waits must fit into the map, or the state is lost when it is stored."""
+    """The memtable stays small when the LMDB map has little space left, so that storing it cannot lose the state."""
     monkeypatch.setattr(StateStore, "space", lambda self: (0, MEMTABLE_BYTES))
     nodes = InProcessCluster(1)
     node = nodes.lead()
@@ -159,7 +159,7 @@ def test_little_waits_where_the_state_has_little_space(monkeypatch: pytest.Monke
 
 @pytest.mark.slow
 def test_removed_keys_are_stored_soon() -> None:
-    """A scan passes over each that still waits, however much memory is left."""
+    """At most `REMOVED_KEYS_MAX` adjacent deletions wait in memory, because scans must skip each of them."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     machine = machine_of(node.replica())
@@ -172,7 +172,7 @@ def test_removed_keys_are_stored_soon() -> None:
 
 
 def test_scattered_removals_wait_in_memory() -> None:
-    """Each would cost a page of its own, and scans find keys in between."""
+    """Scattered deletions stay in memory beyond `REMOVED_KEYS_MAX`, because scans find live keys between them."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     put_many(nodes, node, 0, 3 * REMOVED_KEYS_MAX, b"v")
@@ -185,7 +185,7 @@ def test_scattered_removals_wait_in_memory() -> None:
 @pytest.mark.interpreted
 @pytest.mark.parametrize("part", ["begin_storing", "begin_flush"])
 def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: pytest.MonkeyPatch, part: str) -> None:
-    """Whoever wanted it to be stored goes on: the tick that began a checkpoint, or the shard that filled the memory."""
+    """A failure to store a state rebuilds that replica, and not the one whose writes or checkpoint triggered it."""
     nodes = InProcessCluster(1, shards=2, memtable_bytes=MEMTABLE_BYTES)
     node = nodes.lead()
     nodes.lead(ShardId(2))
@@ -216,7 +216,7 @@ def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: p
 
 
 def test_a_stop_in_the_middle_of_a_slice_is_clean() -> None:
-    """The state is stored whole, and the slice that was to come does nothing."""
+    """A shutdown between two slices stores the whole state, so the next start resumes it."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     put_many(nodes, node, 0, 4 * STORE_RECORDS, b"v")
@@ -232,7 +232,7 @@ def test_a_stop_in_the_middle_of_a_slice_is_clean() -> None:
 
 
 def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is stored in slices, with applies in between: the checkpoint has what was there when it began, and the log the rest."""
+    """A checkpoint holds exactly the state at its start, although entries are applied between its slices."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     replica = node.replica()
@@ -267,7 +267,7 @@ def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.Mo
 
 
 def test_replica_that_leaves_while_it_is_stored_is_forgotten() -> None:
-    """Its files are gone, and nobody waits for its checkpoint."""
+    """Destroying a replica while its state is being stored cancels its checkpoint without an error."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
     put_many(nodes, leader, 0, 4 * STORE_RECORDS, b"v")
@@ -283,7 +283,9 @@ def test_replica_that_leaves_while_it_is_stored_is_forgotten() -> None:
 
 
 def test_replica_that_stops_while_it_is_stored_holds_nobody_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its checkpoint is given up, the state is rebuilt, and the next checkpoint is taken."""
+    """A replica that stops while its state is being stored gives up its checkpoint and is rebuilt, and the next one is
+    taken.
+    """
     nodes = InProcessCluster(1)
     node = nodes.lead()
     put_many(nodes, node, 0, 4 * STORE_RECORDS, b"v")

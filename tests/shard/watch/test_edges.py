@@ -21,7 +21,7 @@ from tests.framework.nodes.watch_stream import GATEWAY, Stream
 
 @pytest.mark.parametrize("at", [LEADER, WITHOUT_REPLICA])
 def test_the_oldest_kept_change_is_told_and_the_one_before_is_compacted(at: int) -> None:
-    """etcd #18089 and #19179 lost the event at the boundary."""
+    """A watcher can resume at the oldest kept change, and gets COMPACTED one change earlier (etcd #18089, #19179)."""
     nodes = cluster(watch_history_bytes=CHUNK_BYTES * 3 // 2)
     keys = put_many(nodes, 4, CHUNK_BYTES // 2)
     gone, kept = (watching(nodes[at], position=WatchPosition(77, [(0, SLOT_COUNT, seen)]).encode()) for seen in (1, 2))
@@ -29,7 +29,7 @@ def test_the_oldest_kept_change_is_told_and_the_one_before_is_compacted(at: int)
 
 
 def test_a_watcher_ends_with_its_namespace() -> None:
-    """It sees no other namespace, ends with its own, and cannot resume in a new one of the same name."""
+    """A watcher sees only its namespace, ends when that is dropped, and cannot resume in a new one of the same name."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     namespaces = NamespaceAdmin(node.server)
@@ -50,7 +50,7 @@ def test_a_watcher_ends_with_its_namespace() -> None:
 
 
 def test_a_stream_that_breaks_during_a_delivery_frees_its_space() -> None:
-    """etcd #18879 and #6134: watchers that vanished together blocked new ones, and leaked."""
+    """A stream that breaks during a delivery frees the capacity of all its watchers (etcd #18879, #6134)."""
     nodes = InProcessCluster(1, watch_cursors_max=62)
     node = nodes.lead()
     stream = Stream(node)
@@ -68,7 +68,7 @@ def test_a_stream_that_breaks_during_a_delivery_frees_its_space() -> None:
 
 
 def test_one_stream_leaves_watchers_to_others() -> None:
-    """A stream is refused at four fifths of the node's watchers, and when it breaks they are all ended, if not in one turn."""
+    """One stream may use four fifths of the node's watchers, and all of them end when it breaks."""
     nodes = InProcessCluster(1, watch_cursors_max=100)
     node = nodes.lead()
     greedy = Stream(node)
@@ -83,7 +83,7 @@ def test_one_stream_leaves_watchers_to_others() -> None:
 
 
 def test_a_full_stream_gets_no_progress_marks() -> None:
-    """Nothing would bound them."""
+    """A stream whose buffer is full gets no progress notifications, which would otherwise pile up."""
     nodes = InProcessCluster(1)
     stream = watching(nodes.lead(), progress_ms=1)
     put_many(nodes, 1, 300_000)
@@ -92,7 +92,7 @@ def test_a_full_stream_gets_no_progress_marks() -> None:
 
 
 def test_the_position_of_an_event_covers_it() -> None:
-    """Whoever resumes there does not get it again."""
+    """A watcher that resumes at an event's position does not get that event again."""
     nodes = InProcessCluster(1)
     stream = watching(nodes.lead())
     put_many(nodes, 1, 1)
@@ -100,14 +100,14 @@ def test_the_position_of_an_event_covers_it() -> None:
 
 
 def test_a_page_is_cut_between_revisions() -> None:
-    """The second half of a revision would count as seen."""
+    """A history page is split only between revisions, never inside one."""
     changes = [Change(ChangeKind.PUT, 0, b"k", revision, None, bytes(PAGE_BYTES)) for revision in (1, 1, 3)]
     assert [HistoryPage(0, 1, changes[:2]), HistoryPage(1, 4, changes[2:])] == HistoryPage(0, 4, changes).split()
 
 
 @pytest.mark.parametrize("data", [b"", b"\xff" * 5, b"\xff" * 50])
 def test_a_malformed_page_is_fetched_again_from_another_node(data: bytes) -> None:
-    """Whether it is empty, no list of changes, or longer than announced, the watcher misses nothing."""
+    """A watcher misses nothing when a history page from another node is empty, malformed or too long."""
     nodes = cluster()
     targets: list[int] = []
 

@@ -21,7 +21,7 @@ def submit_puts(node: InProcessNode, count: int) -> None:
 
 @pytest.mark.interpreted
 def test_a_watcher_keeps_up_with_batches_of_other_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A turn passes on as many changes as it has applied, however many that is."""
+    """A watcher does not fall behind while large batches of other keys are applied."""
     monkeypatch.setattr(hub, "COST_PER_TURN", 256)
     nodes = InProcessCluster(1, watch_history_bytes=2 << 20)
     node = nodes.lead()
@@ -37,7 +37,7 @@ def test_a_watcher_keeps_up_with_batches_of_other_keys(monkeypatch: pytest.Monke
 
 @pytest.mark.interpreted
 def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else the watchers there fall behind a writer that sends one batch per round trip."""
+    """The changes of a whole batch reach watchers on another node in one round trip."""
     nodes = cluster()
     stream = watching(nodes[WITHOUT_REPLICA])
     exchange = nodes[WITHOUT_REPLICA].engine.watches.fetcher
@@ -49,7 +49,7 @@ def test_a_batch_reaches_another_node_in_one_round_trip(monkeypatch: pytest.Monk
 
 @pytest.mark.interpreted
 def test_many_ranges_are_compared_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ranges without a common prefix must each be compared with every change."""
+    """Matching many watched ranges against many changes is spread over several event-loop iterations."""
     node = InProcessCluster(1).lead()
     stream = watching(node, key=b"quiet")
     for number in range(1, 200):
@@ -63,13 +63,13 @@ def test_many_ranges_are_compared_over_several_turns(monkeypatch: pytest.MonkeyP
 
 
 def test_a_position_of_thousands_of_spans_is_refused() -> None:
-    """Each span costs memory, and time for every event."""
+    """A watch position with thousands of slot ranges is refused with INVALID_REQUEST."""
     position = WatchPosition(77, [(slot, slot + 1, 0) for slot in range(SLOT_COUNT)]).encode()
     assert "INVALID_REQUEST" == watching(InProcessCluster(1).lead(), position=position).last.error.reason
 
 
 def test_watchers_that_are_cancelled_at_once_leave_nothing() -> None:
-    """They count against no limit, and may come faster than they are confirmed."""
+    """Watchers that are cancelled before they are confirmed leave nothing in the shard's feed."""
     node = InProcessCluster(1).lead()
     stream = watching(node)
     for _ in range(10):
@@ -80,7 +80,7 @@ def test_watchers_that_are_cancelled_at_once_leave_nothing() -> None:
 
 @pytest.mark.parametrize("at", [LEADER, WITHOUT_REPLICA])
 def test_a_watcher_that_fell_behind_is_compacted_once(at: int) -> None:
-    """The position that comes with the error is the shard's newest, also where nobody has followed the shard meanwhile."""
+    """The position in a COMPACTED error is the shard's newest, so resuming there succeeds."""
     nodes = cluster(watch_history_bytes=200_000)
     stream = watching(nodes[at])
     put_many(nodes, 20, 50_000)

@@ -39,7 +39,7 @@ class Follower:
 
 
 class Watched(RuleBasedStateMachine):
-    """See the module."""
+    """A Hypothesis state machine that compares what watchers receive with the changes of a dict."""
 
     followers = Bundle("followers")
 
@@ -103,7 +103,7 @@ class Watched(RuleBasedStateMachine):
 @pytest.mark.slow
 @pytest.mark.interpreted
 def test_watchers_are_told_what_a_dictionary_went_through() -> None:
-    """With windows and pages so small that watchers fall behind all the time."""
+    """Watchers see exactly the changes of a model dict, although tiny windows and pages make them fall behind."""
     with (
         patch("raftcache.gateway.grpc.kv.watch.UNSENT_BYTES_MAX", 100),
         patch("raftcache.shard.watch.history.PAGE_BYTES", 400),

@@ -1,4 +1,4 @@
-"""Watchers from the stream to the history: on leaders, followers and nodes without a replica, on good and bad days."""
+"""Watchers on leaders, followers and nodes without a replica, with and without faults."""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -42,7 +42,7 @@ everywhere = pytest.mark.parametrize("at", [LEADER, FOLLOWER, WITHOUT_REPLICA])
 
 @everywhere
 def test_an_event_waits_for_no_heartbeat(at: int) -> None:
-    """The leader tells its followers of commits at once, as long as somebody watches there."""
+    """A watcher on a follower gets events without waiting for a heartbeat, because the leader pushes its commits."""
     nodes = cluster()
     stream = watching(nodes[at])
     nodes.tick(2 * PUSH_COMMITS_TICKS)
@@ -53,7 +53,7 @@ def test_an_event_waits_for_no_heartbeat(at: int) -> None:
 
 
 def test_now_is_the_leaders_now() -> None:
-    """A follower that has not applied an acknowledged write does not report it as news."""
+    """A new watcher on a lagging follower does not get writes that were acknowledged before it began."""
     nodes = cluster()
     nodes.cut(nodes[LEADER], nodes[FOLLOWER])
     nodes.put(nodes[LEADER], b"before")
@@ -66,7 +66,7 @@ def test_now_is_the_leaders_now() -> None:
 
 @everywhere
 def test_a_node_that_is_cut_off_says_so(at: int) -> None:
-    """Its position brings what was written meanwhile, on another node."""
+    """A watcher on an isolated node ends with an error, and resumes on another node without missing a write."""
     nodes = cluster()
     stream = watching(nodes[at])
     nodes.isolate(nodes[at])
@@ -77,7 +77,7 @@ def test_a_node_that_is_cut_off_says_so(at: int) -> None:
 
 
 def test_a_restarted_node_borrows_the_history_of_another() -> None:
-    """Its own begins at its start."""
+    """A watcher resumes on a restarted node, which fetches the missing history from another node."""
     nodes = cluster()
     stream = watching(nodes[FOLLOWER])
     stream.handler.drain()
@@ -90,7 +90,7 @@ def test_a_restarted_node_borrows_the_history_of_another() -> None:
 
 
 def test_a_watcher_outlives_the_replica_under_it() -> None:
-    """The replica moves to another node, and the history here is freed."""
+    """A watcher misses no event when its node's replica moves away and the local history is freed."""
     nodes = cluster()
     stream = watching(nodes[FOLLOWER])
     keys = put_many(nodes, 2, 1)
@@ -102,7 +102,9 @@ def test_a_watcher_outlives_the_replica_under_it() -> None:
 
 @everywhere
 def test_compacted_says_from_where_to_go_on(at: int) -> None:
-    """The history keeps its bound, and nobody is skipped in silence."""
+    """A watcher whose position is beyond the bounded history gets COMPACTED, with a position from which it can
+    resume.
+    """
     nodes = cluster(watch_history_bytes=100_000)
     position = watching(nodes[at]).last.position
     put_many(nodes, 20, 10_000)
@@ -115,7 +117,9 @@ def test_compacted_says_from_where_to_go_on(at: int) -> None:
 @pytest.mark.slow
 @everywhere
 def test_a_slow_watcher_is_held_back_then_ended_with_its_position(at: int) -> None:
-    """Little waits for it, it holds nobody up, and it loses nothing."""
+    """A watcher that does not read has a bounded buffer, delays nobody, and ends with OVERLOADED and a position to
+    resume from.
+    """
     nodes = cluster()
     slow, deaf = watching(nodes[at]), watching(nodes[at])
     keys = put_many(nodes, 30, 20_000)
@@ -128,7 +132,9 @@ def test_a_slow_watcher_is_held_back_then_ended_with_its_position(at: int) -> No
 
 
 def test_a_large_revision_travels_in_pieces() -> None:
-    """Between nodes and to the client; only the last fragment has a position."""
+    """A large revision is split into fragments between nodes and to the client, and only the last one has a
+    position.
+    """
     nodes = cluster(frame_bytes_max=1 << 20, segment_bytes=4 << 20)
     stream = watching(nodes[WITHOUT_REPLICA])
     transaction = Transaction((), tuple(Put(b"{t}%d" % number, bytes(600_000)) for number in range(3)))
@@ -202,7 +208,7 @@ def test_a_watcher_goes_on_if_the_transport_takes_a_large_response_at_once() -> 
 
 
 def test_a_stream_has_no_space_while_fragments_wait() -> None:
-    """Otherwise a client that reads quickly would let further revisions pile up behind them."""
+    """A stream accepts no further revision while fragments of a large one are waiting."""
     stream, _ = amid_a_large_revision()
     assert (False, False) == (stream.handler.accepts_events, stream.handler.reading)
 
@@ -228,7 +234,9 @@ def test_a_stream_that_waits_to_end_takes_no_more_requests() -> None:
 
 
 def test_a_watcher_goes_on_after_a_revision_that_took_several_turns() -> None:
-    """The client has read everything before the last turn, so no further report of the transport would resume the watcher."""
+    """A watcher resumes after a fragmented revision, even if the client had read everything before the last
+    fragment.
+    """
     nodes, later = InProcessCluster(1, segment_bytes=16 << 20), []
     node = nodes.lead()
     budget = SharedBudget(node.clock, later.append, budget_ns=0)
@@ -244,7 +252,7 @@ def test_a_watcher_goes_on_after_a_revision_that_took_several_turns() -> None:
 
 @pytest.mark.interpreted
 def test_a_hot_key_is_encoded_once_and_sent_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Requests are served in between."""
+    """An event for a hundred watchers is encoded once, and sent over several event-loop iterations."""
     nodes = InProcessCluster(1)
     node, encoded, encode = nodes.lead(), [], gateway_watch._encode_fragment
     monkeypatch.setattr(gateway_watch, "_encode_fragment", lambda *given: encoded.append(1) or encode(*given))
@@ -257,7 +265,7 @@ def test_a_hot_key_is_encoded_once_and_sent_over_several_turns(monkeypatch: pyte
 
 
 def test_progress_marks_pass_what_is_not_shown() -> None:
-    """New lifetimes and the node's own keys are no events."""
+    """TTL changes and system keys cause no events, but advance the position in progress notifications."""
     nodes = cluster()
     nodes.put(nodes[LEADER], b"k")
     stream = watching(nodes[FOLLOWER], progress_ms=300)
@@ -270,7 +278,7 @@ def test_progress_marks_pass_what_is_not_shown() -> None:
 
 
 def test_a_position_holds_for_slots_whatever_the_shards_were() -> None:
-    """Each range goes on from its own revision."""
+    """Each slot range of a watch position resumes from its own revision, whichever shards own the slots now."""
     nodes = cluster()
     low, high = sorted([b"a", b"b"], key=slot_of)
     for key in (low, high, low, high):
@@ -280,7 +288,7 @@ def test_a_position_holds_for_slots_whatever_the_shards_were() -> None:
 
 
 def test_a_shard_that_gives_slots_away_ends_its_watchers() -> None:
-    """Their position never passes changes that happen in another shard."""
+    """When a shard gives slots away, its watchers end with a retryable error."""
     nodes = cluster()
     stream = watching(nodes[FOLLOWER])
     nodes[LEADER].engine.internal_proposals.propose(SHARD, SetOwnership(((Slot(0), Slot(9)),), 99), lambda result: None)
@@ -304,14 +312,14 @@ def test_a_shard_that_gives_slots_away_ends_its_watchers() -> None:
     ],
 )
 def test_a_bad_watcher_is_refused_and_the_stream_lives_on(create: dict[str, Any], words: str) -> None:
-    """Its number is free again."""
+    """An invalid watcher is refused, and its stream and watcher id stay usable."""
     stream = watching(InProcessCluster(1).lead(), **create)
     assert words in stream.last.error.message
     assert stream.watch().last.created
 
 
 def test_watchers_need_permission_and_space() -> None:
-    """Each has its reason."""
+    """A watcher is refused without permission for its range, and with OVERLOADED beyond the node's limit."""
 
     class Nobody:
         def authorize(self, peer: object, method: str, accesses: Any) -> None:

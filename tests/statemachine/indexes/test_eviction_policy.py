@@ -1,4 +1,4 @@
-"""The policies by themselves, and the entry that carries out their choice."""
+"""The eviction policies, and the `Evict` operation that removes the victims they choose."""
 
 import pytest
 from hypothesis import given
@@ -22,7 +22,7 @@ KEYS = st.sampled_from([b"%d" % number for number in range(8)])
 def test_a_policy_hits_as_often_as_its_reference(
     name: str, policy: str, kind: type[EvictionPolicy], points: int
 ) -> None:
-    """At 1, 10 and 50 % of the keys."""
+    """Each policy's hit rate matches its reference implementation, with a capacity of 1, 10 and 50 % of the keys."""
     requests = trace(name, keys=1000, requests=6000)
     for capacity in (10, 100, 500):
         policy, hits = kind(), 0
@@ -39,7 +39,7 @@ def test_a_policy_hits_as_often_as_its_reference(
 
 @given(st.lists(st.tuples(st.sampled_from(["on_write", "on_read", "discard"]), KEYS)), st.integers(0, 9))
 def test_every_key_is_a_victim_once(steps: list[tuple[str, bytes]], capacity: int) -> None:
-    """For LRU in the order of a list to whose end each use moves its key."""
+    """Each policy lists every key exactly once as a victim, and LRU lists them from least to most recently used."""
     recency, frequency, model = EvictionPolicy(), TinyLfuPolicy(), list[bytes]()
     frequency.resize(capacity, held=0)
     for step, key in steps:
@@ -65,7 +65,9 @@ def test_evict_removes_only_what_is_unchanged_and_too_much(
     victims: list[bytes],
     keys_max: int,
 ) -> None:
-    """Keys, limit and policy change between the leader's choice and its entry."""
+    """`Evict` removes only victims that are unchanged since the leader chose them, and only as many as exceed the
+    current limit.
+    """
     shard, model, chosen_at = Shard(), dict[bytes, int | None](), Revision(0)
     shard.one(limits("lru", keys_max=1))
     for writes in (before, meanwhile):

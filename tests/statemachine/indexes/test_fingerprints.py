@@ -28,8 +28,8 @@ LOST = KEYS[250]
 ABSENT = (Condition(LOST, ConditionKind.ABSENT),)
 
 
-class Forgetful(MemoryRecords):
-    """Records as a damaged tree has them: a key is not found by lookup, or by nobody."""
+class LossyRecords(MemoryRecords):
+    """Records that simulate a damaged B-tree: one key is missing from lookups, and optionally from scans too."""
 
     lost = b""
     scans_find_it = False
@@ -45,7 +45,7 @@ class Forgetful(MemoryRecords):
 
 def written(*, scans_find_it: bool) -> Shard:
     """A shard with `KEYS`, one of which its records have lost."""
-    records = Forgetful()
+    records = LossyRecords()
     shard = Shard(records=records)
     shard.run(*(Put(key, b"value") for key in KEYS))
     shard.machine.flush()
@@ -69,7 +69,7 @@ def written(*, scans_find_it: bool) -> Shard:
     ids=["get", "put if absent", "put", "delete", "compare and swap", "increment", "condition", "get in a transaction"],
 )
 def test_a_hidden_key_is_no_absent_key(ask: Callable[[Shard], object], scans_find_it: bool) -> None:
-    """Whatever would act on the absence of a key that was written finds the damage."""
+    """Every operation that would act on the absence of a lost key raises `Corruption`."""
     with pytest.raises(Corruption, match="hides keys"):
         ask(written(scans_find_it=scans_find_it))
 
@@ -87,7 +87,7 @@ def test_a_hidden_key_is_no_absent_key(ask: Callable[[Shard], object], scans_fin
     ids=["all", "count", "from it", "around it", "page that ends behind it", "nothing else"],
 )
 def test_a_scan_misses_no_hidden_key(scan: Scan) -> None:
-    """A page in whose range a key is hidden is not returned."""
+    """A scan whose range contains a lost key raises `Corruption`."""
     with pytest.raises(Corruption, match="hides keys"):
         written(scans_find_it=False).scan(scan)
 
@@ -95,8 +95,8 @@ def test_a_scan_misses_no_hidden_key(scan: Scan) -> None:
 @pytest.mark.parametrize(
     "met", [[2, 1, 3], [1, 2, 2], [1, 2, 4], [0, 1, 2]], ids=["order", "twice", "behind", "before"]
 )
-def test_a_scan_that_is_led_astray_is_refused(met: list[int]) -> None:
-    """A damaged pointer leads a cursor into another page, and its end may come before its beginning."""
+def test_a_scan_with_misplaced_keys_is_refused(met: list[int]) -> None:
+    """A scan that returns keys out of order, twice or outside its range raises `Corruption`."""
     shard = written(scans_find_it=False)
     found = [PREFIX + KEYS[at] for at in met]
     with pytest.raises(Corruption, match="hides keys"):
@@ -104,15 +104,15 @@ def test_a_scan_that_is_led_astray_is_refused(met: list[int]) -> None:
 
 
 def test_scans_elsewhere_and_other_misses_go_on() -> None:
-    """Damage stops what it touches; a scan that ends before the hidden key's block is right."""
+    """Scans and lookups that do not touch the lost key still work."""
     shard = written(scans_find_it=False)
     assert KEYS[:5] == [entry.key for entry in shard.scan(Scan(b"", limit=5)).entries]
     assert shard.get(b"never written") is None
 
 
 @pytest.mark.slow
-def test_any_history_is_taken_for_sound() -> None:
-    """No false alarm, whatever came and went: misses, scans and totals of 20,000 writes agree with a dict."""
+def test_random_history_raises_no_false_alarm() -> None:
+    """Lookups, scans and counts raise no false alarm during 20,000 random writes and deletes."""
     chance = random.Random(4)
     records = MemoryRecords()
     fingerprints = Fingerprints(records)
@@ -141,7 +141,7 @@ def test_any_history_is_taken_for_sound() -> None:
 
 
 def test_blocks_stay_small_and_few() -> None:
-    """Ascending keys, which a cache that is filled once has, make full blocks; deleting them all leaves next to none."""
+    """Ascending keys fill the blocks of fingerprints, and deleting all keys removes nearly all blocks."""
     records = MemoryRecords()
     fingerprints = Fingerprints(records)
     fingerprints.extend(1)
@@ -159,7 +159,7 @@ def test_blocks_stay_small_and_few() -> None:
 
 @pytest.mark.slow
 def test_a_large_state_is_covered_step_by_step() -> None:
-    """Loading costs a bounded time; a key lost before its turn is noticed when all have been counted."""
+    """The fingerprints of a large state are built in steps, and a key lost meanwhile is noticed by the final count."""
     shard = Shard()
     count = 2 * FINGERPRINTS_AT_ONCE + 10
     shard.run(*(Put(b"%06d" % number, b"") for number in range(count)))

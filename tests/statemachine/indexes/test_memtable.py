@@ -1,4 +1,4 @@
-"""Records that wait in memory read like stored ones, wherever each of them is at the moment."""
+"""The memtable: reads give the same result whether a record is active, frozen or stored."""
 
 import random
 
@@ -25,7 +25,9 @@ STEPS = st.lists(
 @example([("put", b"a", b"1"), ("freeze", b"", b""), ("delete", b"a", b"")], 1)
 @example([("put", b"a", b"1"), ("delete", b"a", b""), ("put", b"a", b"2")], 1)
 def test_a_memtable_agrees_with_a_dict(steps: list[tuple[str, bytes, bytes]], slice_records: int) -> None:
-    """Any sequence of writes, scans and slices; at the end the stored records are the same as well."""
+    """After any sequence of writes, scans and write-backs, the memtable and finally the stored records agree with a
+    dict.
+    """
     records = MemoryRecords()
     table = Memtable(records)
     now: dict[bytes, bytes] = {}
@@ -57,7 +59,7 @@ def test_a_memtable_agrees_with_a_dict(steps: list[tuple[str, bytes, bytes]], sl
 
 
 def test_frozen_removal_hides_the_stored_record() -> None:
-    """From lookups, scans and lists of keys, until its slice removes the record."""
+    """A frozen deletion hides the stored record from lookups, scans and key lists."""
     table = Memtable(MemoryRecords({b"a": b"1", b"b": b"2"}))
     table.delete(b"a")
     table.freeze()
@@ -67,7 +69,7 @@ def test_frozen_removal_hides_the_stored_record() -> None:
 
 
 def test_long_scan_skips_no_key_between_its_steps() -> None:
-    """Each key here is the very next after the one before it."""
+    """A long scan returns every key, even if each is the immediate successor of the one before."""
     table = Memtable(MemoryRecords())
     keys = [b"k" + bytes(zeros) for zeros in range(100)]
     for key in keys:
@@ -76,7 +78,7 @@ def test_long_scan_skips_no_key_between_its_steps() -> None:
 
 
 def test_a_slice_ends_at_its_bytes() -> None:
-    """One record at least: a large one must leave as well."""
+    """A write-back stops at its byte limit, but writes at least one record."""
     table = Memtable(MemoryRecords())
     for number in range(6):
         table.put(b"%d" % number, bytes(1_000))
@@ -87,13 +89,13 @@ def test_a_slice_ends_at_its_bytes() -> None:
 
 
 def test_removed_keys_are_passed_in_long_steps() -> None:
-    """In steps as short as the question, 10,000 of them held the event loop for a second."""
+    """Listing keys skips 10,000 deleted ones in few queries, so that it does not block the event loop."""
 
     class Counted(MemoryRecords):
-        questions = 0
+        queries = 0
 
         def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
-            self.questions += 1
+            self.queries += 1
             return super().keys(lo, hi, most)
 
     records = Counted({b"%05d" % number: b"v" for number in range(10_000)})
@@ -101,12 +103,12 @@ def test_removed_keys_are_passed_in_long_steps() -> None:
     for number in range(9_999):
         table.delete(b"%05d" % number)
     assert [b"09999"] == table.keys(b"0", b"1", 2)
-    assert records.questions < 25
+    assert records.queries < 25
 
 
 @pytest.mark.interpreted
 def test_many_keys_are_kept_in_few_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A question looks into each run, and asking often makes no more of them."""
+    """Frequent queries return the right keys and do not increase the number of sorted runs."""
     monkeypatch.setattr(memtable, "RUN_KEYS", 8)
     monkeypatch.setattr(memtable, "RUN_KEYS_MAX", 64)
     chance = random.Random(2)

@@ -44,8 +44,8 @@ EXISTS = ConditionKind.EXISTS
         Transaction((Condition(b"{t}1", EXISTS),), (Put(b"{t}2", b""),)),
     ],
 )
-def test_what_keeps_to_the_limits_passes_with_its_slot(operation: Operation) -> None:
-    """A legal operation on keys is let through, and its slot is the keys'."""
+def test_valid_operation_passes_with_its_slot(operation: Operation) -> None:
+    """`check` accepts an operation within the limits and returns the slot of its keys."""
     if isinstance(operation, Transaction):
         key = operation.then[0].key
     else:
@@ -65,7 +65,7 @@ def test_what_keeps_to_the_limits_passes_with_its_slot(operation: Operation) -> 
     ],
 )
 def test_operations_of_a_whole_shard_have_no_slot(operation: Operation) -> None:
-    """Sessions and scans concern the shard: slot -1."""
+    """`check` returns slot -1 for operations on a whole shard, such as sessions and scans."""
     assert Slot(-1) == operation.check(LIMITS)
 
 
@@ -129,7 +129,7 @@ def test_refusals_name_limit_setting_and_remedy(
 
 
 def test_limit_errors_carry_their_facts_for_machines() -> None:
-    """Setting, limit and actual size are in the metadata."""
+    """A limit error's metadata holds the setting, the limit and the actual size."""
     with pytest.raises(KeyTooLong) as refusal:
         Get(b"k" * 11).check(LIMITS)
     assert {"setting": "limits.key_bytes_max", "limit": "10", "actual": "11"} == refusal.value.metadata
@@ -159,7 +159,7 @@ def test_internal_callers_may_use_the_system_namespace() -> None:
 
 
 @pytest.mark.parametrize("ranges", [((5, 5),), ((0, 16385),), ((5, 9), (8, 10)), ((5, 9), (0, 1)), ((-1, 4),)])
-def test_slot_ranges_that_make_no_sense_are_refused(ranges: tuple[tuple[Slot, Slot], ...]) -> None:
+def test_invalid_slot_ranges_are_refused(ranges: tuple[tuple[Slot, Slot], ...]) -> None:
     """Ranges are non-empty, ascending, disjoint and inside the slots."""
     with pytest.raises(InvalidRequest, match="slot range"):
         SetOwnership(ranges, 1).check(LIMITS, internal=True)
@@ -176,8 +176,8 @@ def test_slot_ranges_that_make_no_sense_are_refused(ranges: tuple[tuple[Slot, Sl
         SessionStamp(1, 2**64, 1),
     ],
 )
-def test_stamps_that_make_no_sense_are_refused(stamp: SessionStamp) -> None:
-    """Sessions and numbers start at 1 and have 64 bits, and nobody acknowledges the reply that is being asked for."""
+def test_invalid_stamps_are_refused(stamp: SessionStamp) -> None:
+    """A stamp is refused if a field is 0 or exceeds 64 bits, or if it acknowledges its own reply."""
     with pytest.raises(InvalidRequest):
         stamp.check()
 
@@ -198,7 +198,7 @@ def test_stamps_that_make_no_sense_are_refused(stamp: SessionStamp) -> None:
     ],
 )
 def test_each_limit_may_be_what_the_format_holds_and_not_one_more(name: str, ceiling: int) -> None:
-    """A caller that sets a limit to its ceiling gets it."""
+    """Each limit may be set to its ceiling, and one more is a `ConfigError`."""
     assert ceiling == getattr(KvLimits(**{name: ceiling}), name)
     with pytest.raises(ConfigError, match=name):
         KvLimits(**{name: ceiling + 1})
@@ -215,6 +215,6 @@ def test_limits_above_their_ceiling_are_refused() -> None:
 
 
 def test_the_longest_key_fits_the_records() -> None:
-    """Prefix and longest key are what LMDB takes, and no byte more."""
+    """The record prefix plus the longest key is exactly LMDB's maximum key length."""
     assert RECORD_KEY_BYTES_MAX == len(DEFAULT_PREFIX) + KEY_BYTES_CEILING
     assert CEILINGS.key_bytes_max == KEY_BYTES_CEILING

@@ -1,4 +1,4 @@
-"""Records in memory behave as ordered records that are flushed do."""
+"""`MemoryRecords` behaves like an ordered store with flush and rollback."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -51,7 +51,7 @@ def test_published_vectors_hold() -> None:
 
 
 def test_known_slots_of_redis_hold() -> None:
-    """The slots that Redis' own CLUSTER KEYSLOT reports for well-known keys."""
+    """Well-known keys have the slots that Redis' CLUSTER KEYSLOT reports."""
     assert [12182, 5061, 866, 11058, 2515, 2515] == [
         slot_of(key) for key in (b"foo", b"bar", b"hello", b"somekey", b"foo{hash_tag}", b"bar{hash_tag}")
     ]

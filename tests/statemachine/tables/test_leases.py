@@ -169,13 +169,13 @@ TestLeasing.settings = settings(max_examples=settings().max_examples // 3)
 
 
 def test_every_slot_has_a_tag() -> None:
-    """Whatever follows it."""
+    """`tag_of` gives every slot a hash tag that maps a key to it, whatever follows the tag."""
     assert list(range(SLOT_COUNT)) == [slot_of(tag_of(slot) + b"}{x}") for slot in range(SLOT_COUNT)]
 
 
 @pytest.mark.parametrize("how", ["revoked", "swept", "overwritten"])
 def test_the_keys_of_a_lease_vanish_at_one_revision(how: str) -> None:
-    """Also if a put finds one of them expired before the leader does."""
+    """All keys of a lease are removed at one revision, whether it is revoked, swept, or found expired by a put."""
     shard = LeasingShard()
     lease = shard.ask(GrantLease(b"t", 10)).lease
     shard.run(*[Put(key, b"", lease=lease) for key in KEYS])
@@ -194,7 +194,7 @@ def test_the_keys_of_a_lease_vanish_at_one_revision(how: str) -> None:
 
 
 def test_a_read_knows_that_it_hid_a_lease_by_its_estimate() -> None:
-    """The node then waits for an entry with that time."""
+    """A read sets `hid_early` when it hides a lease that has expired only by the estimated time."""
     shard = LeasingShard()
     lease = shard.ask(Lock(b"t", 10)).claim
     shard.ask(Put(b"t", b"", lease=lease))
@@ -205,7 +205,7 @@ def test_a_read_knows_that_it_hid_a_lease_by_its_estimate() -> None:
 
 
 def test_keys_of_a_lease_and_work_of_an_entry_are_bounded() -> None:
-    """Keys that have left make space. A full lease is all that one entry removes."""
+    """A lease holds at most `LEASE_KEYS_MAX` keys at a time, and one entry removes no more than one full lease."""
     shard = LeasingShard()
     lease = shard.ask(GrantLease(b"t", 10)).lease
     shard.ask(GrantLease(b"t", 11))
@@ -219,7 +219,7 @@ def test_keys_of_a_lease_and_work_of_an_entry_are_bounded() -> None:
 
 
 def test_a_leased_key_outlasts_eviction_and_the_default_ttl() -> None:
-    """In a namespace beyond its share. A lease may have keys in several, also in one that is dropped."""
+    """A leased key is exempt from eviction and the default TTL, and leaves its lease when its namespace is dropped."""
     shard, cache = LeasingShard(), Namespace(16, "cache", keys_max=9, eviction=Eviction.LRU, default_ttl_ms=5)
     shard.allot(QuotaShare(cache, keys_max=9))
     lease = shard.ask(Lock(b"t", 100)).claim
@@ -236,7 +236,7 @@ def test_a_leased_key_outlasts_eviction_and_the_default_ttl() -> None:
 
 
 def test_the_queue_of_a_lock_is_bounded() -> None:
-    """One more gets no claim."""
+    """A lock with `LOCK_CLAIMS_MAX` claims accepts no further one."""
     shard = LeasingShard()
     shard.run(*[Lock(b"t", 10)] * LOCK_CLAIMS_MAX)
     refused = shard.ask(Lock(b"t", 10))
@@ -265,7 +265,7 @@ def test_bad_input_is_refused(operation: Operation) -> None:
 
 @pytest.mark.interpreted
 def test_a_full_lease_is_counted_and_listed_without_its_values(monkeypatch: pytest.MonkeyPatch) -> None:
-    """They may have 256 MiB, which each refused put would have every replica verify."""
+    """A full lease is counted and listed without reading its values, which may total 256 MiB."""
     shard = LeasingShard()
     lease = shard.ask(GrantLease(b"t", 10)).lease
     shard.run(*[Put(b"{t}%d" % number, b"", lease=lease) for number in range(LEASE_KEYS_MAX)])
@@ -279,7 +279,9 @@ def test_a_full_lease_is_counted_and_listed_without_its_values(monkeypatch: pyte
 
 
 def test_members_may_have_any_bytes_and_ttls_of_their_own() -> None:
-    """Also those that look like several members, or like the end of another one."""
+    """The keys of a lease may have their own TTLs and contain any bytes, including the separators of the member
+    list.
+    """
     shard = LeasingShard()
     lease = shard.ask(GrantLease(b"t", 10)).lease
     keys = [b"{t}", b"{t}\xff", b"{t}\xff\0\0\0\0\0{t}", b"{t}\xff\1"]
@@ -297,7 +299,7 @@ def test_members_may_have_any_bytes_and_ttls_of_their_own() -> None:
 
 
 def test_an_expired_waiter_has_no_claim() -> None:
-    """Before it is removed, and while the holder lives (etcd #19597)."""
+    """A waiter's claim on a lock ends when it expires, even before it is removed (etcd #19597)."""
     shard = LeasingShard()
     _, waiter = (shard.ask(Lock(b"t", ttl_ms)).claim for ttl_ms in (100, 10))
     shard.pass_time(10)
@@ -305,7 +307,7 @@ def test_an_expired_waiter_has_no_claim() -> None:
 
 
 def test_a_fence_stands_for_30_days() -> None:
-    """Its own token passes again."""
+    """A fence rejects lower tokens for 30 days, and accepts its own token again."""
     shard = LeasingShard()
     shard.ask(Delete(b"t", guard(b"t", b"lock", 2)))
     shard.pass_time(30 * 86_400_000 - 1)

@@ -102,7 +102,7 @@ class Quotas(RuleBasedStateMachine):
         self.both(Transaction((), tuple(then), (), OURS), writes)
 
     @rule(key=KEYS)
-    def what_needs_no_room(self, key: bytes) -> None:
+    def write_that_needs_no_quota(self, key: bytes) -> None:
         self.both(Touch(key, 1000, TtlKind.SLIDING, namespace=OURS), {})
         self.both(Put(key, b"of the default namespace"), {})
 
@@ -124,7 +124,7 @@ TestQuotas.settings = settings(stateful_step_count=15)
 
 
 def test_the_default_ttl_is_for_writes_that_name_none() -> None:
-    """On every way into the state, and in its own namespace only."""
+    """A namespace's default TTL applies to every kind of write without a TTL, and only in that namespace."""
     shard = Shard()
     shard.allot(whole(default_ttl_ms=500))
     shard.run(
@@ -140,7 +140,7 @@ def test_the_default_ttl_is_for_writes_that_name_none() -> None:
 
 
 def test_with_eviction_only_what_can_never_fit_is_refused() -> None:
-    """It would push out everything else, and then itself."""
+    """A namespace with eviction refuses only a value that is larger than its whole quota."""
     shard = Shard()
     shard.allot(whole(1000, eviction=Eviction.LRU))
     assert () == shard.one(PutMany([b"a", b"b", b"c"], [bytes(500)] * 3, namespace=OURS)).refused
@@ -148,7 +148,9 @@ def test_with_eviction_only_what_can_never_fit_is_refused() -> None:
 
 
 def test_a_write_that_came_before_its_namespace_may_be_repeated() -> None:
-    """Its session does not keep the refusal."""
+    """A write that is refused because its namespace has not arrived yet succeeds when it is retried with the same
+    stamp.
+    """
     shard = Shard()
     put, stamp = Put(b"k", b"v", namespace=OURS), SessionStamp(shard.open(), 1, 1)
     assert "UNAVAILABLE" == shard.refused(put, stamp).reason
@@ -157,7 +159,9 @@ def test_a_write_that_came_before_its_namespace_may_be_repeated() -> None:
 
 
 def test_a_dropped_namespace_refuses_everything_and_only_it_is_purged() -> None:
-    """Also after a restart, and while its records are still there."""
+    """A dropped namespace refuses all operations, also after a restart, and `Purge` removes keys only once it is
+    dropped.
+    """
     shard = Shard()
     shard.allot(whole())
     shard.run(Put(b"k", b"v", namespace=OURS), Purge(TERM, [b"k"], OURS))
@@ -188,7 +192,9 @@ def test_a_dropped_namespace_refuses_everything_and_only_it_is_purged() -> None:
     ],
 )
 def test_an_allocation_replaces_only_the_one_before_it(stamp: tuple[int, int], epoch: int, taken: bool) -> None:
-    """Neither a deposed leader of the catalog, nor an old report, nor an old directory changes a shard."""
+    """A quota allocation is ignored if it comes from a deposed catalog leader, an old report or old cluster
+    metadata.
+    """
     shard = Shard()
     first = replace(shard.machine.namespaces.allocation, stamp=(5, 1), epoch=3)
     second = SetNamespaces(replace(first, stamp=stamp, epoch=epoch, shares=(*first.shares, whole(7, 8))))
@@ -200,7 +206,7 @@ def test_an_allocation_replaces_only_the_one_before_it(stamp: tuple[int, int], e
 @given(st.integers(1, 506))
 @settings(max_examples=10)
 def test_a_shorter_value_never_counts_for_more(key_bytes: int) -> None:
-    """So a full namespace takes every overwrite that shrinks."""
+    """A shorter value never has a larger footprint, so a full namespace accepts every overwrite that shrinks."""
     sizes = [footprint(key_bytes, value_bytes) for value_bytes in range(9000)]
     assert sorted(sizes) == sizes
 
@@ -208,7 +214,7 @@ def test_a_shorter_value_never_counts_for_more(key_bytes: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [30, 100, 300, 700, 1000, 1400, 2100, 5000])
 def test_bytes_counted_are_within_a_tenth_of_the_pages_used(value_bytes: int, tmp_path: Path) -> None:
-    """For keys that arrive in random order, half of them with a TTL."""
+    """The bytes counted for a quota are within 10 % of the LMDB pages used, for keys in random order."""
     shard, draw = Shard(), random.Random(1)
     for ttl_ms in (0, 1000):
         shard.one(PutMany([draw.randbytes(20) for _ in range(1500)], [bytes(value_bytes)] * 1500, ttl_ms))

@@ -51,7 +51,7 @@ def shard() -> Shard:
 
 
 def test_a_retry_gets_the_same_reply_and_changes_nothing(shard: Shard) -> None:
-    """The reply of the first attempt, at its revision, also after a reload; the counter counts once."""
+    """A retry gets the reply of the first attempt, also after a reload, and is not applied again."""
     session = shard.open()
     first = shard.one(Increment(b"n", 5), SessionStamp(session, 1, 1))
     shard.one(Put(b"other", b""))
@@ -65,7 +65,7 @@ def test_a_retry_gets_the_same_reply_and_changes_nothing(shard: Shard) -> None:
 
 @pytest.mark.parametrize("reloaded", [False, True])
 def test_retries_repeat_every_kind_of_reply(shard: Shard, reloaded: bool) -> None:
-    """Plain writes, returned entries, lost swaps: all come out as they were."""
+    """Retries of puts, failed swaps and increments get exactly their first replies."""
     session = shard.open()
     operations: list[Operation] = [
         Put(b"k", b"1"),
@@ -101,7 +101,7 @@ def test_a_stamp_of_another_shard_is_refused() -> None:
 
 
 def test_the_id_of_a_closed_session_is_not_given_out_after_a_reload(shard: Shard) -> None:
-    """A delayed write of the old session would otherwise be applied in the new one."""
+    """A closed session's id is not reused after a reload, so that its delayed writes cannot enter a new session."""
     closed = shard.open()
     shard.one(CloseSession(closed))
     shard.reload()
@@ -109,7 +109,7 @@ def test_the_id_of_a_closed_session_is_not_given_out_after_a_reload(shard: Shard
 
 
 def test_a_restored_shard_gives_out_no_id_of_the_clusters_before_it() -> None:
-    """The same backup is restored twice, a second apart, and each shard opens a hundred sessions."""
+    """A shard and two restores of its backup, a second apart, never give out the same session id."""
     ids = []
     for now_ms in (None, COUNTED_FROM_MS, COUNTED_FROM_MS + 1000):
         shard = Shard()
@@ -146,7 +146,7 @@ def test_numbers_outside_the_window_are_refused() -> None:
 
 
 def test_acknowledged_replies_are_forgotten(shard: Shard) -> None:
-    """One by one or by a leap, the replies below first_unacked are dropped."""
+    """Replies below `first_unacked` are dropped, however far it advances."""
     session = shard.open()
     for sequence in range(1, 21):
         shard.one(Put(b"k", b""), SessionStamp(session, sequence, max(1, sequence - 3)))
@@ -156,7 +156,7 @@ def test_acknowledged_replies_are_forgotten(shard: Shard) -> None:
 
 
 @pytest.mark.parametrize("stamp", [(1, 2), (0, 0), (5, 6)])
-def test_stamps_that_make_no_sense_are_refused(shard: Shard, stamp: tuple[int, int]) -> None:
+def test_invalid_stamps_are_refused(shard: Shard, stamp: tuple[int, int]) -> None:
     """A command that acknowledges its own reply is refused, and the session is as before."""
     session = shard.open()
     shard.refused(Increment(b"n"), SessionStamp(session, *stamp))
@@ -164,7 +164,7 @@ def test_stamps_that_make_no_sense_are_refused(shard: Shard, stamp: tuple[int, i
 
 
 def test_unknown_sessions_are_refused(shard: Shard) -> None:
-    """Never opened, closed: SESSION_EXPIRED, and the command is never applied as new."""
+    """A command of an unknown or closed session is refused with SESSION_EXPIRED."""
     session = shard.open()
     assert "SESSION_EXPIRED" == shard.refused(Increment(b"n"), SessionStamp(session + 1, 1, 1)).reason
     assert WriteResult(0, deleted=True) == shard.one(CloseSession(session))  # type: ignore[arg-type]
@@ -187,7 +187,7 @@ def test_refusals_are_kept_like_replies(shard: Shard) -> None:
 
 
 def test_a_wrong_shard_is_no_reply(shard: Shard) -> None:
-    """The number stays free where the slot was not owned, and a reply given before stays the reply after."""
+    """A WRONG_SHARD refusal is not stored as a reply, and replies stored before the slot moved are still returned."""
     session = shard.open()
     first = shard.one(Increment(b"foo"), SessionStamp(session, 1, 1))
     slot = slot_of(b"foo")
@@ -199,7 +199,7 @@ def test_a_wrong_shard_is_no_reply(shard: Shard) -> None:
 
 
 def test_session_ids_come_from_the_log_position(shard: Shard) -> None:
-    """Unique, never 0, and the same on every replica."""
+    """Session ids are unique, never 0, and the same on every replica."""
     results = shard.run(OpenSession(), OpenSession())
     other = Shard().run(OpenSession(), OpenSession())
     assert results == other
@@ -224,7 +224,9 @@ def test_the_least_recently_used_session_makes_space(reloaded: bool) -> None:
 
 
 def test_a_session_full_of_replies_takes_no_new_commands() -> None:
-    """Its retries still work, and acknowledging makes space."""
+    """A session at its limit of reply bytes refuses new commands until it acknowledges replies, but still serves
+    retries.
+    """
     shard = Shard(limits=KvLimits(session_reply_bytes_max=2 * (REPLY_OVERHEAD_BYTES + 11)))
     session = shard.open()
     for sequence in (1, 2):
@@ -237,7 +239,7 @@ def test_a_session_full_of_replies_takes_no_new_commands() -> None:
 
 
 def test_too_many_bytes_of_replies_push_out_the_least_recently_used() -> None:
-    """The shard's limit holds; sessions without replies and the one in use stay."""
+    """When a shard's reply bytes exceed the limit, the least recently used session that holds replies is closed."""
     reply = REPLY_OVERHEAD_BYTES + 11
     shard = Shard(limits=KvLimits(session_reply_bytes_max=reply * 10, session_reply_bytes_total_max=reply * 10))
     idle, old, new = (shard.open() for _ in range(3))
@@ -253,7 +255,7 @@ def test_too_many_bytes_of_replies_push_out_the_least_recently_used() -> None:
 
 
 def test_no_more_sessions_are_pushed_out_than_must_be() -> None:
-    """As soon as a tenth is free, those that were used later keep their replies."""
+    """Closing sessions for their reply bytes stops as soon as a tenth of the limit is free."""
     reply = REPLY_OVERHEAD_BYTES + 11
     shard = Shard(limits=KvLimits(session_reply_bytes_max=reply * 10, session_reply_bytes_total_max=reply * 10))
     oldest, older, new = (shard.open() for _ in range(3))
@@ -266,7 +268,7 @@ def test_no_more_sessions_are_pushed_out_than_must_be() -> None:
 
 
 def test_replies_up_to_the_limit_push_nobody_out() -> None:
-    """To the last byte: every one of them is still there for a retry."""
+    """No session is closed while the reply bytes are exactly at the limit."""
     reply = REPLY_OVERHEAD_BYTES + 11
     shard = Shard(limits=KvLimits(session_reply_bytes_max=reply * 10, session_reply_bytes_total_max=reply * 10))
     old, new = (shard.open() for _ in range(2))
@@ -278,7 +280,7 @@ def test_replies_up_to_the_limit_push_nobody_out() -> None:
 
 
 def test_bytes_of_replies_are_the_same_after_a_reload(shard: Shard) -> None:
-    """A replica that was started again pushes out the same sessions as those that were not."""
+    """A reloaded replica counts the same reply bytes, so it closes the same sessions as its peers."""
     for _ in range(2):
         session = shard.open()
         shard.one(Increment(b"n"), SessionStamp(session, 1, 1))
@@ -289,7 +291,7 @@ def test_bytes_of_replies_are_the_same_after_a_reload(shard: Shard) -> None:
 
 
 def test_a_command_may_end_its_own_session() -> None:
-    """Closing under the session's own stamp, or opening one too many, leaves no bytes behind."""
+    """A command that closes or evicts its own session leaves no reply bytes behind."""
     shard = Shard(limits=KvLimits(sessions_max=1))
     session = shard.open()
     assert isinstance(shard.one(CloseSession(session), SessionStamp(session, 1, 1)), WriteResult)
@@ -309,7 +311,9 @@ def test_session_limits_are_part_of_the_state() -> None:
 
 
 def test_damaged_or_missing_sessions_stop_the_start(shard: Shard) -> None:
-    """A session that vanished would let a retry be applied again: count and hash are checked."""
+    """A missing, stale or damaged session record raises `Corruption` at the start, because a retry could be applied
+    twice.
+    """
     session = shard.open()
     shard.one(Put(b"k", b""), SessionStamp(session, 1, 1))
     shard.machine.flush()
@@ -328,7 +332,7 @@ def test_damaged_or_missing_sessions_stop_the_start(shard: Shard) -> None:
 
 
 def test_a_session_of_a_newer_release_stops_the_start(shard: Shard) -> None:
-    """It is not taken for damage, which would be repaired by fetching it again: both versions are named."""
+    """A session record of a newer version raises `UnsupportedVersion`, not `Corruption`."""
     key = session_key(shard.open())
     shard.machine.flush()
     record = shard.records.get(key) or b""
@@ -338,7 +342,7 @@ def test_a_session_of_a_newer_release_stops_the_start(shard: Shard) -> None:
 
 
 def test_a_session_is_written_again_after_each_flush(shard: Shard) -> None:
-    """The session in use over a flush is noted as changed by its next command, too."""
+    """A session that is used between flushes is stored by each of them."""
     session = shard.open()
     for sequence in range(1, 5):
         shard.one(Increment(b"n"), SessionStamp(session, sequence, 1))
@@ -350,7 +354,7 @@ def test_a_session_is_written_again_after_each_flush(shard: Shard) -> None:
 
 
 def test_messages_of_refusals_are_not_part_of_the_state(shard: Shard) -> None:
-    """They may change between releases, and replicas of two releases must still store the same."""
+    """A session stores the reason of a refusal but not its message, which may differ between releases."""
     session = shard.open()
     shard.refused(Increment(b"n", 2**63 - 1, 1), SessionStamp(session, 1, 1))
     shard.machine.flush()
@@ -360,7 +364,7 @@ def test_messages_of_refusals_are_not_part_of_the_state(shard: Shard) -> None:
 
 
 def test_sessions_between_two_flushes_leave_nothing_to_do(shard: Shard) -> None:
-    """What was opened and closed without ever being written is not deleted either."""
+    """A flush deletes no record for a session that was opened and closed without ever being stored."""
     for _ in range(10):
         shard.one(CloseSession(shard.open()))
     kept = shard.open()
@@ -384,7 +388,7 @@ def use(shard: Shard, session: int, sequence: int, operation: Operation | None =
 
 
 def test_session_to_close_for_a_new_one_is_an_idle_one_or_else_in_the_middle() -> None:
-    """Of sessions that are all at work the oldest is the next to write; of others it is the one that nobody misses."""
+    """To make space, an idle session is closed, or if all are busy, one from the middle of the LRU order."""
     shard = Shard(limits=KvLimits(sessions_max=9))
     sessions = [shard.open() for _ in range(8)]
     assert [] == shard.machine.sessions_to_close(opening=1)
@@ -400,7 +404,7 @@ def test_session_to_close_for_a_new_one_is_an_idle_one_or_else_in_the_middle() -
 
 
 def test_sessions_to_close_for_bytes_are_those_that_keep_them() -> None:
-    """A few clients with large replies cost themselves their sessions, and not everybody who was here before."""
+    """When reply bytes run short, the sessions with large replies are closed, not the older small ones."""
     shard = Shard(limits=KvLimits(session_reply_bytes_max=20_000, session_reply_bytes_total_max=100_000))
     small, large = [[shard.open() for _ in range(count)] for count in (20, 6)]
     shard.one(Put(b"k", bytes(12_000)))
@@ -421,7 +425,7 @@ def test_sessions_to_close_for_bytes_are_those_that_keep_them() -> None:
 @given(st.data())
 @settings(max_examples=100, deadline=None)
 def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: st.DataObject) -> None:
-    """Runs of numbers that are new, repeated, beyond a limit, or in slots of others: the same replies, the same records."""
+    """Applying a run of session puts together gives the same replies and records as applying them one by one."""
     replies_max = data.draw(st.sampled_from([5, 12]))
     replies_total_max = replies_max + data.draw(st.sampled_from([0, 3, 12]))
     limits = KvLimits(
@@ -455,7 +459,7 @@ def test_puts_that_are_applied_together_leave_what_they_leave_one_by_one(data: s
 
 @pytest.mark.parametrize("odd", [b"", bytes(KEY_BYTES_CEILING + 1)], ids=["no key", "too long a key"])
 def test_put_that_is_refused_is_refused_alone(odd: bytes) -> None:
-    """Its neighbours are applied, as by a release that knows no runs."""
+    """An invalid put in a run is refused, and its neighbours are applied."""
     shard = Shard()
     session = shard.open()
     commands = [
@@ -478,7 +482,9 @@ def spread(results: list[Result]) -> list[Result]:
 
 
 def test_numbers_that_follow_each_other_are_applied_together() -> None:
-    """A batch of puts under a session has one result, as one without."""
+    """Puts with consecutive sequence numbers are applied as one run with one result, and their retries get single
+    replies.
+    """
     shard = Shard()
     session = shard.open()
     puts = [Put(b"%d" % number, b"") for number in range(50)]
@@ -489,7 +495,7 @@ def test_numbers_that_follow_each_other_are_applied_together() -> None:
 
 
 def test_run_that_begins_with_the_last_number_of_another_repeats_nothing(shard: Shard) -> None:
-    """That put is answered from its kept reply."""
+    """A run of puts that overlaps the previous one does not apply the repeated put again."""
     session = shard.open()
     for numbers in (range(1, 51), range(50, 100)):
         puts = [Put(b"%d" % number, b"") for number in numbers]
@@ -499,7 +505,7 @@ def test_run_that_begins_with_the_last_number_of_another_repeats_nothing(shard: 
 
 @pytest.mark.interpreted
 def test_sessions_are_stored_as_they_were_when_the_flush_began(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Used, closed, pushed out or opened while the flush goes on, one by one."""
+    """A flush stores the sessions as they were when it began, even if they are used, closed or opened meanwhile."""
     monkeypatch.setattr(machine_module, "STORE_SESSIONS", 1)
     records = MemoryRecords()
     shard = Shard(limits=KvLimits(sessions_max=6), records=records)
@@ -530,7 +536,7 @@ def test_sessions_are_stored_as_they_were_when_the_flush_began(monkeypatch: pyte
 
 
 def test_acknowledging_several_runs_frees_each_reply_once(shard: Shard) -> None:
-    """A replica that reloads its sessions must count the same bytes: they decide refusals."""
+    """Acknowledging several runs at once leaves the same reply bytes as a reload counts."""
     session = shard.open()
     for lo, first_unacked in ((1, 1), (51, 1), (101, 75)):
         stamps = [SessionStamp(session, lo + number, first_unacked) for number in range(50)]

@@ -1,4 +1,4 @@
-"""The tallies of slots, on their way to the stored pages and to other replicas."""
+"""The count and hash of each slot: how they are stored in pages and compared between replicas."""
 
 from raftcache.ids import Slot
 from raftcache.statemachine.tables.state_hash import PAGE_SLOTS, StateHash, page_key
@@ -10,7 +10,7 @@ RECORD = b"record" + HASH.to_bytes(8, "big")
 
 
 def test_flush_writes_a_page_as_it_was_when_the_flush_began() -> None:
-    """However often the page changes meanwhile; the next flush has those changes."""
+    """A flush stores a page of hashes as it was when the flush began, and the next flush stores later changes."""
     hashes, records = StateHash(), MemoryRecords()
     hashes.touch(SLOT).add(RECORD)
     hashes.begin_flush()
@@ -23,7 +23,9 @@ def test_flush_writes_a_page_as_it_was_when_the_flush_began() -> None:
 
 
 def test_loaded_pages_are_withdrawn_until_the_next_flush() -> None:
-    """After a restart they stand in the way of ascending keys as much as before it."""
+    """Pages of hashes that were loaded at a restart can be deleted from the records, and the next flush restores
+    them.
+    """
     hashes, records = StateHash(), MemoryRecords()
     hashes.touch(SLOT).add(RECORD)
     hashes.flush(records)
@@ -35,7 +37,7 @@ def test_loaded_pages_are_withdrawn_until_the_next_flush() -> None:
 
 
 def test_short_hash_is_the_low_32_bits_of_the_sum() -> None:
-    """Nodes of different releases compare them."""
+    """A slot's short hash is the low 32 bits of its sum, which nodes of different releases must agree on."""
     hashes = StateHash()
     hashes.touch(SLOT).add(RECORD)
     hashes.touch(SLOT).add(RECORD)

@@ -1,4 +1,4 @@
-"""Backups at rest: what is saved comes back, and no damage passes."""
+"""Backup archives: saved records are read back unchanged, and all damage is detected."""
 
 import random
 import time
@@ -24,7 +24,7 @@ from tests.framework.statemachine.shard import Shard
 
 @pytest.fixture
 def shard(monkeypatch: pytest.MonkeyPatch) -> Shard:
-    """With keys for several blocks and parts."""
+    """A shard with enough keys for several blocks and parts."""
     monkeypatch.setattr(stream, "BLOCK_BYTES", 2_000)
     monkeypatch.setattr(backup_archive, "PART_BYTES", 1_000)
     shard = Shard()
@@ -45,7 +45,7 @@ def read(archive: BackupArchive) -> list[tuple[bytes, bytes]]:
 
 @pytest.mark.parametrize("protocol", ["", "memory:/"])
 def test_records_come_back_from_compressed_parts(shard: Shard, tmp_path: Path, protocol: str) -> None:
-    """From a directory, and from another store of fsspec."""
+    """A backup in several compressed parts is read back unchanged, from a directory and from another fsspec store."""
     saved(f"{protocol}{tmp_path}/a/b", shard.records)
     (archive,) = BackupArchive.all_in(f"{protocol}{tmp_path}/a/b")
     assert list(shard.records.scan(b"D", b"E")) == read(archive)
@@ -56,11 +56,11 @@ def test_records_come_back_from_compressed_parts(shard: Shard, tmp_path: Path, p
 
 
 def test_damage_to_any_file_is_found_and_named(shard: Shard, tmp_path: Path) -> None:
-    """Flipped bits, a file cut short, a missing file."""
-    archive, dice = saved(tmp_path, shard.records), random.Random(1)
+    """A flipped bit, a truncated file or a missing file raises `Corruption` with the file's name."""
+    archive, rng = saved(tmp_path, shard.records), random.Random(1)
     for path in sorted((tmp_path / "one").iterdir()):
         whole = path.read_bytes()
-        flips = [int.from_bytes(whole) ^ 1 << dice.randrange(8 * len(whole)) for _ in range(20)]
+        flips = [int.from_bytes(whole) ^ 1 << rng.randrange(8 * len(whole)) for _ in range(20)]
         for damaged in [*[flipped.to_bytes(len(whole)) for flipped in flips], whole[:-1], b"", None]:
             path.unlink() if damaged is None else path.write_bytes(damaged)
             with pytest.raises(Corruption, match=path.name):
@@ -70,7 +70,7 @@ def test_damage_to_any_file_is_found_and_named(shard: Shard, tmp_path: Path) -> 
 
 @pytest.mark.parametrize("damage", ["flipped", "missing", "stale"])
 def test_a_damaged_state_gives_no_complete_backup(shard: Shard, tmp_path: Path, damage: str) -> None:
-    """It would be found on the day when it is needed."""
+    """Saving a damaged state raises `Corruption` and leaves the backup incomplete."""
     key = DEFAULT_PREFIX + b"k9"
     stale = shard.records.get(key)
     shard.one(Put(b"k9", b"new"))
@@ -85,7 +85,7 @@ def test_a_damaged_state_gives_no_complete_backup(shard: Shard, tmp_path: Path, 
 
 
 def test_a_backup_is_never_overwritten(shard: Shard, tmp_path: Path) -> None:
-    """A script that uses one name twice would destroy the good one first."""
+    """Saving a backup under an existing name is refused."""
     saved(tmp_path, shard.records)
     with pytest.raises(PreconditionFailed):
         saved(tmp_path, shard.records)
@@ -96,7 +96,7 @@ def store(archive: BackupArchive, manifest: BackupManifest, shard: Shard) -> Non
 
 
 def test_of_two_saves_of_one_backup_the_overtaken_one_stops(shard: Shard, tmp_path: Path) -> None:
-    """Somebody resumes a save that only seems dead. Each would remove the parts of the other."""
+    """When a second process resumes a save that is still running, the first one stops and the backup stays intact."""
     archive = BackupArchive(str(tmp_path), "one")
     store(archive, slow := archive.begin(cluster=1, settings={}, now_ms=0), shard)
     shard.one(Put(b"k0", b"new"))
@@ -113,7 +113,7 @@ def test_of_two_saves_of_one_backup_the_overtaken_one_stops(shard: Shard, tmp_pa
 def test_a_backup_that_has_lost_a_part_is_not_completed(
     shard: Shard, tmp_path: Path, lose: Callable[[Path], object]
 ) -> None:
-    """Somebody made space before the save was resumed."""
+    """A backup with a missing or emptied part cannot be finished."""
     archive = BackupArchive(str(tmp_path), "one")
     store(archive, manifest := archive.begin(cluster=1, settings={}, now_ms=0), shard)
     lose(tmp_path / "one" / manifest.parts[0].file)
@@ -123,7 +123,7 @@ def test_a_backup_that_has_lost_a_part_is_not_completed(
 
 
 def test_files_are_private_and_those_of_others_stay(shard: Shard, tmp_path: Path) -> None:
-    """In a folder that was there before."""
+    """A backup's files have mode 0600, and other files in its directory are kept."""
     (tmp_path / "one").mkdir()
     (notes := tmp_path / "one" / "notes").touch(0o600)
     saved(tmp_path, shard.records)
@@ -131,7 +131,7 @@ def test_files_are_private_and_those_of_others_stay(shard: Shard, tmp_path: Path
 
 
 def test_a_newer_format_is_refused(shard: Shard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is not taken for damage."""
+    """A backup of a newer format raises `UnsupportedVersion`, not `Corruption`."""
     archive = saved(tmp_path, shard.records)
     monkeypatch.setattr(backup_manifest, "FORMAT", 0)
     with pytest.raises(UnsupportedVersion):
@@ -140,13 +140,13 @@ def test_a_newer_format_is_refused(shard: Shard, tmp_path: Path, monkeypatch: py
 
 @pytest.mark.parametrize("location", ["nothing://bucket", "/dev/null/backups"])
 def test_errors_of_stores_name_the_location(shard: Shard, location: str) -> None:
-    """Whatever the library raises."""
+    """Any error of the store is raised as an `ArchiveError` that names the location."""
     with pytest.raises(ArchiveError, match=location):
         saved(location, shard.records)
 
 
 def test_the_reader_of_a_damaged_copy_is_told_why(shard: Shard, tmp_path: Path) -> None:
-    """The child process finds it, and the stream does not just end."""
+    """When the child process finds damage in a copy, the reader gets `Corruption` instead of a truncated stream."""
     live = LmdbRecords(tmp_path, LmdbConfig())
     for key, record in shard.records.scan(b"", None):
         live.put(key, record)

@@ -1,4 +1,4 @@
-"""Tasks beside the loop: their outcome comes back on it, once, or not at all after a cancel."""
+"""Background tasks: the outcome is delivered once on the event loop, or never after a cancel."""
 
 import threading
 
@@ -28,7 +28,7 @@ def background(request: pytest.FixtureRequest, loop: Loop) -> BackgroundRunner:
 
 
 def test_continuation_runs_on_the_loop_with_what_the_work_found(loop: Loop, background: BackgroundRunner) -> None:
-    """The work may run anywhere; what follows runs where it was asked for."""
+    """The continuation of a background task runs on the event loop's thread."""
     seen: list[threading.Thread] = []
 
     def work(task: BackgroundTask) -> Continuation:
@@ -52,7 +52,7 @@ def test_bug_in_the_work_is_raised_on_the_loop(loop: Loop, background: Backgroun
 
 
 def test_cancelled_task_has_ended_and_tells_its_owner(loop: Loop) -> None:
-    """After `cancel_all` no work runs any more, its continuation never does, and the replacement does."""
+    """After `cancel_all` the work has ended, its continuation never runs, and its cancel callback does."""
     started = threading.Event()
     heard: list[str] = []
 
@@ -75,7 +75,7 @@ def test_cancelled_task_has_ended_and_tells_its_owner(loop: Loop) -> None:
 
 
 def test_continuation_that_was_posted_before_a_cancel_does_not_run(loop: Loop) -> None:
-    """Work that had ended when it was cancelled is as if it had never been."""
+    """A task that is cancelled after its work has finished runs its cancel callback and not its continuation."""
     heard: list[str] = []
     tasks = BackgroundTasks(InlineBackground(loop.post), loop.post)
     tasks.start("test", lambda task: lambda: heard.append("done"), lambda: heard.append("cancelled"))
@@ -86,7 +86,7 @@ def test_continuation_that_was_posted_before_a_cancel_does_not_run(loop: Loop) -
 
 
 def test_task_that_was_cancelled_by_itself_is_not_told_of_again(loop: Loop) -> None:
-    """A caller that cancels one task knows it; a later `cancel_all` posts nothing for it."""
+    """A task that was cancelled with `cancel` runs no callback, not even after a later `cancel_all`."""
     heard: list[str] = []
     tasks = BackgroundTasks(InlineBackground(loop.post), loop.post)
     task = tasks.start("test", lambda task: lambda: heard.append("done"), lambda: heard.append("cancelled"))

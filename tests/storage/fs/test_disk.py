@@ -39,7 +39,7 @@ def simulated(**options: int) -> SimulatedDisk:
 
 
 def test_files_hold_what_was_written_where_it_was_written(place: tuple[Disk, str]) -> None:
-    """Writes at offsets, holes, overlaps, reads past the end, growth and truncation."""
+    """Both disks handle writes at offsets, holes, overlaps, reads past the end, growth and truncation alike."""
     disk, directory = place
     file = disk.open(f"{directory}/f", create=True)
     assert (file.size(), file.pread(10, 0)) == (0, b"")
@@ -95,7 +95,7 @@ def test_names_are_created_moved_and_removed(place: tuple[Disk, str]) -> None:
 
 
 def test_an_unlinked_file_stays_readable_while_open(place: tuple[Disk, str]) -> None:
-    """As on any POSIX file system; a file of the same name is another one."""
+    """An unlinked file stays readable through its handle, even if a new file takes its name."""
     disk, directory = place
     file = disk.open(f"{directory}/f", create=True)
     file.pwrite(b"old", 0)
@@ -105,7 +105,7 @@ def test_an_unlinked_file_stays_readable_while_open(place: tuple[Disk, str]) -> 
 
 
 def test_a_lock_excludes_others_until_it_is_closed(place: tuple[Disk, str]) -> None:
-    """One holder at a time, per open file."""
+    """A file lock excludes other handles until its holder is closed."""
     disk, directory = place
     first = disk.open(f"{directory}/lock", create=True)
     second = disk.open(f"{directory}/lock")
@@ -116,7 +116,7 @@ def test_a_lock_excludes_others_until_it_is_closed(place: tuple[Disk, str]) -> N
 
 
 def test_zero_filling_reserves_and_writes(place: tuple[Disk, str]) -> None:
-    """The file has its size, and nothing but zeros."""
+    """`zero_fill` gives a file the requested size and fills it with zeros."""
     disk, directory = place
     file = disk.open(f"{directory}/f", create=True)
     zero_fill(file, 3 * PAGE_BYTES + 1)
@@ -140,7 +140,7 @@ def test_synced_data_under_a_synced_name_survives_every_crash() -> None:
 
 
 def test_a_power_cut_keeps_nothing_that_was_not_synced() -> None:
-    """Data without fdatasync, a name without fsync of its directory, a rename, an unlink: all undone."""
+    """A power cut undoes all unsynced writes, creations and renames."""
     disk = simulated()
     kept = disk.open("d/kept", create=True)
     kept.pwrite(b"old", 0)
@@ -209,7 +209,7 @@ def test_an_atomic_replacement_is_old_or_new_at_every_crash(seed: int) -> None:
 
 
 def test_the_same_seed_makes_the_same_disk() -> None:
-    """Everything random comes from the generators that were passed in."""
+    """The same seeds give the same disk contents after a crash."""
 
     def run() -> list[tuple[str, bytes]]:
         disk = simulated()
@@ -247,7 +247,7 @@ def test_after_a_failed_fsync_the_cache_shows_what_the_disk_lacks() -> None:
 
 
 def test_a_file_is_read_as_the_disk_holds_it() -> None:
-    """What a failed fsync left in the cache alone is not believed."""
+    """`read_file` bypasses the page cache, so it does not return data that a failed fsync lost."""
     disk = simulated()
     file = disk.open("d/f", create=True)
     disk.fsync_directory("d")
@@ -260,7 +260,7 @@ def test_a_file_is_read_as_the_disk_holds_it() -> None:
 
 
 def test_a_full_disk_writes_what_fits_and_raises() -> None:
-    """ENOSPC at a byte capacity, for writes, allocation and growth; freeing makes space again."""
+    """A full disk raises ENOSPC for writes, allocation and growth, until a file is deleted."""
     disk = simulated(capacity_bytes=4 * PAGE_BYTES)
     file = disk.open("d/f", create=True)
     with pytest.raises(OSError, match="No space") as caught:
@@ -280,7 +280,7 @@ def test_a_full_disk_writes_what_fits_and_raises() -> None:
 
 
 def test_faults_hit_the_operation_and_path_they_were_meant_for() -> None:
-    """`skip` lets some pass, `times` limits, `path_part` chooses."""
+    """An injected fault hits only paths that contain `path_part`, after `skip` calls, and `times` times."""
     disk = simulated()
     first, second = disk.open("d/one", create=True), disk.open("d/two", create=True)
     disk.inject("pwrite", errno.EIO, path_part="two", skip=1, times=2)
@@ -293,7 +293,7 @@ def test_faults_hit_the_operation_and_path_they_were_meant_for() -> None:
 
 
 def test_flipped_bits_are_seen_by_readers_and_stay() -> None:
-    """Bit rot on the platter shows through the cache and survives a crash."""
+    """A bit flipped on the disk is visible through the cache and survives a crash."""
     disk = simulated()
     write_file_atomically(disk, "d/f", b"\0" * 100)
     disk.flip_bit("d/f", 50, 3)
@@ -326,7 +326,7 @@ def test_an_unreadable_file_is_corruption() -> None:
 
 
 def test_a_killed_process_loses_nothing_and_syncs_nothing() -> None:
-    """kill -9: the page cache stays, locks go, and a power cut afterwards still takes what was not synced."""
+    """Killing the process keeps the page cache and releases locks, and a later power cut still loses unsynced data."""
     disk = simulated()
     file = disk.open("d/f", create=True)
     file.pwrite(b"synced", 0)
@@ -344,7 +344,9 @@ def test_a_killed_process_loses_nothing_and_syncs_nothing() -> None:
 
 
 def test_what_would_survive_a_power_cut_can_be_asked_without_one() -> None:
-    """The survivor is a disk of its own; `survives` says the same of a stretch of one file."""
+    """`survivor` returns an independent disk with only the synced data, and `survives` tells whether a byte range is
+    synced.
+    """
     disk = simulated()
     file = disk.open("d/f", create=True)
     file.pwrite(b"a" * 100, 0)
@@ -361,7 +363,7 @@ def test_what_would_survive_a_power_cut_can_be_asked_without_one() -> None:
 
 
 def test_what_the_kernel_cuts_short_is_completed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Reads and writes may end early (a signal, a 2 GiB limit); the caller gets all, and a read ends with the file."""
+    """`pread` and `pwrite` continue after a short system call, and a read stops at the end of the file."""
     pread, pwrite = os.pread, os.pwrite
     monkeypatch.setattr("os.pread", lambda descriptor, length, offset: pread(descriptor, min(length, 3), offset))
     monkeypatch.setattr("os.pwrite", lambda descriptor, data, offset: pwrite(descriptor, bytes(data[:4]), offset))

@@ -15,7 +15,9 @@ FLIPS = 80
     "believed", [False, pytest.param(True, marks=pytest.mark.interpreted)], ids=["checked", "canary"]
 )
 def test_flipped_bit_in_a_page_hides_no_key(believed: bool) -> None:
-    """Every answer is right or refused, or the process ends. Were misses believed, some flips would hide keys."""
+    """After a bit flip every read is correct or refused, or the process dies; the canary without miss checks does lose
+    keys.
+    """
     outcomes: Counter[str] = Counter()
     number = 0
     while number < FLIPS:

@@ -17,7 +17,7 @@ from raftcache.storage.state.engine import StateLost
 
 @pytest.fixture
 def states(tmp_path: Path) -> Iterator[list[LmdbRecords]]:
-    """Four, each with a write that is not flushed; the last two are open."""
+    """Four states, each with an unflushed write, of which only the last two are open."""
     config = LmdbConfig(map_bytes=1 << 20, open_states=OpenEnvironments(2))
     made = []
     for number in range(4):
@@ -33,7 +33,7 @@ def files_open(directory: Path) -> int:
 
 
 def test_more_states_than_may_be_open_keep_their_writes(states: list[LmdbRecords], tmp_path: Path) -> None:
-    """Asking for its size reopens none."""
+    """States that are closed to respect the limit of open files keep their writes, and `live_bytes` reopens none."""
     assert states[3].live_bytes() == states[0].live_bytes()
     assert 0 == files_open(states[0].directory)
     assert [b"0", b"1", b"2", b"3"] * 2 == [each.get(b"k") for each in states * 2]
@@ -41,7 +41,7 @@ def test_more_states_than_may_be_open_keep_their_writes(states: list[LmdbRecords
 
 
 def test_sweep_spares_a_state_that_is_used(states: list[LmdbRecords], monkeypatch: pytest.MonkeyPatch) -> None:
-    """The idle one is closed."""
+    """The sweep closes an idle state and leaves one that is in use open."""
     monkeypatch.setattr(open_envs, "KEPT_OPEN", 0)
     monkeypatch.setattr(open_envs, "SWEEP_STATES", 1)
     queue = states[0]._config.open_states
@@ -54,7 +54,7 @@ def test_sweep_spares_a_state_that_is_used(states: list[LmdbRecords], monkeypatc
 
 
 def test_state_stays_open_while_it_is_copied(states: list[LmdbRecords]) -> None:
-    """Another thread reads its map, also when a later copy has ended."""
+    """A state is not closed while any copy of it is pinned."""
     copy = states[0].pin()
     states[0].pin().release()
     assert [False, False] == [states[0].suspend_if_idle() for _ in range(2)]
@@ -63,7 +63,9 @@ def test_state_stays_open_while_it_is_copied(states: list[LmdbRecords]) -> None:
 
 
 def test_file_that_went_meanwhile_is_a_lost_state(states: list[LmdbRecords]) -> None:
-    """Never an empty one, also not at the second attempt."""
+    """A state whose file was deleted while it was closed raises `StateLost` on every attempt, and never reopens
+    empty.
+    """
     (states[0].directory / DATA_FILE).unlink()
     for _ in range(2):
         with pytest.raises(StateLost, match="at commit 0, not 1"):
@@ -71,7 +73,7 @@ def test_file_that_went_meanwhile_is_a_lost_state(states: list[LmdbRecords]) -> 
 
 
 def test_state_reopens_in_a_process_without_free_descriptors(states: list[LmdbRecords]) -> None:
-    """It takes those of another state. Otherwise an intact state would count as lost, and be discarded."""
+    """When file descriptors run out, a state closes another one to reopen, instead of counting as lost."""
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with ExitStack() as stack:
         stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
@@ -83,8 +85,8 @@ def test_state_reopens_in_a_process_without_free_descriptors(states: list[LmdbRe
         assert [b"0", b"1", b"2", b"3"] == [each.get(b"k") for each in states]
 
 
-def test_failed_commit_is_met_by_its_own_state(states: list[LmdbRecords]) -> None:
-    """Not by the state that needed the space."""
+def test_failed_commit_is_raised_by_its_own_state(states: list[LmdbRecords]) -> None:
+    """A commit that fails while a state is closed for another one raises `StateLost` in the closed state only."""
     with pytest.raises(lmdb.MapFullError):
         states[3]._transaction.put(b"large", bytes(4 << 20))
     assert [b"0", b"1", b"2"] == [each.get(b"k") for each in states[:3]]
@@ -95,7 +97,7 @@ def test_failed_commit_is_met_by_its_own_state(states: list[LmdbRecords]) -> Non
 
 @pytest.mark.parametrize("synced", [False, True])
 def test_closed_state_is_not_reopened(states: list[LmdbRecords], synced: bool) -> None:
-    """Its directory may hold another state by then."""
+    """A state that was closed for good is never reopened, because its directory may hold another state by then."""
     states[0].close(synced=synced)
     with pytest.raises(StateLost):
         states[0].get(b"k")

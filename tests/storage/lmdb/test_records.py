@@ -80,7 +80,7 @@ def test_scan_is_lazy_and_may_be_dropped(records: LmdbRecords) -> None:
 
 
 def test_scan_across_a_flush_is_caught(records: LmdbRecords) -> None:
-    """A cursor belongs to one transaction: going on after a flush is a bug of the caller and is told so."""
+    """Continuing a scan after a flush fails an assertion, because its cursor belongs to the old transaction."""
     records.put(b"a", b"1")
     records.put(b"b", b"2")
     scan = records.scan(b"", None)
@@ -93,7 +93,7 @@ def test_scan_across_a_flush_is_caught(records: LmdbRecords) -> None:
 
 @pytest.mark.parametrize("key", [b"", bytes(KEY_BYTES_MAX + 1)])
 def test_key_that_lmdb_does_not_take_is_a_bug_of_the_caller(records: LmdbRecords, key: bytes) -> None:
-    """Key lengths are limited long before; here they are asserted, so that no BadValsizeError is ever raised."""
+    """An empty or overlong key fails an assertion before it reaches LMDB."""
     for call in (lambda: records.get(key), lambda: records.put(key, b""), lambda: records.delete(key)):
         with pytest.raises(AssertionError, match="LMDB takes"):
             call()
@@ -101,7 +101,7 @@ def test_key_that_lmdb_does_not_take_is_a_bug_of_the_caller(records: LmdbRecords
 
 
 def test_full_map_is_lost_state(tmp_path: Path) -> None:
-    """At a full map every operation says that the state is lost: the transaction with its answered writes is gone."""
+    """Once the map is full, every operation raises `StateLost`, because the open transaction's writes are gone."""
     records = LmdbRecords(tmp_path, SMALL)
     with pytest.raises(StateLost, match="MDB_MAP_FULL"):
         for number in range(100_000):
@@ -128,7 +128,7 @@ def test_second_environment_on_the_same_path_is_refused(tmp_path: Path, records:
 
 
 def test_file_that_is_no_environment_is_lost_state(tmp_path: Path) -> None:
-    """Garbage under the environment's name is reported as what it is."""
+    """Opening a data file that holds garbage raises `StateLost`."""
     (tmp_path / DATA_FILE).write_bytes(b"garbage" * 10_000)
 
     with pytest.raises(StateLost):
@@ -204,7 +204,7 @@ def test_key_hidden_by_a_damaged_separator_is_found_missing(tmp_path: Path) -> N
 
 
 def test_a_copy_that_cannot_be_begun_is_a_lost_state(records: LmdbRecords) -> None:
-    """The engine has places for so many readers; one more gets no copy, and the error is none of the engine's."""
+    """Pinning more copies than LMDB has reader slots raises `StateLost`, not an LMDB error."""
     pinned = []
     try:
         with pytest.raises(StateLost, match="begin of a copy"):
@@ -216,7 +216,7 @@ def test_a_copy_that_cannot_be_begun_is_a_lost_state(records: LmdbRecords) -> No
 
 
 def test_file_that_is_none_of_lmdb_is_damage(tmp_path: Path) -> None:
-    """It is named as what it is, and not met as an error of the engine that nobody expects."""
+    """Opening a file that is not an LMDB file read-only raises `StateDamaged`, not an LMDB error."""
     path = tmp_path / "file"
     path.write_bytes(b"no database" * 1000)
     with pytest.raises(StateDamaged, match="LMDB cannot open"):
@@ -232,7 +232,7 @@ def store(machine: StateMachine) -> None:
 
 @pytest.mark.slow
 def test_ascending_keys_fill_their_pages_after_a_checkpoint_too(tmp_path: Path) -> None:
-    """The large records that a checkpoint needs behind the data are not there when the next keys come."""
+    """Ascending keys take no more pages after a checkpoint than before it."""
     records = LmdbRecords(tmp_path, LARGE)
     StateMachine.create(
         records,

@@ -52,7 +52,7 @@ def live_file(home: Home) -> Path:
 
 @pytest.mark.slow
 def test_flipped_bit_in_the_live_state_is_found_by_its_checkpoint(home: Home) -> None:
-    """The copy does not add up, which means that the live state is damaged; rebuilt, it is whole."""
+    """A checkpoint detects a flipped bit in the live state, and the rebuilt state is intact."""
     replica = Replica(home).bootstrap()
     replica.put(b"key", b"precious value")
     replica.machine.flush()
@@ -104,7 +104,7 @@ def test_truncated_file_is_refused_before_it_is_mapped(home: Home) -> None:
 
 
 def test_verified_file_is_forgotten_by_the_page_cache(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also where it does not add up; and once nobody maps it any more, or the kernel would keep it."""
+    """`verify` drops a file from the page cache after unmapping it, also if the file is damaged."""
     replica = Replica(home).bootstrap()
     replica.put(b"key", b"precious value")
     replica.machine.flush()
@@ -148,7 +148,7 @@ def test_full_map_loses_the_state_and_a_larger_one_rebuilds_it(home: Home) -> No
 
 
 def test_first_state_begins_without_what_an_interrupted_one_left(tmp_path: Path) -> None:
-    """A group that is begun once more finds no record of the first attempt, whatever that had got to."""
+    """Creating a state again discards the records of an interrupted first attempt."""
     live = LmdbEngine(str(tmp_path), LMDB, OsDisk())
     for _ in range(2):
         records = live.create()
@@ -158,7 +158,7 @@ def test_first_state_begins_without_what_an_interrupted_one_left(tmp_path: Path)
 
 
 def test_deleted_records_make_space_at_once(home: Home) -> None:
-    """What a state takes is what its records take: a page that holds nothing any more is counted as free."""
+    """The space that a state reports shrinks as soon as its records are deleted."""
     replica = Replica(home)
     replica.store = home.store(1, lmdb=LmdbConfig(map_bytes=16 << 20))
     assert (0, 0) == replica.store.space(), "not open"
@@ -180,7 +180,7 @@ def test_deleted_records_make_space_at_once(home: Home) -> None:
 
 
 def test_state_rewritten_during_its_checkpoint_is_not_lost(tmp_path: Path) -> None:
-    """Its pages are pinned, and the file grows past the limit for records; a copy that would cost the state gives way."""
+    """A checkpoint copy that pins so many pages that the map would fill up is abandoned, and the state survives."""
     live = LmdbEngine(str(tmp_path), LmdbConfig(map_bytes=8 << 20), OsDisk())
     records = live.create()
 
@@ -222,7 +222,9 @@ def test_full_map_at_a_clean_stop_leaves_no_marker(home: Home) -> None:
 
 @pytest.mark.slow
 def test_checkpoint_travels_as_a_logical_stream_between_formats(home: Home) -> None:
-    """LMDB to memory, memory to LMDB, and LMDB to LMDB as if page sizes differed: the same records everywhere."""
+    """A checkpoint sent as a logical stream gives the same records from LMDB to memory, memory to LMDB, and LMDB to
+    LMDB.
+    """
     sender = Replica(home, 1).bootstrap()
     sender.put_many({b"key%d" % number: b"%d" % number for number in range(50)})
     verified(sender.checkpoint())
@@ -250,7 +252,9 @@ def test_checkpoint_travels_as_a_logical_stream_between_formats(home: Home) -> N
 
 
 def test_snapshot_of_a_foreign_format_is_refused_by_its_name(home: Home) -> None:
-    """A file of another engine or page size is never opened; the answer says what this node takes."""
+    """A snapshot of another engine or page size is refused without being opened, and the error names the accepted
+    format.
+    """
     sender = Replica(Home.memory(), 1).bootstrap()
     receiver = Replica(home, 2)
     assert receiver.store.open() is None
@@ -284,10 +288,10 @@ def test_snapshot_of_a_foreign_format_is_refused_by_its_name(home: Home) -> None
         ("echo broken >&2; exit 3", Unavailable),
     ],
 )
-def test_verifier_that_dies_says_as_much_as_its_death_does(
+def test_verifier_that_dies_means_damage_only_after_a_read_fault(
     home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, error: type[Exception]
 ) -> None:
-    """A fault while reading is damage; anything else leaves open whether the file is good, so nothing is concluded."""
+    """A verifier that dies of a read fault proves damage, and any other death proves nothing."""
     replica = Replica(home).bootstrap()
     replica.put(b"a", b"1")
     fake = tmp_path / "python"
@@ -338,7 +342,7 @@ def test_little_free_space_refuses_a_snapshot_before_it_comes(home: Home) -> Non
 
 
 def test_checkpoint_without_space_is_not_begun(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would fill the disk, and the log would meet it first."""
+    """A checkpoint that would fill the disk fails with `StorageFull` before any copying, and succeeds later."""
     replica = Replica(home).bootstrap()
     replica.put_many({b"key%d" % number: bytes(1_000) for number in range(1_000)})
     replica.put(b"key", b"value")
@@ -378,7 +382,7 @@ def test_environment_grown_past_twice_its_records_is_replaced(home: Home) -> Non
 
 
 def test_paced_copy_is_the_same_copy(home: Home) -> None:
-    """The pace changes when bytes are written and not which."""
+    """A rate-limited checkpoint is complete and passes verification."""
     replica = Replica(home)
     replica.store = home.store(1, config=StateConfig(copy_bytes_per_second=1 << 30, free_bytes_min=0))
     replica.bootstrap()
@@ -389,14 +393,14 @@ def test_paced_copy_is_the_same_copy(home: Home) -> None:
 
 
 def victim(arguments: list[str]) -> str:
-    """What a `state_process` printed. It forks, so it is a process of its own."""
+    """Runs `state_process` in a subprocess, because it forks, and returns what it printed."""
     command = [sys.executable, "-m", "tests.framework.storage.state_process", *arguments]
     return subprocess.run(command, check=True, capture_output=True, text=True, timeout=100).stdout
 
 
 @pytest.mark.slow
 def test_kill_before_any_disk_operation_reopens_as_old_or_as_new(tmp_path: Path) -> None:
-    """Bootstrap, checkpoint, receipt, install, clean stop and start, killed at every fifth step of the disk."""
+    """After a kill at every fifth disk operation of its life cycle, the state reopens as the old one or the new one."""
     lines = victim(["operations", str(tmp_path), "5"]).splitlines()
 
     assert len(lines) > 10
@@ -408,7 +412,9 @@ def test_kill_before_any_disk_operation_reopens_as_old_or_as_new(tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.parametrize("promises", [1, 4, 9])
 def test_kill_in_the_middle_of_a_busy_run_keeps_every_promise(tmp_path: Path, promises: int) -> None:
-    """Killed somewhere between flushes, copies and installs, it comes back at or above the last promised index."""
+    """A process that is killed during flushes, copies and installs reopens at or above the last index reported
+    durable.
+    """
     command = [sys.executable, "-m", "tests.framework.storage.state_process", "busy", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
@@ -423,7 +429,7 @@ def test_kill_in_the_middle_of_a_busy_run_keeps_every_promise(tmp_path: Path, pr
 
 
 def test_kept_marker_is_still_valid_after_a_checkpoint(home: Home) -> None:
-    """Opening and copying change no byte of LMDB's file."""
+    """Opening and checkpointing a cleanly closed state change no byte of its LMDB file, so its marker stays valid."""
     replica = Replica(home).bootstrap()
     replica.put(b"key", b"value")
     replica.machine.flush()

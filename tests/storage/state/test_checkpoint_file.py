@@ -68,7 +68,7 @@ def test_header_with_any_flipped_bit_is_refused(position: float, bit: int) -> No
 
 
 def test_header_of_a_newer_release_is_refused_by_its_version() -> None:
-    """The message names both versions, because the way out is an upgrade."""
+    """A header of a newer version raises `UnsupportedVersion`, which names both versions."""
     body = HEADER.encode().split(b"\n")[0].replace(b'"version": 1', b'"version": 2')
     with pytest.raises(UnsupportedVersion, match=f"version 2, this release reads up to {HEADER_VERSION}"):
         decode_header(body + b"\n" + f"{crc32c.crc32c(body):08x}\n".encode(), source="test")
@@ -99,7 +99,7 @@ def test_digest_depends_on_every_bit_and_on_no_chunking(
 
 
 def test_digest_tells_swapped_blocks_apart() -> None:
-    """Blocks in another order are another file."""
+    """Swapping two blocks of a file changes its digest."""
     first, second = b"a" * DIGEST_BLOCK_BYTES, b"b" * DIGEST_BLOCK_BYTES
 
     assert digest_of(first + second) != digest_of(second + first)
@@ -115,7 +115,7 @@ def test_other_names_are_no_checkpoints(name: str) -> None:
 @settings(max_examples=50)
 @given(data=st.binary(max_size=600), cuts=st.lists(st.floats(0, 1), max_size=8))
 def test_stream_parser_separates_header_and_state_at_any_chunking(data: bytes, cuts: list[float]) -> None:
-    """Chunks may end anywhere, inside the header too."""
+    """The stream parser separates header and state wherever the chunks end, also inside the header."""
     header = CheckpointHeader("f", HEADER.meta, 5, 99, len(data), digest_of(data))
     encoded = header.encode()
     stream = STREAM_LENGTH.pack(len(encoded)) + encoded + data
@@ -128,13 +128,15 @@ def test_stream_parser_separates_header_and_state_at_any_chunking(data: bytes, c
 
 
 def test_stream_with_an_oversized_header_is_refused_before_it_is_buffered() -> None:
-    """A peer cannot make us hold more than a header's worth."""
+    """A stream that announces a header above `HEADER_BYTES_MAX` is refused before anything is buffered."""
     with pytest.raises(Corruption, match="header of"):
         CheckpointStreamParser(1 << 40).feed(STREAM_LENGTH.pack(HEADER_BYTES_MAX + 1))
 
 
 def test_stream_that_goes_on_behind_its_end_is_refused_at_once() -> None:
-    """A peer cannot make us store more than was announced, and checked against the space that there is."""
+    """A stream that is longer than announced is refused at once, because only the announced size was checked against
+    free space.
+    """
     header = CheckpointHeader("f", HEADER.meta, 5, 99, 3, digest_of(b"abc"))
     encoded = header.encode()
     stream = STREAM_LENGTH.pack(len(encoded)) + encoded + b"abc"
@@ -145,7 +147,7 @@ def test_stream_that_goes_on_behind_its_end_is_refused_at_once() -> None:
 
 
 def test_header_and_digest_are_stable() -> None:
-    """A golden value: the forms on disk do not change by accident."""
+    """The encodings of header and digest match golden values, so the format on disk cannot change by accident."""
     golden = (
         b'{"version": 1, "format": "f", "index": 7, "term": 2, "voters": [1], "voters_outgoing": [], "learners": [], '
         b'"learners_next": [], "record_count": 5, "state_hash": "00000000000000000000000000000063", "state_bytes": 10, '

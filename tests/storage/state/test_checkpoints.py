@@ -1,4 +1,4 @@
-"""The table of a replica's checkpoints: what is known once, what is refused, and what the newest one supersedes."""
+"""The table of a replica's checkpoints: which are listed, which are refused, and which the newest one supersedes."""
 
 import os
 from pathlib import Path
@@ -45,7 +45,7 @@ def table() -> Table:
 
 
 def test_a_checkpoint_that_is_published_again_is_known_once(table: Table) -> None:
-    """Where it turns out to be damaged afterwards, nothing of it is left to be handed out."""
+    """A checkpoint that is published twice is listed once, so nothing of it remains if it is found damaged."""
     table.publish(5)
     again = table.publish(5)
     assert again == table.checkpoints.newest()
@@ -55,7 +55,7 @@ def test_a_checkpoint_that_is_published_again_is_known_once(table: Table) -> Non
 
 
 def test_the_newest_supersedes_what_is_older_and_what_was_refused(table: Table) -> None:
-    """Both are renamed away and named to the caller, and what was said of them is forgotten with them."""
+    """A new checkpoint supersedes older and refused ones: they are renamed, returned to the caller and forgotten."""
     table.publish(5)
     damaged = table.publish(7)
     table.checkpoints.refuse(damaged, "a flipped bit")
@@ -67,8 +67,8 @@ def test_the_newest_supersedes_what_is_older_and_what_was_refused(table: Table) 
     assert {} == table.checkpoints.refused
 
 
-def test_what_nobody_removed_is_named_again(table: Table) -> None:
-    """A removal that failed half-way is repeated with the next one, and not only after a restart."""
+def test_failed_removal_is_repeated(table: Table) -> None:
+    """A checkpoint whose removal failed halfway is offered for removal again with the next one."""
     table.publish(5)
     table.publish(6)
     left = table.checkpoints.retire_superseded()
@@ -77,7 +77,7 @@ def test_what_nobody_removed_is_named_again(table: Table) -> None:
 
 
 def test_a_checkpoint_that_was_sent_is_held_open_no_longer(tmp_path: Path) -> None:
-    """However many followers are filled: a closed reader has given its file back."""
+    """Closing a checkpoint's reader closes its file, however many followers were sent the checkpoint."""
     table = Table(OsDisk(), f"{tmp_path}/checkpoints")
     header = table.publish(5)
     held = len(os.listdir("/proc/self/fd"))

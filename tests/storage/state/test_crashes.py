@@ -22,7 +22,7 @@ Contents = dict[bytes, bytes]
 
 @dataclass
 class Run:
-    """What a replica goes through, and what it may come back as at each moment."""
+    """A scenario for one replica, with the states in which it may reopen after a crash at each moment."""
 
     home: Home
     sender: Replica
@@ -118,7 +118,7 @@ def run_until(operation: int | None, random: Random) -> tuple[Run, SimulatedDisk
 
 
 def check(run: Run, disk: SimulatedDisk) -> None:
-    """Open what is there: exactly one of the possible states, and it adds up."""
+    """Opens the state, and checks that it is one of the allowed states and passes verification."""
     home = Home.memory(disk)
     replica = Replica(home)
     records = replica.store.open()
@@ -143,7 +143,7 @@ OPERATIONS = run_until(None, Random(0))[1].operations
 
 
 def test_run_without_a_crash_ends_in_its_last_state() -> None:
-    """The scenario itself is sound: undisturbed, it comes to its end."""
+    """Without a crash, the scenario runs to its end and reopens in its last state."""
     run, disk = run_until(None, Random(0))
 
     assert run.step == "done"
@@ -167,7 +167,7 @@ def test_crash_at_any_operation_reopens_as_old_or_as_new(operation: int, seed: i
     seed=st.integers(0, 2**32),
 )
 def test_crash_during_recovery_loses_nothing_either(operation: int, later: list[int], seed: int) -> None:
-    """Starts that are themselves interrupted, again and again, come to the same states."""
+    """A state that crashes repeatedly during recovery still reopens as one of the allowed states."""
     random = Random(seed)
     run, disk = run_until(operation, random)
     for offset in later:
@@ -202,8 +202,10 @@ def with_marker_left_to_chance(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sabotage", [without_directory_sync, without_file_sync, with_marker_left_to_chance])
-def test_canary_is_found_dead(monkeypatch: pytest.MonkeyPatch, sabotage: Callable[[pytest.MonkeyPatch], None]) -> None:
-    """A store that leaves out one sync is caught by the tests above, so they test something."""
+def test_missing_sync_is_caught(
+    monkeypatch: pytest.MonkeyPatch, sabotage: Callable[[pytest.MonkeyPatch], None]
+) -> None:
+    """The crash tests fail for a store that omits one of its syncs."""
     sabotage(monkeypatch)
     with pytest.raises((AssertionError, Corruption)):
         for seed in range(20):

@@ -44,7 +44,9 @@ def test_full_disk_fails_the_checkpoint_and_nothing_else(home: Home) -> None:
 
 
 def test_kept_state_supersedes_the_checkpoint_before_it(home: Home) -> None:
-    """That one may be damaged, and an idle shard takes no further checkpoint that would remove it."""
+    """A kept state removes the checkpoint before it, which may be damaged and which an idle shard would never
+    replace.
+    """
     replica = Replica(home).bootstrap()
     big(replica)
     replica.machine.flush()
@@ -70,7 +72,7 @@ def test_disk_that_refuses_a_name_fails_the_checkpoint(home: Home, operation: st
     ("operation", "part"), [("fdatasync", "state"), ("fdatasync", "header"), ("fsync_directory", "draft")]
 )
 def test_failed_sync_of_a_checkpoint_is_fatal(home: Home, operation: str, part: str) -> None:
-    """After a failed sync nobody knows what the disk holds: the process must end, and nobody retries."""
+    """A failed sync of a checkpoint is fatal and never retried, because the disk's contents are then unknown."""
     replica = Replica(home).bootstrap()
     big(replica)
     disk_of(home).inject(operation, errno.EIO, path_part=part)
@@ -79,7 +81,7 @@ def test_failed_sync_of_a_checkpoint_is_fatal(home: Home, operation: str, part: 
 
 
 def test_failed_sync_of_a_first_state_is_raised(home: Home) -> None:
-    """A group is not begun on a disk that does not sync."""
+    """Bootstrapping a replica raises `SyncFailed` if its first state cannot be synced."""
     replica = Replica(home)
     assert replica.store.open() is None
     disk_of(home).inject("fdatasync", errno.EIO, path_part="draft")
@@ -89,7 +91,7 @@ def test_failed_sync_of_a_first_state_is_raised(home: Home) -> None:
 
 
 def test_failed_sync_in_the_middle_of_a_receipt_is_fatal_at_its_end(home: Home) -> None:
-    """The file's later syncs succeed without the lost pages; the first failure counts."""
+    """One failed sync while a snapshot is received makes the result fatal, even if later syncs succeed."""
     sender = Replica(home, 1).bootstrap()
     sender.put_many({b"key%d" % number: bytes(1 << 20) for number in range(SYNC_EVERY_BYTES // (1 << 20) + 2)})
     verified(sender.checkpoint())
@@ -102,7 +104,7 @@ def test_failed_sync_in_the_middle_of_a_receipt_is_fatal_at_its_end(home: Home) 
 
 
 def test_full_disk_during_a_receipt_is_told_to_the_sender(home: Home) -> None:
-    """The chunk that found no space raises; abandoned, the draft is gone."""
+    """A snapshot chunk that finds no space raises `StorageFull`, and abandoning the snapshot removes its draft."""
     sender = Replica(home, 1).bootstrap()
     receiver = Replica(home, 2)
     assert receiver.store.open() is None
@@ -118,7 +120,9 @@ def test_full_disk_during_a_receipt_is_told_to_the_sender(home: Home) -> None:
 
 
 def test_receipt_is_synced_every_stretch_and_not_every_chunk(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A disk that syncs all the time keeps the log waiting."""
+    """An incoming snapshot is synced once per `SYNC_EVERY_BYTES`, not once per chunk, so that the log is not kept
+    waiting.
+    """
     sender = Replica(home, 1).bootstrap()
     sender.put_many({b"key%d" % number: bytes(1 << 20) for number in range(2 * SYNC_EVERY_BYTES // (1 << 20) + 2)})
     verified(sender.checkpoint())
@@ -144,7 +148,7 @@ def test_receipt_is_synced_every_stretch_and_not_every_chunk(home: Home, monkeyp
 
 
 def test_snapshot_that_cannot_be_converted_leaves_nothing(home: Home) -> None:
-    """It has come, as a logical stream, and there is no place for what is to be made of it: both are gone."""
+    """If there is no space to convert a received logical stream, both the stream and the partial result are removed."""
     sender = Replica(home, 1).bootstrap()
     receiver = Replica(home, 2)
     assert receiver.store.open() is None
@@ -167,7 +171,9 @@ def test_unreadable_checkpoint_is_reported_at_the_start(home: Home) -> None:
 
 
 def test_disk_that_cannot_remove_the_marker_keeps_the_state_closed(home: Home) -> None:
-    """A marker that cannot be consumed might be trusted twice, so nothing is opened under it."""
+    """A state is not opened if its clean-shutdown marker cannot be removed, because the marker could be trusted
+    twice.
+    """
     replica = Replica(home).bootstrap()
     replica.close_clean()
     disk_of(home).inject("unlink", errno.EIO, path_part="clean")
@@ -179,7 +185,7 @@ def test_disk_that_cannot_remove_the_marker_keeps_the_state_closed(home: Home) -
 
 @pytest.mark.parametrize("operation", ["fdatasync", "rename", "fsync_directory"])
 def test_clean_stop_that_fails_leaves_no_valid_marker(home: Home, operation: str) -> None:
-    """A stop never raises; what it could not finish is rebuilt."""
+    """A clean stop that meets a disk error does not raise, and the next start rebuilds the state."""
     replica = Replica(home).bootstrap()
     replica.put(b"a", b"1")
     disk_of(home).inject(operation, errno.EIO)

@@ -14,7 +14,7 @@ from tests.framework.storage.state_driver import FIRST, TIMEOUT_SECONDS, UNPACED
 
 
 def pair(home: Home, follow_bytes_min: int = 1) -> tuple[Replica, Replica]:
-    """Sender and receiver."""
+    """Returns a sending and a receiving replica."""
     receiver = Replica(home, 2)
     receiver.store = home.store(2, config=replace(UNPACED, follow_bytes_min=follow_bytes_min))
     assert receiver.store.open() is None
@@ -22,7 +22,7 @@ def pair(home: Home, follow_bytes_min: int = 1) -> tuple[Replica, Replica]:
 
 
 def test_snapshot_is_copied_while_it_arrives_and_may_be_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The copy that waits for the rest of the first gives way to the second."""
+    """A snapshot that is copied while it arrives can be interrupted, and a second one then replaces it."""
     home = Home.lmdb(tmp_path)
     sender, receiver = pair(home)
     sender.put_many({bytes([number]): bytes([number]) * 900_000 for number in range(4)})
@@ -46,7 +46,7 @@ def test_snapshot_is_copied_while_it_arrives_and_may_be_cut(tmp_path: Path, monk
 def test_snapshot_that_the_receivers_disk_damages_is_refused(
     follow_bytes_min: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It arrived intact, so only reading it back can tell."""
+    """A snapshot that arrives intact but is damaged by the receiver's disk is refused when it is read back."""
     home, seal = Home.lmdb(tmp_path), CheckpointDraft.seal
     sender, receiver = pair(home, follow_bytes_min)
 
@@ -61,11 +61,11 @@ def test_snapshot_that_the_receivers_disk_damages_is_refused(
 
 
 def test_sender_waits_for_a_slow_disk_and_the_loop_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`finish` returns while a sync hangs."""
-    home, answers = Home.lmdb(tmp_path), threading.Event()
+    """While the receiver's sync hangs, the sender is told to wait and `finish` does not block the event loop."""
+    home, disk_responds = Home.lmdb(tmp_path), threading.Event()
     sender, receiver = pair(home)
     in_time: list[bool] = []
-    monkeypatch.setattr(CheckpointDraft, "_sync", lambda *_: in_time.append(answers.wait(TIMEOUT_SECONDS)))
+    monkeypatch.setattr(CheckpointDraft, "_sync", lambda *_: in_time.append(disk_responds.wait(TIMEOUT_SECONDS)))
     monkeypatch.setattr(incoming_snapshot, "SYNC_EVERY_BYTES", 1000)
     monkeypatch.setattr(incoming_snapshot, "UNSYNCED_BYTES_MAX", 2000)
     source = sender.store.open_checkpoint_for_read(FIRST)
@@ -79,7 +79,7 @@ def test_sender_waits_for_a_slow_disk_and_the_loop_does_not(tmp_path: Path, monk
     assert sink.is_behind(resumed.set)
     results: list[CheckpointResult] = []
     sink.finish(results.append)
-    answers.set()
+    disk_responds.set()
     home.loop.run_until(lambda: bool(results) and resumed.is_set())
     assert ({True}, FIRST) == (set(in_time), verified(results[0]).meta)
     sender.store.discard_live()

@@ -90,7 +90,7 @@ def test_clean_marker_is_honoured_exactly_once(home: Home) -> None:
 
 
 def test_resumed_state_can_become_a_checkpoint_at_once(home: Home) -> None:
-    """No event loop is needed."""
+    """A state that resumed from a clean shutdown can be checkpointed synchronously, without an event loop."""
     replica = Replica(home).bootstrap()
     replica.put(b"a", b"1")
     replica.close_clean()
@@ -102,8 +102,8 @@ def test_resumed_state_can_become_a_checkpoint_at_once(home: Home) -> None:
     replica.store.discard_live()
 
 
-def test_marker_of_a_mixture_is_not_written(home: Home) -> None:
-    """Between two flushes the stored records are no state, so they get no clean-shutdown marker."""
+def test_half_stored_state_gets_no_marker(home: Home) -> None:
+    """Records that are between two flushes are not a consistent state, so they get no clean-shutdown marker."""
     replica = Replica(home).bootstrap()
     replica.put(b"a", b"1")
     replica.machine.begin_storing()
@@ -129,7 +129,9 @@ def test_damaged_marker_is_ignored(home: Home) -> None:
 
 @pytest.mark.parametrize("damage", ["flipped", "longer", "shorter"])
 def test_live_file_that_changed_after_the_marker_is_discarded(home: Home, damage: str) -> None:
-    """The marker covers each byte of the live file and matches no other file."""
+    """The state is rebuilt if its live file was changed, extended or truncated after the clean-shutdown marker was
+    written.
+    """
     replica = Replica(home).bootstrap()
     replica.put(b"a", b"1")
     replica.close_clean()
@@ -175,7 +177,7 @@ def test_checkpoint_being_sent_is_kept_until_the_reader_closes(home: Home) -> No
 
 @pytest.mark.slow
 def test_checkpoint_holds_exactly_the_flush_it_was_begun_at(home: Home) -> None:
-    """The writer goes on while the copy is drawn, and flushes; the checkpoint knows nothing of it."""
+    """A checkpoint contains none of the writes and flushes that happen while it is copied."""
     replica = Replica(home).bootstrap()
     replica.put_many({b"key%d" % number: bytes(500) for number in range(2_000)})
     results = replica.begin_checkpoint()
@@ -195,7 +197,7 @@ def test_checkpoint_holds_exactly_the_flush_it_was_begun_at(home: Home) -> None:
 
 
 def test_second_checkpoint_of_the_same_state_is_a_scrub(home: Home) -> None:
-    """With nothing new to keep the copy is verified all the same, and the checkpoint that is there stays."""
+    """A checkpoint of an unchanged state verifies the copy and keeps the existing checkpoint."""
     replica = Replica(home).bootstrap()
 
     assert verified(replica.checkpoint()).meta == FIRST
@@ -206,7 +208,7 @@ def test_second_checkpoint_of_the_same_state_is_a_scrub(home: Home) -> None:
 
 @pytest.mark.slow
 def test_snapshot_is_received_verified_and_installed(home: Home) -> None:
-    """A replica without a state gets one from another; so does one with an older state."""
+    """A replica without a state, or with an older one, receives, verifies and installs a snapshot."""
     sender = Replica(home, 1).bootstrap()
     sender.put(b"a", b"1")
     verified(sender.checkpoint())
@@ -228,7 +230,7 @@ def test_snapshot_is_received_verified_and_installed(home: Home) -> None:
 
 
 def test_received_snapshot_survives_a_crash_before_it_was_installed(home: Home) -> None:
-    """Once it was reported as verified, the next start begins from it."""
+    """A snapshot that was reported as verified is used by the next start, even if it was never installed."""
     sender = Replica(home, 1).bootstrap()
     sender.put(b"a", b"1")
     verified(sender.checkpoint())
@@ -285,7 +287,7 @@ def test_snapshot_that_is_not_what_was_announced_is_refused(home: Home, damage: 
 
 @pytest.mark.slow
 def test_own_checkpoint_does_not_prune_a_snapshot_that_was_just_received(home: Home) -> None:
-    """Both end at once: whichever is heard of first, the newer one stays."""
+    """When a local checkpoint and a received snapshot finish together, the newer one is kept, in either order."""
     sender = Replica(home, 1).bootstrap()
     for number in range(5):
         sender.put(b"a", b"%d" % number)
@@ -312,7 +314,7 @@ def test_own_checkpoint_does_not_prune_a_snapshot_that_was_just_received(home: H
 
 
 def test_install_never_takes_what_another_checkpoint_prepared(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A received snapshot is made ready, then a checkpoint of the grown state makes itself ready in the same place."""
+    """Installing a snapshot does not use the files that a later local checkpoint prepared in the same place."""
     home = Home.memory()
     monkeypatch.setattr(MemoryLive, "is_fragmented", lambda _: True)
     sender = Replica(home, 1).bootstrap()
@@ -336,7 +338,7 @@ def test_install_never_takes_what_another_checkpoint_prepared(monkeypatch: pytes
 
 
 def test_snapshot_that_has_come_to_its_end_is_not_abandoned(home: Home) -> None:
-    """A caller that drops it late, after it was handed over to be verified, takes nothing away; and it takes nothing more."""
+    """Abandoning a snapshot that is already being verified has no effect, and it accepts no more data."""
     sender = Replica(home, 1).bootstrap()
     receiver = Replica(home, 2)
     assert receiver.store.open() is None
@@ -357,7 +359,7 @@ def test_snapshot_that_has_come_to_its_end_is_not_abandoned(home: Home) -> None:
 
 
 def test_second_incoming_snapshot_replaces_the_first(home: Home) -> None:
-    """A leader that starts over is not held up by what it began before."""
+    """A second incoming snapshot replaces an unfinished first one, whose further chunks are refused."""
     sender = Replica(home, 1).bootstrap()
     receiver = Replica(home, 2)
     assert receiver.store.open() is None
@@ -396,7 +398,7 @@ def test_flipped_bit_in_the_only_checkpoint_is_reported_not_served(home: Home, p
 @pytest.mark.slow
 @pytest.mark.parametrize("damage", ["flipped", "cut", "header cut"])
 def test_damaged_newest_checkpoint_falls_back_to_an_older_one(home: Home, damage: str) -> None:
-    """An older checkpoint that is still there serves; whether the log reaches it is the node's to check."""
+    """If the newest checkpoint is damaged, the store opens an older one that is still there."""
     replica = Replica(home).bootstrap()
     source = replica.store.open_checkpoint_for_read(FIRST)
     replica.put(b"a", b"1")
@@ -419,7 +421,9 @@ def test_damaged_newest_checkpoint_falls_back_to_an_older_one(home: Home, damage
 
 
 def test_damaged_checkpoint_under_a_clean_live_state_is_not_offered(home: Home) -> None:
-    """The live state goes on; its damaged checkpoint is not sent and bounds no log, and the next one replaces it."""
+    """A damaged checkpoint beside a clean live state is neither sent nor used to compact the log, and the next one
+    replaces it.
+    """
     replica = Replica(home).bootstrap()
     replica.close_clean()
     flip(home, f"{home.directory(1)}/checkpoints/1-1/{STATE_FILE}", 100)
@@ -437,7 +441,7 @@ def test_damaged_checkpoint_under_a_clean_live_state_is_not_offered(home: Home) 
 
 
 def test_damaged_checkpoint_is_not_installed(home: Home) -> None:
-    """It is refused, never half taken, and offered to nobody from then on."""
+    """Installing a damaged checkpoint raises `Corruption`, and the checkpoint is no longer offered."""
     replica = Replica(home).bootstrap()
     flip(home, f"{home.directory(1)}/checkpoints/1-1/{STATE_FILE}", 100)
     with pytest.raises(Corruption):
@@ -460,7 +464,7 @@ def test_checkpoint_of_a_newer_release_is_kept_and_not_opened(home: Home) -> Non
 
 
 def test_checkpoint_of_another_engine_is_fetched_anew(home: Home) -> None:
-    """A data directory that moved to a machine with another page size is not mapped there."""
+    """A checkpoint from a machine with another page size is not opened, so the state is fetched again."""
     replica = Replica(home).bootstrap()
     replica.store.discard_live()
     path = f"{home.directory(1)}/checkpoints/1-1/{HEADER_FILE}"
@@ -492,7 +496,7 @@ def test_interrupted_work_is_reported_and_leaves_nothing_behind(home: Home) -> N
 
 
 def test_wrong_checkpoints_are_removed_beside_the_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Unlinking gigabytes takes seconds, in which a node would lose the leaderships of all its shards."""
+    """Unwanted checkpoints are deleted off the event loop, because unlinking gigabytes takes seconds."""
     home = Home.lmdb(tmp_path, OsDisk())
     replica = Replica(home).bootstrap()
     threads, ready = set(), []
@@ -522,7 +526,7 @@ def test_destroyed_replica_leaves_no_files(home: Home) -> None:
 
 
 def test_checkpoint_that_claims_another_index_is_damage(home: Home) -> None:
-    """The index is read from the copy: what the caller believes is checked against it."""
+    """A checkpoint whose copy has another applied index than the caller stated is reported as damaged."""
     replica = Replica(home).bootstrap()
     results: list[CheckpointResult] = []
     replica.store.begin_checkpoint(SnapshotMeta(Index(9), Term(1), CONFIGURATION), results.append)

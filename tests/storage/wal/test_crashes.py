@@ -78,9 +78,9 @@ def test_a_crash_at_each_single_operation_of_a_run_is_survived(seed: int) -> Non
 
 
 def test_what_a_killed_process_created_is_durable_before_the_next_one_builds_on_it() -> None:
-    """Killed at any operation of its run, then started, written to and synced; then the power fails: nothing is lost.
+    """After a kill at any operation, a restart, more writes and a power cut, nothing that was synced is lost.
 
-    A file that the first process had renamed and not yet fsynced the directory of is seen by the second one, and used.
+    The second process sees and uses files that the first one had renamed without syncing the directory.
     """
     killed = 0
     for operation in range(200):
@@ -106,7 +106,7 @@ def test_what_a_killed_process_created_is_durable_before_the_next_one_builds_on_
 
 
 def test_a_spare_outlives_a_power_cut() -> None:
-    """Allocated ahead is durably so: a node whose disk is full then starts all the same."""
+    """A preallocated spare segment survives a power cut, so that the node can start on a full disk."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(ReplicaId(1), ShardId(1), None)

@@ -70,7 +70,9 @@ def test_any_flipped_bit_before_the_watermark_is_found(seed: int, place: float, 
 @settings(max_examples=60)
 @given(seed=st.integers(0, 7), where=st.randoms(use_true_random=False))
 def test_damage_anywhere_gives_the_log_or_a_floor_never_a_silently_shorter_log(seed: int, where: Random) -> None:
-    """Zeroed pages, copied pages, cut and swapped files: a log opens with everything, or knows that it lacks entries."""
+    """After zeroed or copied pages and truncated or swapped files, the log is complete or knows that it lacks
+    entries.
+    """
     machine = filled_machine(seed)
     before = machine.open()
     expected, ends = state_of(before), {replica: before.log(replica).end() for replica in before.replicas()}
@@ -146,7 +148,7 @@ def test_a_tail_cut_at_every_byte_loses_the_unsynced_batch_or_nothing(on: str, t
 
 
 def test_a_batch_that_was_cut_does_not_come_back() -> None:
-    """A torn batch hides a valid one behind it; once cut, the valid one is dead, and new entries take the indexes."""
+    """A valid batch behind a torn one stays discarded after recovery, and new entries take its indexes."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -171,7 +173,7 @@ def test_a_batch_that_was_cut_does_not_come_back() -> None:
 
 
 def test_a_torn_tail_may_hold_what_looks_like_a_batch() -> None:
-    """Recovery that looks for valid batches behind a torn one passes over users' data that have a batch's magic, anywhere."""
+    """Recovery is not misled by user data in a torn tail that contains a batch's magic number."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -203,7 +205,9 @@ def test_zeros_in_the_very_last_unconfirmed_batch_are_taken_for_a_torn_tail() ->
 
 
 def test_marking_the_log_synced_closes_the_gap_at_the_tail() -> None:
-    """After `mark_synced` the same damage is recognised; a second call writes nothing."""
+    """After `mark_synced`, zeros in place of the last batch are recognised as damage, and a second call writes
+    nothing.
+    """
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -251,7 +255,7 @@ def test_a_missing_segment_is_found(which: int) -> None:
 
 
 def test_a_lost_log_is_refused_however_much_is_missing() -> None:
-    """The hard state is gone, or the segments too: none of it passes for a new log once there was one."""
+    """A log that has lost its hard state, or its segments too, is refused and never taken for a new log."""
     for lost in ("hard_state", ""):
         machine = simulated_machine()
         wal = machine.open()
@@ -324,8 +328,9 @@ def test_pages_lost_by_a_failed_fsync_are_not_believed() -> None:
 
 
 def test_what_recovery_found_is_durable_before_it_is_relied_on() -> None:
-    """The process dies, then the machine, at each operation of the recovery in between: the log opens with a prefix of
-    what was written, and with all of it once a recovery has finished."""
+    """After a kill and a power cut at any step of a recovery, the log opens with a prefix, and whole if a recovery had
+    finished.
+    """
     crash_at, finished = 0, False
     while not finished:
         machine = simulated_machine()
@@ -347,7 +352,7 @@ def test_what_recovery_found_is_durable_before_it_is_relied_on() -> None:
 
 @pytest.mark.interpreted
 def test_a_batch_of_another_history_does_not_fit_into_the_chain() -> None:
-    """Two copies of a node go on differently; a page of one in the other's file has the right checksum, and is refused."""
+    """A page from a diverged copy of the same log is refused, although its checksum is right."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -370,8 +375,7 @@ def test_a_batch_of_another_history_does_not_fit_into_the_chain() -> None:
 
 
 def test_a_dead_segment_does_not_say_where_the_log_begins() -> None:
-    """A compaction is lost with a torn tail, the next segment's opening, which already relied on it, is not: it is dead,
-    and no later recovery may begin where it says."""
+    """A segment that follows a torn tail is dead, and no later recovery takes the log's start from it."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -396,7 +400,7 @@ def test_a_dead_segment_does_not_say_where_the_log_begins() -> None:
 
 
 def test_leftovers_of_an_interrupted_creation_are_removed() -> None:
-    """A segment that never got its name holds nothing and goes."""
+    """A temporary segment file that was never renamed is deleted at the start."""
     machine = simulated_machine()
     machine.open().close()
     path = f"{machine.log_directory}/{99:016x}.wal.tmp"

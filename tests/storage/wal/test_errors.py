@@ -55,7 +55,7 @@ def test_a_failing_write_or_fsync_ends_the_process(operation: str, path_part: st
 
 
 def test_a_full_disk_under_an_allocated_segment_is_fatal_too() -> None:
-    """ENOSPC where the space was allocated (a copy-on-write file system) leaves a half-written batch: nobody goes on."""
+    """ENOSPC inside an allocated segment, as on a copy-on-write file system, is fatal."""
     machine = simulated_machine()
     wal = started(machine)
     disk_of(machine).inject("pwrite", errno.ENOSPC)
@@ -65,7 +65,7 @@ def test_a_full_disk_under_an_allocated_segment_is_fatal_too() -> None:
 
 @pytest.mark.parametrize("operation", ["rename", "fsync_directory", "allocate"])
 def test_an_io_error_while_allocating_ahead_is_fatal(operation: str) -> None:
-    """Only ENOSPC is survived there."""
+    """An I/O error other than ENOSPC while preallocating a segment is fatal."""
     machine = simulated_machine()
     wal = started(machine)
     disk_of(machine).inject(operation, errno.EIO)
@@ -75,7 +75,7 @@ def test_an_io_error_while_allocating_ahead_is_fatal(operation: str) -> None:
 
 @pytest.mark.parametrize("operation", ["unlink", "fsync_directory"])
 def test_an_io_error_while_deleting_segments_is_fatal(operation: str) -> None:
-    """A directory that fails is a disk that fails."""
+    """An I/O error while deleting unneeded segments is fatal."""
     machine = simulated_machine()
     wal = started(machine)
     wal.write([write(1, entries(1, 60, 1, 500))])
@@ -104,8 +104,9 @@ def test_a_full_disk_refuses_to_allocate_ahead_and_the_log_goes_on_in_its_space(
 
 @pytest.mark.parametrize("spares", [0, 1])
 def test_a_write_without_space_is_refused_as_a_whole(spares: int) -> None:
-    """A write that needs a segment that cannot be had changes nothing: not the log, not its index, not the hard state. Nor
-    where the first of the segments that it needs is there."""
+    """A write for which not all segments can be allocated changes neither the log, nor its index, nor the hard
+    state.
+    """
     machine = simulated_machine()
     wal = started(machine)
     wal.write([write(1, entries(1, 3))])
@@ -221,7 +222,9 @@ def test_a_log_with_a_spare_opens_on_a_full_disk() -> None:
 
 
 def test_a_log_that_filled_its_disk_opens_again_and_again() -> None:
-    """Nothing was allocated ahead any more; a small segment is enough for votes, and the old one gives back what it has left."""
+    """A log on a full disk reopens any number of times, using a small segment and the unused end of the previous
+    one.
+    """
     machine = simulated_machine(config=WalConfig(segment_bytes=128 << 10))
     wal = started(machine)
     disk = disk_of(machine)
@@ -241,7 +244,7 @@ def test_a_log_that_filled_its_disk_opens_again_and_again() -> None:
 
 
 def test_a_segment_that_cannot_be_read_is_named_when_the_log_opens() -> None:
-    """A bad sector is damage like any other, and no fatal error."""
+    """An unreadable segment is reported as damage with its path, and is not fatal."""
     machine = simulated_machine()
     started(machine).close()
     (path,) = machine.segment_paths()
@@ -283,7 +286,9 @@ def test_allocation_ahead_and_writes_do_not_collide(tmp_path: Path) -> None:
 def test_the_production_handler_exits_with_70(
     capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One line on stderr and `os._exit(70)`; nothing else runs. Where nobody takes the line, the kernel ends the process."""
+    """The production fatal handler writes one line to stderr and exits with code 70, and ends the process even if
+    stderr blocks.
+    """
     codes: list[int] = []
     alarms: list[int] = []
     monkeypatch.setattr("signal.alarm", alarms.append)
@@ -302,7 +307,7 @@ def test_the_production_handler_exits_with_70(
 
 @pytest.mark.interpreted
 def test_the_default_handler_is_the_production_one(tmp_path: Path) -> None:
-    """A caller that forgets to pass a handler gets the safe one."""
+    """`Wal.open` uses `exit_process` as its default fatal handler."""
     wal = Wal.open(OsDisk(), f"{tmp_path}/log", SMALL, (CLUSTER, NODE))
     wal.close()
     assert inspect.signature(Wal.open).parameters["fatal"].default is exit_process

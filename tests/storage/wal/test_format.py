@@ -24,7 +24,7 @@ SEED = 12345
 
 
 def test_every_kind_of_record_may_be_followed_by_any_other() -> None:
-    """A batch may hold them in any order: none is taken for the last."""
+    """A batch decodes correctly whatever the order of its record kinds."""
     meta = SnapshotMeta(Index(9), Term(3), THREE)
     records = [
         CreateRecord(R1, ShardId(4)),
@@ -56,7 +56,7 @@ def test_every_kind_of_record_may_be_followed_by_any_other() -> None:
 
 
 def test_a_header_of_another_kind_of_file_is_no_header_of_a_segment() -> None:
-    """A right checksum is not enough: what it begins with says what it is."""
+    """A header with a valid checksum but another magic number is not a segment header."""
     header = encode_segment_header(CLUSTER, NODE, 3)
     assert is_segment_header_valid(header, path="x", cluster=CLUSTER, node=NODE, number=3)
     fields = bytes([header[0] ^ 1]) + header[1:-4]

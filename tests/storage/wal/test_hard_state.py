@@ -89,7 +89,7 @@ def test_one_damaged_copy_is_repaired_from_the_other(copy: int, offset: int, bit
 
 
 def test_two_damaged_copies_refuse_to_start(disk_and_directory: tuple[Disk, str]) -> None:
-    """With both copies bad the node may have voted for what it no longer knows: it must not start, and is told how to."""
+    """With both copies damaged, opening is refused with advice, because the node may have forgotten a vote."""
     disk, directory = disk_and_directory
     create(disk, directory).close()
     for path in hard_state_paths(directory):
@@ -118,7 +118,7 @@ def test_one_copy_put_in_place_of_the_other_does_not_pass(disk_and_directory: tu
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_crash_at_any_operation_of_a_save_leaves_the_old_or_the_new_state(seed: int) -> None:
-    """However torn the write: before `save` returned it is the old or the new state, afterwards it is the new one."""
+    """A crash during `save` leaves the old or the new hard state, and a crash after it leaves the new one."""
     for crash_at in range(6):
         disk, directory = simulated(seed)
         files = create(disk, directory)
@@ -168,7 +168,7 @@ def test_terms_do_not_go_back_and_votes_are_not_changed() -> None:
 
 
 def test_a_replica_that_was_dropped_is_gone_with_the_next_save() -> None:
-    """To drop one is a change that is to be saved, like a vote; to drop one that was never there is none."""
+    """Dropping a replica is saved like a vote, and dropping an unknown one needs no save."""
     disk, directory = simulated()
     files = create(disk, directory)
     files.set(R1, VOTED)
@@ -182,7 +182,7 @@ def test_a_replica_that_was_dropped_is_gone_with_the_next_save() -> None:
 
 
 def test_files_of_another_node_or_a_newer_release_are_refused() -> None:
-    """Identity and version are checked before anything is believed; both copies newer is a newer release."""
+    """Hard-state files of another node, or with both copies from a newer release, are refused."""
     disk, directory = simulated()
     create(disk, directory).close()
     with pytest.raises(IdentityMismatch):
@@ -196,7 +196,7 @@ def test_files_of_another_node_or_a_newer_release_are_refused() -> None:
 
 
 def test_a_pair_that_contradicts_itself_is_refused() -> None:
-    """Two valid copies with one sequence and different votes can only come from a hand: neither is believed."""
+    """Two valid copies with the same sequence number and different votes are both refused."""
     disk, directory = simulated()
     files = create(disk, directory)
     other, other_directory = simulated()
@@ -213,8 +213,9 @@ def test_a_pair_that_contradicts_itself_is_refused() -> None:
 
 @pytest.mark.parametrize("replicas", [2000, 5459])
 def test_space_is_reserved_before_it_is_needed(replicas: int) -> None:
-    """On a full disk votes of the replicas that exist are saved; space for more is refused before anything changes. Also for
-    as many as leave no space for the checksum in a file that has space for all else."""
+    """On a full disk, votes of existing replicas are saved, and reserving space for more is refused without any
+    change.
+    """
     disk, directory = simulated()
     files = create(disk, directory)
     files.reserve(replicas)

@@ -44,7 +44,9 @@ def flipped(content: bytes, at: int, bit: int) -> bytes:
 
 @pytest.mark.parametrize("value", VALUES)
 def test_every_flipped_bit_of_a_batch_is_damage(value: str) -> None:
-    """That includes its length, its padding, and batches whose values hold whole sectors of zeros."""
+    """Every flipped bit of a batch counts as damage, also in its length, its padding, or beside whole sectors of
+    zeros.
+    """
     for offset in (64, SECTOR_BYTES - 8):
         content, end = segment_with(VALUES[value], offset)
         missed = [
@@ -67,7 +69,7 @@ def test_no_choice_of_written_sectors_is_damage(value: str) -> None:
 
 
 def test_a_flipped_bit_behind_the_log_is_not_a_damaged_batch() -> None:
-    """The zeros where the next batch would begin hold no promise."""
+    """A flipped bit in the zeros behind the last batch does not count as a damaged batch."""
     content, end = segment_with(b"value", 64)
     assert not any(
         is_damaged_batch(flipped(content, at, bit), end) for at, bit in product(range(end, end + 64), range(8))
@@ -75,7 +77,7 @@ def test_a_flipped_bit_behind_the_log_is_not_a_damaged_batch() -> None:
 
 
 def test_a_damaged_last_batch_leaves_open_floors_until_the_log_is_refilled() -> None:
-    """The batch may have held entries of any replica, so all of them get a floor, which also outlives a power cut."""
+    """A damaged last batch gives every replica an open vote floor, which survives a power cut."""
     machine, wal = logged()
     path, at = place(machine, 9)
     machine.flip(path, at)
@@ -96,7 +98,9 @@ def test_a_damaged_last_batch_leaves_open_floors_until_the_log_is_refilled() -> 
 
 
 def test_power_cuts_with_torn_and_reordered_sectors_leave_no_floor() -> None:
-    """Of three unsynced batches any sectors survive, and the log goes on by itself with all that was synced."""
+    """Whichever sectors of three unsynced batches survive a power cut, the log opens with all synced entries and no
+    vote floor.
+    """
     for seed in range(40):
         machine, wal = logged(2)
         disk, path = disk_of(machine), machine.segment_paths()[-1]

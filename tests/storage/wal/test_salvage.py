@@ -1,4 +1,4 @@
-"""A log that repairs: whatever is damaged, it opens, invents nothing, and knows how far each replica's log reached."""
+"""Salvaging a damaged log: it always opens, invents no entry, and knows how far each replica's log reached."""
 
 import errno
 from collections.abc import Callable
@@ -42,7 +42,7 @@ def checked(wal: Wal) -> list[str]:
 
 
 def test_a_gap_concerns_only_the_replicas_that_had_entries_in_it() -> None:
-    """No hard state was saved after the gap, and the idle replica has no record behind it."""
+    """A gap in the log does not affect an idle replica that had no entries in it."""
     machine, _ = logged()
     machine.flip(*place(machine, 4))
     wal = machine.open()
@@ -51,7 +51,9 @@ def test_a_gap_concerns_only_the_replicas_that_had_entries_in_it() -> None:
 
 
 def test_floor_and_remnants_survive_a_power_cut_at_each_step_of_the_repair() -> None:
-    """They also outlive the move out of the damaged file."""
+    """The vote floor and the entries behind a gap survive a power cut at any step of moving them out of the damaged
+    file.
+    """
     for crash_at in count():
         machine, _ = logged()
         machine.flip(*place(machine, 4))
@@ -70,7 +72,9 @@ def test_floor_and_remnants_survive_a_power_cut_at_each_step_of_the_repair() -> 
 
 
 def test_entries_behind_a_lost_truncation_do_not_join_the_dead_branch() -> None:
-    """Their indexes would fit."""
+    """If a truncation is lost, later entries are not attached to the overwritten branch, although their indexes would
+    fit.
+    """
     machine, wal = logged(4)
     append(wal, 4, 8, term=2)
     machine.flip(*place(machine, 4, term=2))
@@ -85,7 +89,7 @@ def test_entries_behind_a_lost_truncation_do_not_join_the_dead_branch() -> None:
 def test_a_file_cut_short_leaves_the_floor_open_unless_the_log_was_closed(
     stop: Callable[[Wal], None], floor: tuple[int, int]
 ) -> None:
-    """After a crash, anything may have followed the watermark."""
+    """A truncated segment gives an exact vote floor after a clean close, and an open one after a crash."""
     machine, wal = logged()
     stop(wal)
     path, offset = place(machine, 7)
@@ -94,7 +98,7 @@ def test_a_file_cut_short_leaves_the_floor_open_unless_the_log_was_closed(
 
 
 def test_a_flipped_bit_in_the_last_batch_of_an_idle_log_leaves_an_exact_floor() -> None:
-    """The end of the batch is there, and nothing follows it."""
+    """A flipped bit in the last synced batch gives an exact vote floor, and only to the replica that wrote it."""
     machine, wal = logged()
     wal.mark_synced()
     machine.flip(*place(machine, 9))
@@ -103,7 +107,7 @@ def test_a_flipped_bit_in_the_last_batch_of_an_idle_log_leaves_an_exact_floor() 
 
 
 def test_without_any_segment_the_replicas_keep_their_terms_and_floors() -> None:
-    """Positions do not go back either, or other nodes would take this one for an old copy."""
+    """With all segments lost, replicas keep their terms and get vote floors, and the log position does not go back."""
     machine, wal = logged()
     wal.close()
     for path in machine.segment_paths():
@@ -115,7 +119,7 @@ def test_without_any_segment_the_replicas_keep_their_terms_and_floors() -> None:
 
 
 def test_an_unreadable_page_costs_only_its_entries() -> None:
-    """The disk fails for the whole file, and then for its first page."""
+    """A read error on one page of a segment loses only the entries on that page."""
     machine, wal = logged(12)
     wal.close()
     disk_of(machine).inject("pread", errno.EIO, path_part=".wal", times=2)
@@ -123,7 +127,7 @@ def test_an_unreadable_page_costs_only_its_entries() -> None:
 
 
 def test_a_flipped_bit_in_moved_entries_costs_few_of_them() -> None:
-    """One step of vacating writes many batches."""
+    """A flipped bit in entries that were moved out of a damaged segment loses at most one small batch."""
     machine = simulated_machine(config=WalConfig(segment_bytes=128 << 10))
     wal = machine.open()
     wal.create(BUSY, ShardId(1), None)
@@ -137,7 +141,7 @@ def test_a_flipped_bit_in_moved_entries_costs_few_of_them() -> None:
 
 
 def test_a_lost_tombstone_is_set_again() -> None:
-    """The replica must not come back without its vote."""
+    """A removed replica stays removed when its tombstone is damaged, because it would come back without its vote."""
     machine, wal = logged(2)
     path = machine.segment_paths()[-1]
     offset = used_bytes(machine, path)
@@ -149,7 +153,7 @@ def test_a_lost_tombstone_is_set_again() -> None:
 
 
 def test_swapped_segments_lose_nothing() -> None:
-    """Each file says which segment it is."""
+    """Swapping the contents of two segment files loses no entry."""
     machine, wal = logged(60)
     wal.close()
     first, *_, last = machine.segment_paths()
@@ -160,7 +164,7 @@ def test_swapped_segments_lose_nothing() -> None:
 
 
 def test_a_running_log_is_cut_at_entries_that_cannot_be_read() -> None:
-    """A remnant is divided when more damage shows in it."""
+    """Damage found while the log is open splits it into the readable runs of entries, which a restart finds again."""
     machine, _ = logged()
     wal = machine.open()
     for index in (3, 4, 7):
@@ -180,7 +184,7 @@ def cut_while_running(machine: Machine, wal: Wal, index: int) -> None:
 
 
 def test_entries_that_a_running_log_gave_up_may_come_back() -> None:
-    """Their file stays while there is a floor."""
+    """Entries that were cut off as damaged are used again after a restart if their file has become readable."""
     machine, _ = logged()
     wal, where = machine.open(), place(machine, 4)
     cut_while_running(machine, wal, 4)
@@ -203,14 +207,16 @@ def test_further_damage_never_lowers_a_floor() -> None:
 
 
 def test_the_loss_of_the_newest_segment_is_noticed() -> None:
-    """No term or vote has changed since the log went on in it."""
+    """The loss of the newest segment gives an open vote floor, even if no term or vote has changed since it was
+    begun.
+    """
     machine, _ = logged(30)
     machine.disk.unlink(place(machine, 30)[0])
     assert (3, OPEN_END) == machine.open().floor(BUSY)
 
 
 def test_a_lost_tail_does_not_hide_a_new_replica() -> None:
-    """It has no hard state yet."""
+    """A new replica without a hard state gets a vote floor when the segment that created it is lost."""
     machine, wal = logged()
     wal.create(ReplicaId(3), ShardId(3), None)
     wal.sync()
@@ -218,8 +224,10 @@ def test_a_lost_tail_does_not_hide_a_new_replica() -> None:
     assert (0, OPEN_END) == machine.open().floor(ReplicaId(3))
 
 
-def test_a_survey_reads_past_damage_and_changes_nothing() -> None:
-    """It needs no hard state."""
+def test_an_offline_scan_reads_past_damage_and_changes_nothing() -> None:
+    """An offline scan of the log needs no hard state, reports the damage, reads the entries around it and writes
+    nothing.
+    """
     machine, _ = logged()
     path, offset = place(machine, 4)
     machine.flip(path, offset)
@@ -235,7 +243,7 @@ def test_a_survey_reads_past_damage_and_changes_nothing() -> None:
 
 
 def test_a_running_log_replaces_a_deleted_and_an_old_copy_of_its_hard_state() -> None:
-    """Later saves go to the new files."""
+    """`repair_hard_state` rewrites a deleted and an outdated copy, and later saves go to the new files."""
     machine, wal = logged()
     first, second = hard_state_paths(machine.log_directory)
     old = machine.read(second)
@@ -247,23 +255,23 @@ def test_a_running_log_replaces_a_deleted_and_an_old_copy_of_its_hard_state() ->
     assert [] == wal.repair_hard_state()
 
 
-def write_at_random(wal: Wal, dice: Random, terms: "count[int]") -> None:
+def write_at_random(wal: Wal, rng: Random, terms: "count[int]") -> None:
     """Appends, truncations and compactions, some of one replica in one batch."""
     for _ in range(25):
-        log = wal.log(dice.choice((BUSY, IDLE)))
-        term, lo = next(terms), dice.randint(max(log.first_index(), log.last_index() - 1), log.last_index() + 1)
-        new = entries(lo, lo + dice.randint(1, 5), term, dice.randrange(900))
+        log = wal.log(rng.choice((BUSY, IDLE)))
+        term, lo = next(terms), rng.randint(max(log.first_index(), log.last_index() - 1), log.last_index() + 1)
+        new = entries(lo, lo + rng.randint(1, 5), term, rng.randrange(900))
         wal.write([write(log.replica, new[:2], hard_state=HardState(Term(term))), write(log.replica, new[2:])])
-        if dice.random() < 0.1:
-            wal.write([write(log.replica, [], compact_to=dice.randint(log.start_index, log.last_index()))])
+        if rng.random() < 0.1:
+            wal.write([write(log.replica, [], compact_to=rng.randint(log.start_index, log.last_index()))])
             wal.delete_unneeded_segments()
         wal.sync()
 
 
-def damage_at_random(machine: Machine, dice: Random) -> None:
-    path, other = dice.choices(machine.segment_paths(), k=2)
-    content, at = machine.read(path), dice.randrange(used_bytes(machine, path))
-    changed = dice.choice(
+def damage_at_random(machine: Machine, rng: Random) -> None:
+    path, other = rng.choices(machine.segment_paths(), k=2)
+    content, at = machine.read(path), rng.randrange(used_bytes(machine, path))
+    changed = rng.choice(
         [
             content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :],
             content[:at] + bytes(512) + content[at + 512 :],
@@ -282,17 +290,17 @@ def damage_at_random(machine: Machine, dice: Random) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 600), marks=pytest.mark.long)])
 def test_after_any_damage_a_log_is_whole_or_has_a_floor_that_covers_it(seeds: range) -> None:
-    """The checks of the running log see the damage too, and after the repair only kept files have any."""
+    """After random damage and repair, each replica's log is complete or has a vote floor that covers what it lost."""
     for seed in seeds:
-        dice, terms = Random(seed), count(4)
+        rng, terms = Random(seed), count(4)
         machine, wal = logged(0)
         for _ in range(3):
-            write_at_random(wal, dice, terms)
+            write_at_random(wal, rng, terms)
             # Zeros in place of everything behind the watermark cannot be told from a crash.
             wal.mark_synced()
             assert [] == checked(wal), seed
             truth = {replica: (wal.log(replica).end(), held(wal.log(replica))) for replica in wal.replicas()}
-            damage_at_random(machine, dice)
+            damage_at_random(machine, rng)
             seen, kept = checked(wal), {segment.path for segment in wal._tail._kept}
             wal = machine.open()
             assert seen or {damage.path for damage in wal.damage} <= kept, seed
@@ -301,14 +309,14 @@ def test_after_any_damage_a_log_is_whole_or_has_a_floor_that_covers_it(seeds: ra
                 if floor is None or floor < end:
                     found = held(log)
                     assert (end, whole) == (log.end(), found[len(found) - len(whole) :]), seed
-                if dice.random() < 0.7:
+                if rng.random() < 0.7:
                     wal.set_floor(replica, None)
             evacuate(wal)
             assert damaged_files(machine) <= {segment.path for segment in wal._tail._kept}, seed
 
 
 def test_a_spare_does_not_pass_for_the_log_whose_only_segment_is_missing() -> None:
-    """It lies past the watermark, as a torn tail would. Replicas and their votes must not vanish."""
+    """If the only used segment is missing, the spare is not taken for an empty log, and replicas and votes remain."""
     machine, wal = logged(2)
     wal.preallocate()
     used, _spare = machine.segment_paths()
@@ -321,7 +329,7 @@ def test_a_spare_does_not_pass_for_the_log_whose_only_segment_is_missing() -> No
 @pytest.mark.parametrize("fault", ["unreadable", "second half", "missing"])
 @pytest.mark.parametrize("index", [1, 30, 60])
 def test_segment_that_comes_back_is_used_again(fault: str, index: int) -> None:
-    """It outlives repairs and restarts, which keep no further files, and goes with the last floor."""
+    """A missing segment that reappears is used again, and is kept until the last vote floor is gone."""
     machine, wal = logged(60)
     path, offset = place(machine, index)
     content = machine.read(path)

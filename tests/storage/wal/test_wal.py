@@ -163,7 +163,7 @@ def test_snapshot_entries_and_compaction_of_one_write_apply_in_this_order(make_m
 
 
 def test_removed_replicas_stay_removed(make_machine: MakeMachine) -> None:
-    """A tombstone outlives restarts and the deletion of the segments that held it; the id is not to be had again."""
+    """A tombstone survives restarts and the deletion of its segment, and the replica id cannot be used again."""
     machine = make_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -204,7 +204,7 @@ def test_a_write_that_is_too_large_becomes_several_batches(make_machine: MakeMac
         wal = machine.open()
 
 
-def test_a_hard_state_behind_the_log_is_answered_with_the_logs_term_and_no_vote(make_machine: MakeMachine) -> None:
+def test_a_hard_state_behind_the_log_takes_the_logs_term_and_no_vote(make_machine: MakeMachine) -> None:
     """A crash between log and hard state leaves entries of a newer term; their term counts, and no vote is invented."""
     machine = make_machine()
     wal = machine.open()
@@ -305,7 +305,7 @@ def test_recent_entries_are_kept_within_the_byte_limit(make_machine: MakeMachine
 
 
 def test_recent_entries_are_read_without_the_disk() -> None:
-    """What was just written is sent and applied from memory."""
+    """Entries that were just written are read from memory, without the disk."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(3), None)
@@ -359,7 +359,7 @@ def test_index_keeping_leaves_the_trailing_bytes() -> None:
 
 
 def test_a_snapshot_for_followers_is_what_was_set_last() -> None:
-    """`snapshot` knows nothing until told; an older one counts too, because the newer may have been found damaged."""
+    """`snapshot` returns the last one that was set, even if it is older, because the newer one may be damaged."""
     wal = simulated_machine().open()
     wal.create(R1, ShardId(0), SnapshotMeta(Index(1), Term(1), THREE))
     log = wal.log(R1)
@@ -373,7 +373,7 @@ def test_a_snapshot_for_followers_is_what_was_set_last() -> None:
 
 
 def test_a_snapshot_that_was_forgotten_is_not_sent() -> None:
-    """While the state is opened anew nobody knows whether it is still good."""
+    """After `forget_snapshot`, the log offers no snapshot to followers."""
     wal = simulated_machine().open()
     wal.create(R1, ShardId(0), None)
     log = wal.log(R1)
@@ -383,7 +383,7 @@ def test_a_snapshot_that_was_forgotten_is_not_sent() -> None:
 
 
 def test_a_configuration_that_was_moved_is_one_after_a_restart() -> None:
-    """Entries that hold up an old segment are moved with their kind: a core that is restarted finds its configurations."""
+    """A configuration entry that was moved out of an old segment is still a configuration after a restart."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
@@ -402,7 +402,7 @@ def test_a_configuration_that_was_moved_is_one_after_a_restart() -> None:
 
 
 def test_a_closed_log_holds_no_file_open(tmp_path: Path) -> None:
-    """Neither segments nor the hard state: a process may open and close it as often as it likes."""
+    """Closing the log closes the files of all segments and of the hard state."""
     machine = os_machine(str(tmp_path))
     held = len(os.listdir("/proc/self/fd"))
     wal = machine.open()
@@ -414,7 +414,7 @@ def test_a_closed_log_holds_no_file_open(tmp_path: Path) -> None:
 
 
 def filled_and_compacted(machine: Machine) -> Wal:
-    """Of its segments only the last one is needed."""
+    """Returns a log of several segments, of which only the last is still needed."""
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
     for lo in range(1, 200, 10):
@@ -426,7 +426,7 @@ def filled_and_compacted(machine: Machine) -> Wal:
 
 
 def test_deleted_segments_are_held_open_no_longer(tmp_path: Path) -> None:
-    """Their space would stay taken otherwise, and no tool would say by what."""
+    """Deleted segments are closed, so that their disk space is freed."""
     machine = os_machine(str(tmp_path))
     wal = filled_and_compacted(machine)
     others = len(os.listdir("/proc/self/fd")) - len(machine.segment_paths())
@@ -436,7 +436,7 @@ def test_deleted_segments_are_held_open_no_longer(tmp_path: Path) -> None:
 
 
 def test_a_start_deletes_the_segments_that_nobody_needs() -> None:
-    """Where the process ended between a compaction and the next time that it kept house."""
+    """A start deletes the segments that a compaction made unnecessary just before the process ended."""
     machine = simulated_machine()
     filled_and_compacted(machine).close()
     assert len(machine.segment_paths()) > 3
@@ -445,7 +445,9 @@ def test_a_start_deletes_the_segments_that_nobody_needs() -> None:
 
 
 def test_a_log_that_begins_anew_has_no_bytes() -> None:
-    """What it had counts no longer, to the byte: when a checkpoint is due goes by that."""
+    """A log that restarts after a snapshot counts zero bytes, which matters because checkpoints are triggered by that
+    count.
+    """
     wal = simulated_machine().open()
     wal.create(R1, ShardId(0), None)
     wal.write([write(1, entries(1, 5, 1, 100))])
@@ -455,7 +457,7 @@ def test_a_log_that_begins_anew_has_no_bytes() -> None:
 
 
 def test_a_snapshot_from_before_the_log_is_refused() -> None:
-    """It would drop acknowledged entries without a word: an old checkpoint does not reset the log that went on after it."""
+    """A snapshot that is older than the log's start is refused, because it would silently drop acknowledged entries."""
     wal = simulated_machine().open()
     wal.create(R1, ShardId(0), SnapshotMeta(Index(20), Term(1), THREE))
     wal.write([write(1, entries(21, 31))])
@@ -513,7 +515,7 @@ def test_any_sequence_of_writes_reads_back_as_the_model(seed: int) -> None:
 
 
 def test_what_was_committed_is_remembered_where_the_log_bears_it_out() -> None:
-    """The mark of an entry that the log has counts at the next start; a torn mark, or one of another entry, does not."""
+    """The commit mark counts at the next start only if it is intact and names an entry that the log has."""
     machine = simulated_machine()
     wal = machine.open()
     wal.create(R1, ShardId(0), None)
