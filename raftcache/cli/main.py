@@ -123,9 +123,13 @@ class RootGroup(click.Group):
     """
 
     def list_commands(self, ctx: click.Context) -> list[str]:
+        """Returns the names of all subcommands in the order of `--help`, without importing them."""
         return [name for commands in COMMANDS.values() for name in commands]
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> "list[CompletionItem[str]]":
+        """Returns the subcommands that begin with `incomplete`, without importing them, or else click's completions of
+        options.
+        """
         from click.shell_completion import CompletionItem
 
         abouts = {name: about for commands in COMMANDS.values() for name, (_, about) in commands.items()}
@@ -133,6 +137,7 @@ class RootGroup(click.Group):
         return found or click.Command.shell_complete(self, ctx, incomplete)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        """Imports and returns the subcommand `cmd_name`, or returns None if there is no such command."""
         for commands in COMMANDS.values():
             if cmd_name in commands:
                 module, _, attribute = commands[cmd_name][0].partition(":")
@@ -144,6 +149,9 @@ class RootGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Finds the subcommand that `args` begin with. An unknown name is a usage error that suggests a synonym or a
+        similar name.
+        """
         name = args[0] if args else ""
         if name and self.get_command(ctx, name) is None and not ctx.resilient_parsing:
             import difflib
@@ -155,11 +163,15 @@ class RootGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """Writes the subcommands into the `--help` text, grouped under headings, without importing them."""
         for heading, commands in COMMANDS.items():
             with formatter.section(heading):
                 formatter.write_dl([(name, about) for name, (_, about) in commands.items()])
 
     def main(self, args: Sequence[str] | None = None, *rest: Any, **options: Any) -> Any:
+        """Runs the command line with gRPC's own logging turned off. If standard output cannot be written, it exits with
+        a message instead of a traceback.
+        """
         # gRPC reads this when it is first imported. Its own log lines, one for each failed handshake, would mix with a
         # command's output and a node's JSON log.
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")
@@ -175,6 +187,9 @@ class RootGroup(click.Group):
             sys.exit(ExitCode.FAILURE)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parses the command line, after refusing arguments that are not UTF-8 and moving shared options, such as
+        `--endpoints`, behind the subcommand's name.
+        """
         for number, argument in enumerate(args, 1):
             _require_text(ctx, number, argument)
         return super().parse_args(ctx, self._move_shared_options(ctx, args))
@@ -198,6 +213,9 @@ class RootGroup(click.Group):
         return [*path, *(word for option in shared for word in option), *rest] if path else rest
 
     def invoke(self, ctx: click.Context) -> Any:
+        """Runs the subcommand, and turns its errors, a missing optional package and Ctrl-C into a message and an exit
+        code.
+        """
         try:
             return super().invoke(ctx)
         except CliError as failure:

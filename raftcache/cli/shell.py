@@ -66,6 +66,7 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
 
 
 def _close_clients() -> None:
+    """Closes the clients that the shell has kept open between its commands, and stops keeping any."""
     connect.close_shell_clients()
     connect.shell_clients = None
 

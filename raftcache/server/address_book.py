@@ -26,8 +26,9 @@ RunBlocking = Callable[[Callable[[], None], Callable[[], None]], None]
 
 
 class AddressBook:
-    """Persists the last known address, incarnation, boot id and log position of each peer. They let a restarted node
-    find its peers, and refuse one that runs on a stale copy of its data directory.
+    """Persists each peer's last known address, and how far its data directory had come (its process start and log
+    position). They let a restarted node find its peers, and refuse one that runs on an outdated copy of its data
+    directory.
     """
 
     def __init__(self, data: DataDirectory, clock: Clock, run_blocking: RunBlocking) -> None:
@@ -56,11 +57,12 @@ class AddressBook:
         """The peers whose log position has advanced during the running sync."""
 
     def on_address(self, node: NodeId, address: str, members: Container[NodeId] | None) -> None:
-        """Records that `node` advertises `address`, and saves the book if an address, incarnation or boot id has
-        changed.
+        """Records that the peer `node` advertises `address`, and saves the address book if that is new or a peer has
+        restarted.
 
         The addresses of nodes that are no longer in `members` are dropped, or the book would only grow. Their
-        incarnations stay, so that a restored copy of one is refused for good.
+        incarnations (counters that reveal a restored data directory) stay, so that a restored copy of one is refused
+        for good.
         """
         if self.addresses.get(node) == address and self._saved == self._peer_boots():
             return
@@ -80,8 +82,8 @@ class AddressBook:
             self._unsynced = True
 
     def tick(self) -> None:
-        """Syncs the positions that `on_met` has written, in a thread, when a sync is due. Call it about ten times a
-        second.
+        """Fsyncs the file with the peers' latest log positions, in a thread, if it has changed and a sync is due. Now
+        and then it also rewrites the whole address book. Call it about ten times a second.
         """
         now_ns = self._clock.monotonic_ns()
         if self._unsynced and not self._syncing and now_ns - self._synced_ns >= SYNC_EVERY_NS:
@@ -91,19 +93,23 @@ class AddressBook:
                 self._save()
 
     def close(self) -> None:
-        """Closes the progress file and saves the address book, unless a save is already running."""
+        """Closes the file with the peers' log positions, and saves the address book unless a save is already
+        running.
+        """
         self._progress.close()
         if not self._saving:
             self._data.save_addresses(self.addresses, self.incarnations, self.last_seen)
 
     def _on_synced(self) -> None:
-        """Writes the peers' log positions that were held back while the progress file was being synced."""
+        """Writes the peers' log positions that were held back while their file was being fsynced."""
         self._syncing = False
         while self._unwritten:
             self.on_met(self._unwritten.pop())
 
     def _peer_boots(self) -> list[object]:
-        """Returns the incarnation and boot id of each peer. A change in these causes an immediate save."""
+        """Returns the numbers that identify each peer's current process start: its incarnation counter and its random
+        boot id. They are compared with the saved ones, because a change must be saved at once.
+        """
         return [dict(self.incarnations), {node: seen[0] for node, seen in self.last_seen.items()}]
 
     def _save(self) -> None:

@@ -26,8 +26,8 @@ CLOSE_SECONDS = 1.0
 
 
 class JournalFile:
-    """Loads the event journal from `events.log` at the start, and appends new events to that file from a background
-    thread.
+    """Keeps a node's history of cluster events, such as elections, across restarts. It loads them from `events.log` at
+    the start, and appends new ones to that file from a background thread.
     """
 
     def __init__(self, disk: Disk, directory: str, journal: EventJournal) -> None:
@@ -40,7 +40,7 @@ class JournalFile:
         self._thread = threading.Thread(target=self._run_writer, name="raftcache-events", daemon=True)
 
     def open(self) -> None:
-        """Loads the file into the journal, and starts the thread that saves new events."""
+        """Loads the saved cluster events into the in-memory journal, and starts the thread that saves new ones."""
         self.load()
         self._journal.on_added = self._due.set
         self._thread.start()
@@ -53,7 +53,7 @@ class JournalFile:
         self._thread.join(CLOSE_SECONDS)
 
     def load(self) -> None:
-        """Adds every line of the file whose checksum is right to the journal."""
+        """Reads the saved cluster events into the in-memory journal, skipping each line whose checksum is wrong."""
         with suppress(OSError), closing(self._disk.open(self._path)) as file:
             for row in file.pread(FILE_BYTES_MAX, 0).split(b"\n"):
                 checksum, _, line = row.partition(b" ")
@@ -78,6 +78,9 @@ class JournalFile:
         self._saved = lines
 
     def _run_writer(self) -> None:
+        """Saves new events to the file whenever there are some, with a short pause between saves, until `close`. It
+        runs in the background thread, and ignores I/O errors.
+        """
         while self._due.wait():
             self._due.clear()
             last = self._closing.is_set()

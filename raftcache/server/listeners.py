@@ -121,10 +121,9 @@ def build_listeners(
     descriptors_max: int,
     shared: ListenSection | None,
 ) -> tuple[ListenerGroup, ListenerGroup]:
-    """Builds the gateway and returns two groups of listeners on top of it: those on the node's own addresses, and those
-    on the addresses that it shares with the other nodes of its host.
-
-    Client connections may use file descriptors below `descriptors_max`.
+    """Builds the gateway, which routes client requests to shard leaders, and returns two groups of client listeners on
+    top of it: those on the node's own addresses, and those on the addresses that it shares with the other nodes of its
+    machine. Client connections may use file descriptors below `descriptors_max`.
     """
     tracer = telemetry.tracer
     gateway = Gateway(
@@ -179,8 +178,8 @@ def build_listeners(
 
 
 def build_routes(node: Node, realm: str) -> MetadataRoutes:
-    """Returns the gateway's live view of the cluster metadata, slot owners and shard leaders. The view is empty until
-    the node belongs to a cluster.
+    """Returns the live view of the cluster metadata, slot owners and shard leaders by which client requests are routed.
+    The view is empty until the node belongs to a cluster.
     """
     nowhere = ClusterMetadata(NO_CLUSTER, 0)
     unowned = nowhere.slot_table()

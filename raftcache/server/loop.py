@@ -28,8 +28,8 @@ seconds.
 
 
 class LoopScheduler:
-    """Implements the engine's `Scheduler`: it runs callbacks on the asyncio event loop, and blocking work in a few
-    threads. Any exception from them goes to `on_error`.
+    """The production `Scheduler` of a node's replicas: it runs their callbacks on the asyncio event loop, and their
+    blocking work, such as fsyncs, in a few threads. Any exception from them goes to `on_error`.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, on_error: Callable[[BaseException], None]) -> None:
@@ -77,7 +77,9 @@ class LoopScheduler:
             del job, work, done  # They may hold a whole batch.
 
     def _finish(self, done: Callable[[], None], ended: threading.Lock) -> None:
-        """Runs the completion callback of blocking work on the event loop, and forgets the work's lock."""
+        """Runs `done` on the event loop after a worker thread has finished its work, and forgets `ended`, the lock by
+        which a shutdown would have waited for that work.
+        """
         self._running.discard(ended)
         self.run_guarded(done)
 
@@ -129,5 +131,6 @@ class Ticker:
         self._handle = asyncio.get_running_loop().call_later(delay, self._run)
 
     def _run(self) -> None:
+        """Schedules the next tick, and then calls the `tick` callback."""
         self._arm()
         self._tick()

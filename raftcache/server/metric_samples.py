@@ -52,6 +52,9 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
 
 
 def _sample_replica(replica: Replica) -> ShardSample:
+    """Returns a replica's current metrics for a Prometheus scrape: its role, term, indexes, elections, proposals,
+    follower lag and size.
+    """
     raft = replica.raft
     lags = [raft.last_index - raft.progress[peer].match for peer in raft.configuration.voters if peer in raft.progress]
     role = ROLE_NAMES[raft.role]
@@ -79,6 +82,9 @@ def _sample_replica(replica: Replica) -> ShardSample:
 
 
 def _sample_namespaces(replicas: list[Replica]) -> dict[str, NamespaceSample]:
+    """Returns each namespace's keys, bytes, hits, misses, evictions and expirations by its name, summed over
+    `replicas`.
+    """
     samples: dict[str, NamespaceSample] = {}
     for namespaces in [replica.machine.namespaces for replica in replicas if replica.machine is not None]:
         for number, share in namespaces.shares.items():
@@ -94,6 +100,7 @@ def _sample_namespaces(replicas: list[Replica]) -> dict[str, NamespaceSample]:
 
 
 def _sample_peers(network: PeerNetwork) -> list[PeerSample]:
+    """Returns the connection state, round-trip time, queue size and traffic of each peer, for a Prometheus scrape."""
     return [
         PeerSample(
             peer=str(status.node),

@@ -41,8 +41,8 @@ syncs cost more than the bytes.
 
 
 class DiskNodeFiles:
-    """Implements `NodeFiles` on an open data directory: it stores the node's cluster membership, its copy of the
-    cluster metadata and its init plan, and opens its log.
+    """Implements `NodeFiles` on an open data directory. It stores the node's cluster membership, its copy of the
+    cluster metadata, and the metadata that an unfinished `init` has planned, and opens its write-ahead log.
     """
 
     def __init__(
@@ -66,12 +66,14 @@ class DiskNodeFiles:
 
     @property
     def boot_ids(self) -> BootHistory:
-        """The history of this data directory's boot ids, by which peers tell it from a stale copy."""
+        """The history of process starts on this data directory, each with a random id, by which peers tell the
+        directory from an outdated copy.
+        """
         return self._data.boot_ids
 
     def load_metadata(self) -> ClusterMetadata | None:
-        """Returns the saved cluster metadata with its patch applied, or None if there is none. Raises: `Corruption`,
-        `UnsupportedVersion`.
+        """Returns this node's saved copy of the cluster metadata, including the later changes in the patch file, or
+        None if there is none. Raises: `Corruption`, `UnsupportedVersion`.
         """
         base, path = self._load(METADATA_FILE), f"{self._data.path}/{PATCH_FILE}"
         if base is None or not self._disk.exists(path):
@@ -82,7 +84,9 @@ class DiskNodeFiles:
         return metadata
 
     def save_metadata(self, metadata: ClusterMetadata) -> bool:
-        """Durably saves the cluster metadata, whole or as a patch. Returns False if the disk is full."""
+        """Durably saves the cluster metadata, either whole or as a patch file with the changes since the last whole
+        save. Returns False if the disk is full.
+        """
         if self._base is not None:
             patch = patch_between(self._base, metadata)
             if len(patch) <= PATCH_BYTES_MAX:
@@ -104,9 +108,11 @@ class DiskNodeFiles:
         return self._load(PLAN_FILE)
 
     def save_plan(self, plan: ClusterMetadata) -> bool:
-        """Durably saves the metadata of the cluster that `init` is about to create. Returns False if the disk is full.
+        """Durably saves the metadata of the cluster that `init` is about to create, so that a retry continues with the
+        same plan. Returns False if the disk is full.
 
-        Raises: `PreconditionFailed` while the data directory holds quarantined data.
+        Raises: `PreconditionFailed` while the data directory holds quarantined data (files of an earlier node that were
+        set aside).
         """
         # A script that runs `init` at every start would turn the loss of a cluster into an empty one that looks healthy.
         if kept := quarantine.list_quarantined(self._disk, self._data.path):
@@ -126,8 +132,8 @@ class DiskNodeFiles:
         return metadata
 
     def _save(self, name: str, epoch: int, document: bytes) -> bool:
-        """Atomically writes `document` to the file `name`, behind a line with its epoch and checksum. Returns False if
-        the disk is full; any other I/O error ends the process.
+        """Atomically writes the encoded cluster metadata `document` to the file `name`, behind a line with its `epoch`
+        (version number) and checksum. Returns False if the disk is full; any other I/O error ends the process.
         """
         path = f"{self._data.path}/{name}"
         try:
@@ -144,8 +150,8 @@ class DiskNodeFiles:
         self._data.set_cluster(cluster)
 
     def require_level(self, level: int) -> None:
-        """Durably records the feature level, so that releases which do not know it refuse this data directory. Raises:
-        `StorageFull`.
+        """Durably records the cluster's feature level (the version of the formats in use), so that older releases which
+        do not know it refuse this data directory. Raises: `StorageFull`.
         """
         self._data.require_level(level)
 
@@ -179,8 +185,9 @@ class DiskNodeFiles:
 
 
 def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
-    """Returns whether the cluster could replace this node: the other catalog voters form a majority, or the metadata is
-    unreadable. If not, starting over as an empty node would make a transient disk fault permanent.
+    """Returns whether the cluster could replace this node: the other voters of the catalog (the Raft group that holds
+    the cluster metadata) form a majority, or the metadata is unreadable. If not, starting over as an empty node would
+    make a transient disk fault permanent.
     """
     try:
         voters = read_metadata(disk, data.path).shards[CATALOG_SHARD].voters()
@@ -199,15 +206,17 @@ def read_metadata(disk: Disk, home: str) -> ClusterMetadata:
 
 
 def decode_metadata(content: bytes, path: str) -> ClusterMetadata:
-    """Verifies and decodes the content of a metadata or init plan file. `path` is for error messages. Raises:
-    `Corruption`, `UnsupportedVersion`.
+    """Verifies and decodes the content of a file with cluster metadata, either current or planned by `init`. `path` is
+    for error messages. Raises: `Corruption`, `UnsupportedVersion`.
     """
     with _translate_decode_errors(path):
         return ClusterMetadata.decode(*_verify_checksum(content))
 
 
 def _with_patch(base: ClusterMetadata, content: bytes, path: str) -> ClusterMetadata:
-    """Returns `base` with the patch file's `content` applied, or `base` itself if the patch is for another epoch."""
+    """Returns the cluster metadata `base` with the later changes from a patch file's `content` applied, or `base`
+    itself if the patch was made for another version (epoch) of it.
+    """
     with _translate_decode_errors(path):
         document, epoch = _verify_checksum(content)
         base_epoch, _, patch = document.partition(b"\n")
@@ -215,7 +224,9 @@ def _with_patch(base: ClusterMetadata, content: bytes, path: str) -> ClusterMeta
 
 
 def _verify_checksum(content: bytes) -> tuple[bytes, int]:
-    """Verifies the checksum in a file's first line, and returns the document and its epoch. Raises: `ValueError`."""
+    """Verifies the checksum in the first line of a cluster metadata file, and returns the document and its epoch
+    (version number). Raises: `ValueError`.
+    """
     head, _, document = content.partition(b"\n")
     epoch, checksum = head.split()
     if int(checksum, 16) != _checksum(int(epoch), document):
@@ -233,4 +244,7 @@ def _translate_decode_errors(path: str) -> Iterator[None]:
 
 
 def _checksum(epoch: int, document: bytes) -> int:
+    """Returns the CRC-32C that protects a cluster metadata file. It covers the `document` and its `epoch` (version
+    number).
+    """
     return crc32c(b"%d\n" % epoch + document)

@@ -52,6 +52,7 @@ class NodePeerHandler:
 
     @property
     def _engine(self) -> Engine | None:
+        """The engine that runs this node's replicas, or None while the node is starting or belongs to no cluster."""
         return self.node.engine if self.node is not None else None
 
     def address_of(self, node: NodeId) -> Address | None:
@@ -71,11 +72,15 @@ class NodePeerHandler:
         return parse_address(self._last_dialed[node])
 
     def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None:
+        """Delivers a peer's Raft messages to this node's replicas, or drops them if none are running yet."""
         engine = self._engine
         if engine is not None:
             engine.on_messages(from_node, messages)
 
     def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
+        """Passes a peer's request for the RPC with the number `kind` to the node, which answers through `respond`.
+        While the node is starting, the answer is `Unavailable`.
+        """
         if self.node is None:
             # The node is not built yet. Say so at once, so that the caller need not wait for its deadline.
             respond(Unavailable("this node is starting"))
@@ -94,6 +99,7 @@ class NodePeerHandler:
         return engine.snapshots.receive(from_node, shard, message, size=size, digest=digest)
 
     def on_connected(self, node: NodeId, address: Address) -> None:
+        """Notes since when the peer `node` has been connected, and saves the address that it advertises."""
         self._last_dialed.pop(node, None)
         self._connected_ns.setdefault(node, self._clock.monotonic_ns())
         engine = self._engine
@@ -101,16 +107,21 @@ class NodePeerHandler:
         self.book.on_address(node, format_address(address), members)
 
     def on_durable_position(self, node: NodeId) -> None:
+        """Saves how far the peer `node` has just reported its log to be on disk, so that an older copy of its data
+        directory is refused later.
+        """
         self.book.on_met(node)
 
     def on_housekeeping(self) -> None:
+        """Periodically lets the address book fsync what it has recorded about the peers."""
         self.book.tick()
 
     def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
-        """Handles the claim of the peer `by` that this node runs on a stale copy of its data directory. It marks the
-        directory as a copy and ends the process, before the node can vote or acknowledge anything more.
+        """Handles the report of the peer `by` that this node runs on an outdated copy of its data directory, because
+        the peer has seen it further along in the process start `boot_id`. It marks the directory as a copy and ends the
+        process, before the node can vote or acknowledge anything more.
 
-        The claim is ignored if this node has been working with a majority: then the peer is the copy.
+        The report is ignored if this node has been working with a majority: then the peer is the copy.
         """
         boot_ids = self._data.boot_ids
         if boot_id in boot_ids.disowned:
@@ -128,8 +139,9 @@ class NodePeerHandler:
         """Returns whether this node and the peers that have been connected for `least_ns`, except `but`, form a
         majority of the cluster.
 
-        A copy that ran elsewhere and takes a dead node's place has seen the other copies. If its claim counted, all
-        healthy nodes would exit.
+        If so, this node ignores it when `but` says that it runs on an outdated copy of its data directory. A cloned
+        node that ran elsewhere and takes a dead node's place has seen the other clones, and would otherwise make all
+        healthy nodes exit.
         """
         local = self.node
         if local is None or local.engine is None:
@@ -171,14 +183,18 @@ class NodePeerHandler:
             self.book.addresses[node] = format_address(address)
 
     def on_disconnected(self, node: NodeId) -> None:
+        """Notes that the peer `node` is no longer connected, and tells the local replicas that Raft messages to it may
+        have been lost.
+        """
         self._connected_ns.pop(node, None)
         self._on_messages_lost(node)
 
     def on_dropped(self, node: NodeId) -> None:
+        """Tells the local replicas that Raft messages to `node` were dropped instead of sent."""
         self._on_messages_lost(node)
 
     def _on_messages_lost(self, node: NodeId) -> None:
-        """Tells the engine that Raft messages to `node` may have been lost."""
+        """Tells the engine, which runs this node's replicas, that Raft messages to `node` may have been lost."""
         engine = self._engine
         if engine is not None:
             engine.on_disconnected(node)

@@ -127,8 +127,9 @@ class NodeProcess:
         hosted: HostedNode | None = None,
         on_ready: Callable[[ListenAddresses], None] = lambda addresses: None,
     ) -> None:
-        """`hosted` gives the node's position if it is one of several on its host. `on_ready` is called with its addresses
-        once it listens.
+        """Prepares a node without starting it: fits its buffers to the memory, raises the limit on open files, and
+        loads its certificates. `hosted` gives its position if it is one of several nodes on its machine. `on_ready` is
+        called with its addresses once it listens.
         """
         require_assertions()
         self._hosted = hosted
@@ -287,6 +288,9 @@ class NodeProcess:
         scheduler: LoopScheduler,
         telemetry: NodeTelemetry,
     ) -> Node:
+        """Builds the `Node` from its settings, storage, peer network and telemetry, and sets up the RPC for `raftcache
+        doctor` and the copying of events to other nodes. `entry` is this node's record for the cluster metadata.
+        """
         config = self._config
         loop = asyncio.get_running_loop()
 
@@ -328,8 +332,8 @@ class NodeProcess:
         return node
 
     def _findings(self, telemetry: NodeTelemetry) -> ProcessFindings:
-        """Returns the problems and notices that this process adds to the node's status (certificates and quarantined
-        data), with their codes and start times.
+        """Returns the problems and notices that this process adds to `raftcache status`, with their codes and start
+        times: expiring certificates, and set-aside (quarantined) files of an earlier node.
         """
         certificates = self._certificates.notices()
         problems = dict.fromkeys(certificates["problems"], "certificate_expired")
@@ -339,7 +343,9 @@ class NodeProcess:
         return ProcessFindings(problems, notices, since)
 
     async def _copy_events(self) -> None:
-        """Sends this node's new events to other nodes once a second, until the node stops."""
+        """Sends this node's new events, such as elections, to other nodes once a second until the node stops, so that
+        `raftcache events` still shows them when it is gone.
+        """
         while not self._stopping.is_set():
             self._event_replicator.tick()
             with contextlib.suppress(TimeoutError):
@@ -438,6 +444,7 @@ class NodeProcess:
         return sample
 
     def _install_certificates(self, network: PeerNetwork, *listeners: ListenerGroup) -> None:
+        """Hands the reloaded TLS certificates to the peer network and the client listeners, for new connections."""
         if self._certificates.peer is not None:
             network.reload_tls(self._certificates.peer)
         if self._certificates.client is not None:
@@ -445,8 +452,8 @@ class NodeProcess:
                 each.reload_tls(self._certificates.client)
 
     async def _update_shared_listeners(self, node: Node, shared: ListenerGroup) -> None:
-        """Starts or stops listening on the host's shared addresses. A node listens there only while it is a cluster
-        member, because otherwise it would refuse its share of the clients.
+        """Starts or stops listening on the client ports that all nodes of this machine share. A node listens there only
+        while it is a cluster member, because otherwise it would refuse its share of the clients.
         """
         wanted = self._serves_init if node.engine is None else not node.not_member_reason()
         if wanted and not shared.open:
@@ -455,7 +462,8 @@ class NodeProcess:
             await shared.stop(LISTENER_GRACE_SECONDS)
 
     async def _serve_until_stopped(self, node: Node, health: HealthService, shared: ListenerGroup) -> None:
-        """Keeps the gRPC health status and the shared listeners up to date, until the node is told to stop.
+        """Keeps the gRPC health status, and the listeners on the ports that this machine's nodes share, up to date
+        until the node is told to stop.
 
         The services count as serving in any cluster: with one shard down, requests for the others still work. Readiness
         is stricter, as in /readyz.

@@ -17,8 +17,8 @@ from raftcache.transport.local_node import PeerSettings
 
 
 def fit_to_memory(config: Config, memory_bytes: int) -> Config:
-    """Returns the configuration with its buffers shrunk to fit into `memory_bytes`. Full buffers must leave the memory
-    reserve free, or the node would refuse writes for ever.
+    """Returns the configuration with its buffers shrunk to fit into `memory_bytes`. A node refuses writes when its free
+    memory falls below a threshold, so full buffers must leave that much free, or it would refuse them for ever.
 
     Only values at their default shrink, and a memtable that could never fill; none goes below what `config.rules`
     requires. A request in flight takes about three times its size.
@@ -112,7 +112,9 @@ def kv_limits(config: Config) -> KvLimits:
 
 
 def gateway_settings(config: Config) -> GatewaySettings:
-    """Returns the gateway's limits on batches, their replies and the bytes in flight."""
+    """Returns the limits on batches, their replies and the bytes in flight for the gateway, which routes client
+    requests to the shards.
+    """
     limits = config.limits
     return GatewaySettings(
         batch_operations_max=limits.batch_operations_max,

@@ -58,8 +58,8 @@ def next_backoff(last_seconds: float, *, served_seconds: float) -> float:
 
 
 def follow_supervisor(stop: Callable[[], None]) -> None:
-    """Ties a node's process to its supervisor: calls `stop` when the supervisor exits, and lets SIGALRM kill the
-    process if its event loop stalls. The node calls it once it listens.
+    """Ties a node's process to its supervisor, the parent process that runs all nodes of the machine: calls `stop` when
+    the supervisor exits, and lets SIGALRM kill the process if its event loop stalls. The node calls it once it listens.
     """
     loop = asyncio.get_running_loop()
 
@@ -101,8 +101,9 @@ class Supervisor:
     def __init__(
         self, config: Config, command: Sequence[str], on_ready: Callable[[dict[str, tuple[str, int]]], None]
     ) -> None:
-        """`config` comes from `plan_host`. `command` runs a node when its number is appended. `on_ready` gets the
-        host's addresses once the nodes have started.
+        """Prepares to run one child process for each node of this machine, without starting any. `config` holds the
+        machine's settings from `plan_host`. `command` runs a node when its number is appended. `on_ready` gets the
+        machine's addresses once the nodes have started.
         """
         self._config = config
         self._command = command
@@ -147,6 +148,7 @@ class Supervisor:
         return started and all(node.status in (0, -signal.SIGTERM, -signal.SIGINT) for node in self._nodes)
 
     def _listening_nodes(self) -> list[str]:
+        """Returns the names of the child nodes that have started and are listening on their ports."""
         return [node.name for node in self._nodes if node.listening_since_ns is not None]
 
     async def _wait_for_starts(self) -> None:
@@ -183,7 +185,7 @@ class Supervisor:
 
     async def _keep_running(self, node: _SupervisedNode, lifeline: int) -> None:
         """Runs a node's process, and restarts it with backoff until the supervisor stops. `lifeline` is the pipe that
-        becomes its standard input.
+        becomes its standard input, and whose end tells it that the supervisor has exited.
         """
         pause_seconds = 0.0
         while not self._stopping.is_set():
@@ -225,12 +227,18 @@ class Supervisor:
             os.close(theirs)
 
     def _spawn(self, number: int, *, stdin: int, stdout: int) -> int:
+        """Starts the child process of node `number` with these descriptors as its standard input and output, and
+        returns its pid.
+        """
         streams = [(os.POSIX_SPAWN_DUP2, stdin, 0), (os.POSIX_SPAWN_DUP2, stdout, 1)]
         command = [*self._command, str(number)]
         # SIGHUP would end a node that has no handler yet.
         return os.posix_spawn(command[0], command, self._environment, file_actions=streams, setsigmask=[signal.SIGHUP])
 
     def _reap_children(self) -> None:
+        """Collects the exit status of every child process that has ended, and wakes the task that waits for that
+        node.
+        """
         with suppress(ChildProcessError):
             while (child := os.waitpid(-1, os.WNOHANG))[0]:
                 for node in self._nodes:
@@ -249,6 +257,7 @@ class Supervisor:
             asyncio.get_running_loop().call_later(STOP_SECONDS, self._signal_all, signal.SIGKILL)
 
     def _signal_all(self, number: signal.Signals) -> None:
+        """Sends the signal `number` to the process of every running node."""
         for node in self._nodes:
             if node.pid is not None:
                 os.kill(node.pid, number)

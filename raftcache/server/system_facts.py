@@ -47,8 +47,9 @@ class FactsCollector:
         self._certificates = certificates
 
     def on_request(self, node: Node, metrics: Callable[[], bytes], with_metrics: bool) -> NodeExamination:
-        """Serves the RPC that examines this node: returns its facts and, on request, its metrics. It writes nothing to
-        disk; the fsync time comes from the log writer. Raises: `Unavailable`.
+        """Serves the RPC with which `raftcache doctor` examines this node: returns its version, settings, disk, memory
+        and limits, and its metrics if `with_metrics` is set. It writes nothing to disk; the fsync time comes from the
+        log writer. Raises: `Unavailable`.
         """
         engine = node.require_engine()
         try:
@@ -61,8 +62,9 @@ class FactsCollector:
         return NodeExamination(facts, metrics().decode() if with_metrics else "")
 
     def collect_before_start(self) -> NodeFacts:
-        """Returns the facts of a machine on which no node runs yet. It times a few fsyncs of a temporary file in the
-        data directory or its parent. Raises: `OSError`.
+        """Returns the version, settings, disk, memory and limits that `raftcache doctor` checks, for a machine on which
+        no node runs yet. It times a few fsyncs of a temporary file in the data directory or its parent. Raises:
+        `OSError`.
         """
         directory = Path(self._config.node.data_dir).resolve()
         if not directory.exists():
@@ -78,6 +80,9 @@ class FactsCollector:
         return facts
 
     def _collect(self, directory: Path) -> NodeFacts:
+        """Returns what `raftcache doctor` checks about this process: versions, clock, settings, open files, memory,
+        certificate expiry, and the disk that holds `directory`.
+        """
         usage, notices = shutil.disk_usage(directory), self._certificates.notices()
         return NodeFacts(
             version=VERSION,

@@ -20,7 +20,7 @@ from raftcache.telemetry.tracing import Tracer, make_tracer
 
 @dataclass(slots=True, frozen=True)
 class NodeTelemetry:
-    """The telemetry objects of one node, bundled for the code that builds its components."""
+    """One node's log, metrics, tracer and history of events, bundled for the code that builds its components."""
 
     log: EventLogger
     metrics: Metrics
@@ -31,7 +31,7 @@ class NodeTelemetry:
     journal_file: JournalFile
 
     def close(self) -> None:
-        """Writes out what is left in the event journal and the log."""
+        """Writes out the cluster events and log lines that are still buffered, when the node stops."""
         self.journal_file.close()
         self.log.close()
 

@@ -83,6 +83,7 @@ class JournalEvent:
 
 
 def _check_unsigned(number: int, *, bits: int) -> int:
+    """Returns `number` if it is an unsigned integer of at most `bits` bits. Raises: `ValueError`."""
     if number >> bits:
         raise ValueError(f"{number} does not fit into {bits} bits")
     return number
@@ -101,6 +102,7 @@ class EventFilter:
     limit: int = LIMIT_DEFAULT
 
     def matches(self, event: JournalEvent) -> bool:
+        """Returns whether `event` meets all of the filter's conditions on time, level, name, node and shard."""
         return (
             event.time_ms >= self.since_ms
             and event.level >= self.level

@@ -39,6 +39,8 @@ class NodeFacts:
 
     @staticmethod
     def decode(text: str) -> "NodeFacts":
-        """Parses a node's facts from JSON, ignoring fields that later releases have added."""
+        """Parses the JSON in which a node reports its version, settings and resources to `raftcache doctor`, ignoring
+        fields that later releases have added.
+        """
         known = {each.name for each in fields(NodeFacts)}
         return NodeFacts(**{name: value for name, value in json.loads(text).items() if name in known})

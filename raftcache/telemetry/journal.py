@@ -48,7 +48,9 @@ class EventJournal:
     def __init__(
         self, node: int, name: str, wall_ms: Callable[[], int], *, run: str, bytes_max: int = BYTES_MAX
     ) -> None:
-        """`run` is a string that is unique to this process across the cluster. It is the prefix of its event ids."""
+        """Creates an empty store of cluster events, limited to `bytes_max`, for the node with the id `node` and this
+        `name`. `run` is the prefix of its event ids, and must be unique to this process across the cluster.
+        """
         self.run = run
         self.version = 0
         """A counter that grows with each added event, so that readers can tell whether anything is new."""
@@ -68,8 +70,8 @@ class EventJournal:
         self._aggregates: dict[tuple[str, str], JournalEvent] = {}
 
     def record(self, name: str, fields: Mapping[str, object]) -> None:
-        """Adds an event that happened on this node, unless its name is not journaled. In a burst it is aggregated with
-        others.
+        """Stores an event that happened on this node, if it is of a kind that `raftcache events` shows. When many of
+        one name happen within a second, the later ones are merged into one event with a count.
         """
         if name not in JOURNALED_EVENTS:
             return
@@ -93,8 +95,8 @@ class EventJournal:
                 self._aggregate(event)
 
     def end_round(self) -> None:
-        """Stores the events that were aggregated since the last call, and resets the burst counts. Call it once a
-        second.
+        """Ends the period within which a burst of similar events is merged: stores the merged events, and starts
+        counting anew. Call it once a second.
         """
         with self._lock:
             for event in self._aggregates.values():
@@ -123,7 +125,9 @@ class EventJournal:
             return sorted(line for line, event in self._events.items() if wanted.matches(event))[-wanted.limit :]
 
     def _aggregate(self, event: JournalEvent) -> None:
-        """Counts `event` into the pending aggregate with the same name and reason, or starts one."""
+        """Merges `event`, which is part of a burst, into the pending summary event with the same name and reason, or
+        starts one.
+        """
         key = event.name, event.fields.get("reason", "")
         if key not in self._aggregates and len(self._aggregates) >= AGGREGATES_MAX:
             key = event.name, ""
@@ -151,6 +155,7 @@ class EventJournal:
         self.on_added()
 
     def _drop_oldest(self, name: str) -> None:
+        """Removes the oldest stored event with this `name`, to make space."""
         line = heapq.heappop(self._heaps[name])
         del self._events[line]
         self._bytes[name] -= len(line)

@@ -65,7 +65,8 @@ class LogStream(Protocol):
         """
         ...
 
-    def isatty(self) -> bool: ...
+    def isatty(self) -> bool:
+        """Returns whether the stream is a terminal."""
 
 
 class EventLogger:
@@ -81,8 +82,9 @@ class EventLogger:
         wall_ms: Callable[[], int],
         fields: Mapping[str, object] | None = None,
     ) -> None:
-        """`level` and `format` take the values of the settings `log.level` and `log.format`; `auto` chooses columns on
-        a terminal. `fields` are added to every line.
+        """Creates a structured logger that writes to `stream` from a background thread. `level` and `format` take the
+        values of the settings `log.level` and `log.format`; `auto` chooses columns on a terminal, and JSON otherwise.
+        `fields` are added to every line.
         """
         self._level = EventLevel[level.upper()]
         self._wall_ms = wall_ms
@@ -213,11 +215,15 @@ class _BackgroundWriter:
         return lost
 
     def flush(self) -> None:
+        """Waits until the log lines queued so far are written, but at most `FLUSH_SECONDS`."""
         written = threading.Event()
         self._lines.put(written)
         written.wait(FLUSH_SECONDS)
 
     def _write_all(self) -> None:
+        """Writes queued log lines for ever, in the background thread, and wakes each `flush` whose lines are
+        written.
+        """
         while True:
             line = self._lines.get()
             if isinstance(line, threading.Event):
@@ -226,6 +232,9 @@ class _BackgroundWriter:
                 self._write(self._torn + line)
 
     def _write(self, data: bytes) -> None:
+        """Writes one log line to the stream, or counts it as lost if that fails. After a partly written line, the next
+        begins with a newline.
+        """
         rest = data
         try:
             while rest:
@@ -284,6 +293,9 @@ class _StdlibHandler(logging.Handler):
         self._log = log
 
     def emit(self, record: logging.LogRecord) -> None:
+        """Writes a record of the standard `logging` module to the node's log as a `library_log` event, with its
+        exception and traceback if it has one.
+        """
         fields: dict[str, object] = {"logger": record.name, "message": record.getMessage()}
         if record.exc_info and record.exc_info[1] is not None:
             fields["error"] = repr(record.exc_info[1])
@@ -292,12 +304,14 @@ class _StdlibHandler(logging.Handler):
         self._log.write(_level_of(record.levelno), "library_log", fields)
 
     def _traceback(self, record: logging.LogRecord) -> str:
+        """Returns the traceback of the record's exception as text."""
         formatter = self.formatter or logging.Formatter()
         assert record.exc_info is not None
         return formatter.formatException(record.exc_info)
 
 
 def _level_of(levelno: int) -> EventLevel:
+    """Returns the event level for a level number of the standard `logging` module, rounded down and at least DEBUG."""
     for level in (EventLevel.ERROR, EventLevel.WARNING, EventLevel.INFO):
         if levelno >= level:
             return level
@@ -308,6 +322,7 @@ def _level_of(levelno: int) -> EventLevel:
 
 
 def _render_json(_logger: object, _method: str, fields: Fields) -> str:
+    """Formats a log event as one line of compact JSON. It is structlog's last processor."""
     return json.dumps({key: _json_safe(value) for key, value in fields.items()}, default=repr, separators=(",", ":"))
 
 
@@ -332,6 +347,7 @@ def _json_safe(value: object) -> object:
 
 
 def _render_console(*, colors: bool) -> Callable[[object, str, Fields], str]:
+    """Returns a structlog processor that formats a log event as one line of columns for people to read."""
     renderer = structlog.dev.ConsoleRenderer(colors=colors, timestamp_key="ts", sort_keys=False, pad_event_to=24)
 
     def render(logger: object, method: str, fields: Fields) -> str:

@@ -35,8 +35,8 @@ class LoopLagMonitor:
         stall_ns: int = NS_PER_SECOND,
         on_stall: Callable[[int], None] | None = None,
     ) -> None:
-        """`lags` receives every measurement. `on_stall` is called with each lag of `stall_ns` or more, in
-        nanoseconds.
+        """Creates a monitor of how late the event loop runs its timers, which measures once it is started. `lags`
+        receives every measurement. `on_stall` is called with each lag of `stall_ns` or more, in nanoseconds.
         """
         self._lags = lags
         self._monotonic_ns = monotonic_ns

@@ -36,8 +36,8 @@ class FastHistogram:
     __slots__ = ("_sum", "bounds", "counts")
 
     def __init__(self, bounds: Iterable[float]) -> None:
-        """`bounds` are the inclusive upper bounds of the buckets, ascending. One more bucket takes everything above the
-        last.
+        """Creates an empty histogram. `bounds` are the inclusive upper bounds of the buckets, ascending. One more
+        bucket takes everything above the last.
         """
         self.bounds = tuple(bounds)
         self.counts = [0] * (len(self.bounds) + 1)
@@ -89,7 +89,9 @@ class Metrics:
     )
 
     def __init__(self, registry: CollectorRegistry | None = None) -> None:
-        """Registers the metrics in `registry`, or in a new registry that also has the process's own metrics."""
+        """Creates a node's Prometheus counters and histograms, and registers them in `registry`, or in a new registry
+        that also has the process's own metrics.
+        """
         self.registry = registry = new_registry() if registry is None else registry
         self._histograms: list[tuple[Metric, FastHistogram]] = []
         self.wal_fsync_seconds = self._add_histogram(names.WAL_FSYNC_SECONDS)
@@ -154,12 +156,14 @@ class Metrics:
         yield seconds
 
     def _add_histogram(self, metric: Metric) -> FastHistogram:
+        """Creates and returns an empty histogram for `metric`, which every scrape then exports."""
         histogram = FastHistogram(metric.buckets)
         self._histograms.append((metric, histogram))
         return histogram
 
 
 def _histogram_family(metric: Metric) -> HistogramMetricFamily:
+    """Returns an empty Prometheus histogram family with the name, help text and labels of `metric`."""
     assert metric.kind is MetricKind.HISTOGRAM, metric
     return HistogramMetricFamily(metric.name, metric.help, labels=metric.labels)
 
@@ -173,6 +177,7 @@ def _labeled_counters(metric: Metric, registry: CollectorRegistry, *values: str)
 
 
 def _counter(metric: Metric, registry: CollectorRegistry) -> Counter:
+    """Creates the Prometheus counter that `metric` defines, registers it in `registry`, and returns it."""
     assert metric.kind is MetricKind.COUNTER, metric
     return Counter(metric.name, metric.help, metric.labels, registry=registry)
 

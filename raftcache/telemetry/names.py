@@ -239,22 +239,27 @@ class Metric:
 
 
 def _duration_histogram(name: str, help_: str, *labels: str) -> Metric:
+    """Returns the definition of a Prometheus histogram whose buckets are durations in seconds."""
     return Metric(name, MetricKind.HISTOGRAM, help_, labels, SECONDS_BUCKETS)
 
 
 def _count_histogram(name: str, help_: str, *labels: str) -> Metric:
+    """Returns the definition of a Prometheus histogram whose buckets are counts, such as the entries in a batch."""
     return Metric(name, MetricKind.HISTOGRAM, help_, labels, COUNT_BUCKETS)
 
 
 def _counter(name: str, help_: str, *labels: str) -> Metric:
+    """Returns the definition of a Prometheus counter that is incremented as things happen."""
     return Metric(name, MetricKind.COUNTER, help_, labels)
 
 
 def _gauge(name: str, help_: str, *labels: str) -> Metric:
+    """Returns the definition of a Prometheus gauge whose value is read from the node at each scrape."""
     return Metric(name, MetricKind.SCRAPED_GAUGE, help_, labels)
 
 
 def _scraped_counter(name: str, help_: str, *labels: str) -> Metric:
+    """Returns the definition of a Prometheus counter whose value is read from the node at each scrape."""
     return Metric(name, MetricKind.SCRAPED_COUNTER, help_, labels)
 
 

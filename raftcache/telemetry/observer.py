@@ -8,8 +8,8 @@ from raftcache.telemetry.names import EVENTS
 
 
 class TelemetryObserver:
-    """Implements the node's `Observer` with Prometheus metrics, the log and extra event `recorders`. It runs on the
-    event loop, once for each batch or rare event.
+    """Turns the events and timings that a node reports to its `Observer` into Prometheus metrics and log lines, and
+    passes the events on to further `recorders`. It runs on the event loop, once for each batch or rare event.
     """
 
     __slots__ = ("_log", "_metrics", "_outcomes", "_recorders")
@@ -30,7 +30,9 @@ class TelemetryObserver:
         }
 
     def event(self, name: str, **fields: object) -> None:
-        """Counts, logs and records an event. `name` is one of `names.EVENTS`."""
+        """Counts an event, such as an election, in the metrics, logs it, and passes it to the recorders that keep a
+        history. `name` is one of `names.EVENTS`.
+        """
         # Counted whether or not it is written: rate limits and levels are the log's business.
         self._metrics.event(name if name in EVENTS else "unknown_event")
         counted = self._outcomes.get(name)

@@ -13,7 +13,9 @@ PROBLEMS_MAX = 8_192
 
 
 class ProblemEvents(NamedTuple):
-    """The events that begin and end one kind of problem, whose finding has this `code`."""
+    """The names of the logged events that begin and end one kind of problem, such as a full disk. `code` identifies
+    that problem in `raftcache status`.
+    """
 
     code: str
     subject: str
@@ -53,7 +55,9 @@ class ProblemTimes:
         self._wall_ms = wall_ms
 
     def record(self, name: str, fields: Mapping[str, object]) -> None:
-        """Starts or ends the problems that this event begins or ends."""
+        """Notes the current time as the start of each problem, such as a full disk, that the logged event `name`
+        begins, and forgets the problems that it ends. `fields` name the affected peer or shard.
+        """
         if name == "leader_changed" and not fields.get("leader"):
             name = "leader_lost"
         for code, subject, begins, ends in PROBLEM_EVENTS:

@@ -52,11 +52,13 @@ class Span(Protocol):
         """
         ...
 
-    def __enter__(self) -> Self: ...
+    def __enter__(self) -> Self:
+        """Returns this span, which ends when the `with` block is left."""
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None: ...
+    ) -> None:
+        """Ends the span, as failed if an exception is leaving the `with` block."""
 
 
 class Tracer(Protocol):
@@ -90,20 +92,25 @@ class _NoSpan:
     recording = False
 
     def set(self, name: str, value: Attribute) -> None:
+        """Discards the attribute, because tracing is off."""
         del name, value
 
     def end(self, error: str = "") -> None:
+        """Does nothing, because tracing is off."""
         del error
 
     def traceparent(self) -> str:
+        """Returns an empty string, because tracing is off and there is no trace to continue."""
         return ""
 
     def __enter__(self) -> Self:
+        """Returns this placeholder span, so that `with` blocks work while tracing is off."""
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Does nothing, because tracing is off. An exception passes on."""
         del kind, error, traceback
 
 
@@ -116,10 +123,12 @@ class _NoTracer:
     def start(
         self, name: str, *, parent: Span | None = None, traceparent: str = "", links: Sequence[Span] = ()
     ) -> Span:
+        """Returns `NO_SPAN`, which records nothing, because tracing is off."""
         del name, parent, traceparent, links
         return NO_SPAN
 
     def close(self) -> None:
+        """Does nothing, because tracing is off and there are no spans to export."""
         return
 
 
@@ -150,6 +159,9 @@ def make_tracer(
 
 
 def _console_exporter() -> "SpanExporter":
+    """Returns an OpenTelemetry exporter that prints spans to standard error. Raises: `ConfigError` if the SDK is not
+    installed.
+    """
     _require("opentelemetry.sdk.trace.export", kind="console", extra="server")
     from opentelemetry.sdk.trace.export import ConsoleSpanExporter
 
@@ -157,6 +169,9 @@ def _console_exporter() -> "SpanExporter":
 
 
 def _otlp_exporter(endpoint: str) -> "SpanExporter":
+    """Returns an OpenTelemetry exporter that sends spans to the collector at `endpoint` over gRPC, without TLS for
+    `http://`. Raises: `ConfigError` if its package is not installed.
+    """
     module = _require("opentelemetry.exporter.otlp.proto.grpc.trace_exporter", kind="otlp", extra="server,otlp")
     exporter: SpanExporter = module.OTLPSpanExporter(endpoint=endpoint, insecure=endpoint.startswith("http://"))
     return exporter
@@ -209,6 +224,9 @@ class _OtelTracer:
     def start(
         self, name: str, *, parent: Span | None = None, traceparent: str = "", links: Sequence[Span] = ()
     ) -> Span:
+        """Starts an OpenTelemetry span below `parent`, or else below the remote span that the W3C `traceparent` names,
+        or else as a new trace. `links` are related spans.
+        """
         from opentelemetry.context import Context
 
         assert name in SPANS, f"{name} is not in names.SPANS"
@@ -224,6 +242,7 @@ class _OtelTracer:
         return _OtelSpan(span)
 
     def close(self) -> None:
+        """Exports the remaining spans and shuts OpenTelemetry down, waiting at most `CLOSE_SECONDS`."""
         # The exporter keeps retrying an unreachable collector, and the node's shutdown must not wait for that.
         last = threading.Thread(target=self._provider.shutdown, name="raftcache-last-spans", daemon=True)
         last.start()
@@ -240,13 +259,16 @@ class _OtelSpan:
 
     @property
     def recording(self) -> bool:
+        """Whether the OpenTelemetry span is sampled and has not ended."""
         return self.inner.is_recording()
 
     def set(self, name: str, value: Attribute) -> None:
+        """Sets the span's attribute `raftcache.<name>` to `value`."""
         # The prefix keeps our names apart from OpenTelemetry's own.
         self.inner.set_attribute(f"raftcache.{name}", value)
 
     def end(self, error: str = "") -> None:
+        """Ends the span, as failed if `error` gives a reason. A second call does nothing."""
         if not self.inner.is_recording():
             return
         if error:
@@ -256,17 +278,22 @@ class _OtelSpan:
         self.inner.end()
 
     def traceparent(self) -> str:
+        """Returns the W3C `traceparent` with which another node continues this trace, or an empty string if the span
+        has no valid context.
+        """
         context = self.inner.get_span_context()
         if not context.is_valid:
             return ""
         return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags:02x}"
 
     def __enter__(self) -> Self:
+        """Returns this span, which ends when the `with` block is left."""
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Ends the span, as failed with the exception's class name if one is leaving the `with` block."""
         del error, traceback
         # Record only the class, because the message may quote a user's data.
         self.end("" if kind is None else kind.__name__)

@@ -96,10 +96,14 @@ assert len(_ENTRY_KINDS) == len(EntryKind)
 
 
 def encode_heartbeat(shard: ShardId, m: Heartbeat) -> bytes:
+    """Returns the fixed-size wire encoding of a leader's heartbeat for `shard`, to be put into a RAFT frame."""
     return _HEARTBEAT.pack(shard, m.to, m.from_, m.term, m.commit, m.read_position, m.caught_up)
 
 
 def encode_heartbeat_reply(shard: ShardId, m: HeartbeatReply) -> bytes:
+    """Returns the fixed-size wire encoding of a follower's reply to a heartbeat of `shard`, to be put into a RAFT
+    frame.
+    """
     return _HEARTBEAT_REPLY.pack(shard, m.to, m.from_, m.term, m.read_position)
 
 
@@ -146,6 +150,9 @@ def encode_message(shard: ShardId, message: Message, out: list[bytes]) -> int:
 
 
 def _encode_append(shard: ShardId, m: AppendEntries, out: list[bytes]) -> int:
+    """Appends the wire encoding of an AppendEntries message to `out`, without copying the entries' data, and returns
+    its size in bytes.
+    """
     entries = m.entries
     count = len(entries)
     if count:
@@ -213,12 +220,15 @@ def decode_section(payload: Payload) -> list[tuple[ShardId, Message]]:
 
 
 def _check_end(end: int, payload: Payload) -> None:
+    """Raises `ProtocolError` if a record that ends at byte `end` does not fit into the received `payload`."""
     if end > len(payload):
         raise ProtocolError(f"a record ends at byte {end} of {len(payload)}")
 
 
 def _flags(value: int, flags_max: int) -> int:
-    """Returns `value`. Raises: `ProtocolError` if it exceeds `flags_max`, which means that an unknown flag is set."""
+    """Validates the flag bits of a received Raft message, and returns them. Raises: `ProtocolError` if `value` exceeds
+    `flags_max`, which means that an unknown flag is set.
+    """
     if value > flags_max:
         raise ProtocolError(f"a message has the flags {value:#x}, of which only {flags_max:#x} are known")
     return value
@@ -237,6 +247,9 @@ def decode_message(payload: Payload, position: int) -> tuple[ShardId, Message, i
 
 
 def _decode_message(payload: Payload, position: int) -> tuple[ShardId, Message, int]:
+    """Decodes the Raft message at byte `position` according to its first byte, and returns its shard, the message and
+    the position after it. Low-level errors, such as `struct.error` for a truncated payload, are left to the caller.
+    """
     kind = payload[position]
     message: Message
     if kind == _KIND_APPEND:
@@ -279,6 +292,9 @@ def _decode_message(payload: Payload, position: int) -> tuple[ShardId, Message, 
 
 
 def _decode_append(payload: Payload, position: int) -> tuple[ShardId, AppendEntries, int]:
+    """Decodes the AppendEntries message at byte `position` with its entries, and returns its shard, the message and the
+    position after it.
+    """
     _, shard, to, from_, term, previous_index, previous_term, commit, count = _APPEND.unpack_from(payload, position)
     position += _APPEND.size
     entries: list[LogEntry] = []
@@ -296,6 +312,9 @@ def _decode_append(payload: Payload, position: int) -> tuple[ShardId, AppendEntr
 
 
 def _decode_install_snapshot(payload: Payload, position: int) -> tuple[ShardId, InstallSnapshot, int]:
+    """Decodes the InstallSnapshot message at byte `position`, which has only the snapshot's index, term and
+    configuration. Returns its shard, the message and the position after it.
+    """
     _, shard, to, from_, term, index, meta_term, size = _INSTALL_SNAPSHOT.unpack_from(payload, position)
     start = position + _INSTALL_SNAPSHOT.size
     end = start + size

@@ -51,7 +51,9 @@ class PeerTraffic:
 class ConnectionOwner(Protocol):
     """The object that receives the events and frames of a `PeerConnection`, and decides what they mean."""
 
-    def on_connected(self, connection: "PeerConnection") -> None: ...
+    def on_connected(self, connection: "PeerConnection") -> None:
+        """Handles a newly opened TCP or TLS connection, before any frame has arrived on it."""
+
     def on_frame(self, connection: "PeerConnection", frame_type: FrameType, payload: memoryview) -> None:
         """Handles one received frame. `payload` is valid only during the call.
 
@@ -107,6 +109,9 @@ class PeerConnection(asyncio.Protocol):
     # --- Called by asyncio ----------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Sets the buffer limits and options of the new socket, and tells the connection's owner that it is open. With
+        TLS, a peer whose certificate is not acceptable is disconnected instead.
+        """
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_HIGH_BYTES, low=WRITE_BUFFER_LOW_BYTES)
         set_socket_options(transport.get_extra_info("socket"), self._idle_timeout_ms)
@@ -120,6 +125,9 @@ class PeerConnection(asyncio.Protocol):
         self._owner.on_connected(self)
 
     def data_received(self, data: bytes) -> None:
+        """Buffers bytes from the socket, notes that the peer is alive, and passes the complete frames to the
+        connection's owner.
+        """
         if self.ended:
             return
         self.silent_rounds = 0
@@ -129,8 +137,8 @@ class PeerConnection(asyncio.Protocol):
             self._handle_frames()
 
     def _handle_frames(self) -> None:
-        """Passes the complete frames to the owner. If the shared time budget runs out, it pauses reading and continues
-        in a later event-loop iteration.
+        """Passes the complete received frames to the connection's owner. All connections share a limited time for this
+        in each event-loop iteration; when that is used up, it pauses reading and continues in a later iteration.
         """
         parser = self.parser
         try:
@@ -147,12 +155,18 @@ class PeerConnection(asyncio.Protocol):
             self.abort(error)
 
     def _handle_deferred(self) -> None:
+        """Handles the received frames that an earlier event-loop iteration had no time for, and resumes reading from
+        the socket unless something else has paused it.
+        """
         self._deferred, self.silent_rounds = False, 0
         self._handle_frames()
         if self._transport is not None and not (self.ended or self._deferred or self._reading_paused):
             self._transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Marks the connection as ended, tells its owner with the error that caused it, if any, and wakes those who
+        wait for it to close.
+        """
         self.ended = True
         if self._error is None and isinstance(exc, OSError):
             self._error = exc
@@ -161,9 +175,11 @@ class PeerConnection(asyncio.Protocol):
         self.closed.set()
 
     def pause_writing(self) -> None:
+        """Stops writing queued frames. asyncio calls it when the socket's send buffer is full."""
         self.paused = True
 
     def resume_writing(self) -> None:
+        """Continues to write queued frames. asyncio calls it when the socket's send buffer has drained."""
         self.paused = False
         self.write_pending()
 
@@ -184,8 +200,8 @@ class PeerConnection(asyncio.Protocol):
             self._write(encode_frame(frame_type, payload))
 
     def write_pending(self) -> None:
-        """Writes the next `WRITE_BYTES` of the outbox to the socket, unless writing is paused or the handshake is not
-        done. The rest follows by itself.
+        """Writes about `WRITE_BYTES` of the queued frames to the socket, unless writing is paused or the handshake is
+        not done. The rest is written in later event-loop iterations, without another call.
         """
         outbox = self.outbox
         if not self._writable() or outbox.is_empty():
@@ -200,13 +216,20 @@ class PeerConnection(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._continue)
 
     def _writable(self) -> bool:
+        """Returns whether queued frames may be written now: the handshake is done, the send buffer has space, and the
+        connection is open.
+        """
         return self.established and not self.paused and not self.ended
 
     def _continue(self) -> None:
+        """Writes the next part of the queued frames, in the event-loop iteration after a write that left some
+        behind.
+        """
         self._continuing = False
         self.write_pending()
 
     def _write(self, data: bytearray) -> None:
+        """Writes `data` to the socket, and counts it in the peer's traffic statistics."""
         assert self._transport is not None
         self.traffic.writes += 1
         self.traffic.bytes_sent += len(data)
@@ -221,6 +244,7 @@ class PeerConnection(asyncio.Protocol):
             self._transport.pause_reading()
 
     def resume_reading(self) -> None:
+        """Undoes `pause_reading`, so that the peer's bytes are read from the socket again."""
         if self._reading_paused and self._transport is not None and not self.ended:
             self._reading_paused = False
             if not self._deferred:
@@ -228,6 +252,7 @@ class PeerConnection(asyncio.Protocol):
 
     @property
     def reading_paused(self) -> bool:
+        """Whether `pause_reading` has stopped reading from the socket, to slow the peer down."""
         return self._reading_paused
 
     def close(self) -> None:

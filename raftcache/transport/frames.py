@@ -135,6 +135,7 @@ class FrameParser:
         """The number of unparsed bytes that the parser needs for its next step: a header, or the whole frame."""
 
     def receive(self, data: bytes) -> None:
+        """Buffers bytes from the socket, for `next_frame` to parse."""
         self._chunks.append(data)
         self._available += len(data)
 
@@ -179,6 +180,9 @@ class FrameParser:
         return frame_type, payload
 
     def _join(self) -> None:
+        """Joins the unparsed bytes and the chunks received since into one buffer, so that a header or frame can be read
+        from it.
+        """
         # Linear in total: a join happens when a header or a frame has just become complete, so it copies at most
         # that frame and the one chunk that completed it.
         if self._position == len(self._data) and len(self._chunks) == 1:
@@ -189,6 +193,9 @@ class FrameParser:
         self._chunks.clear()
 
     def _check_header(self, magic: int, version: int, number: int, flags: int, length: int) -> None:
+        """Validates the fields of a frame's header; `number` is the frame's type. Raises: `UnsupportedVersion` if a
+        newer release wrote it; `ProtocolError` if a field is invalid or the payload is too long.
+        """
         if magic != MAGIC:
             raise ProtocolError(
                 f"a frame begins with {magic:#04x}, not {MAGIC:#04x}: this is not a raftcache peer port, "

@@ -57,7 +57,9 @@ NEVER_SEEN: BootPosition = (0, 0, 0)
 
 
 class ConnectionPurpose(IntEnum):
-    """What the dialer will use a connection for. The values are part of the wire format."""
+    """What the dialing node will use a connection for: lasting Raft and RPC traffic, one snapshot, or one request. The
+    values are part of the wire format.
+    """
 
     LINK = 0
     """The long-lived connection from the dialer to the acceptor, for Raft messages and requests. A newer link replaces
@@ -150,6 +152,9 @@ class HelloRefusal:
     """
 
     def as_error(self) -> RaftCacheError:
+        """Returns this refusal of a handshake as the dialer's exception: `UnsupportedVersion`, `Overloaded` if the peer
+        is busy, or else `IdentityMismatch`.
+        """
         match self.reason:
             case HelloRefusalReason.VERSION:
                 return UnsupportedVersion(self.explanation)
@@ -171,10 +176,14 @@ def check_hello(
     has_reached: Callable[[BootPosition], bool] = lambda last_seen: True,
     level: int = BASE,
 ) -> HelloReply | HelloRefusal:
-    """Decides whether this node (`mine`) accepts a dialer's HELLO, and returns the reply or the refusal to send.
+    """Decides whether this node (`mine`) accepts the handshake of a node that has dialed it, and returns the reply or
+    the refusal to send. It refuses a wrong cluster or node, an incompatible release, and an old copy of a data
+    directory.
 
-    `newest_incarnation` and `last_seen` are what this node last saw of the dialer. `has_reached(position)` says whether
-    this node's own data directory has been at that position. `level` is the cluster's feature level.
+    `newest_incarnation` (a counter in the dialer's data directory that only grows) and `last_seen` (a process start and
+    log position) are what this node last saw of the dialer. `has_reached(position)` says whether this node's own data
+    directory has been at that position. `level` is the cluster's feature level, which the dialer's release must
+    support.
     """
     theirs = hello.identity
     version = min(hello.version_max, PROTOCOL_VERSION_MAX)
@@ -223,11 +232,12 @@ def check_hello(
 def check_hello_reply(
     reply: HelloReply, mine: PeerIdentity, expected: NodeId, newest_incarnation: int, *, level: int = BASE
 ) -> RaftCacheError | None:
-    """Checks the acceptor's reply to this node's HELLO, and returns the error, or None if the reply is acceptable. The
-    dialer does not rely on the acceptor's checks.
+    """Checks the accepting node's reply to this node's handshake, and returns the error, or None if the reply is
+    acceptable. The dialer does not rely on the acceptor's checks.
 
-    `expected` is the node that was dialed, `newest_incarnation` the highest one seen of it, and `level` the cluster's
-    feature level.
+    `expected` is the node that was dialed. `newest_incarnation` is the highest value seen of a counter in its data
+    directory that only grows, so a lower one reveals a restored copy. `level` is the cluster's feature level, which its
+    release must support.
     """
     theirs = reply.identity
     if not PROTOCOL_VERSION_MIN <= reply.version <= PROTOCOL_VERSION_MAX:
@@ -249,6 +259,9 @@ def check_hello_reply(
 
 
 def _release_too_old_message(theirs: PeerIdentity, level: int) -> str:
+    """Returns the error message for a peer whose release is too old for the formats and features that the cluster has
+    enabled (its feature `level`).
+    """
     return (
         f"the cluster has feature level {level}, and the release of node {theirs.node} knows up to {theirs.feature_level}: "
         "start the newer release on that node again"
@@ -256,8 +269,8 @@ def _release_too_old_message(theirs: PeerIdentity, level: int) -> str:
 
 
 def stale_copy_message(node: NodeId, by: NodeId) -> str:
-    """Returns the message for the operator of `node`, whose data directory the peer `by` has exposed as a stale
-    copy.
+    """Returns the message that tells the operator of `node` what to do, after the peer `by` has shown that the node
+    runs on an outdated copy of its data directory, such as a restored disk image.
     """
     return (
         f"this data directory is an old copy of node {node}'s: node {by} has seen the node since the copy was made, and "
@@ -269,8 +282,8 @@ def stale_copy_message(node: NodeId, by: NodeId) -> str:
 
 
 def same_cluster(mine: PeerIdentity, theirs: PeerIdentity) -> bool:
-    """Returns whether both nodes belong to a cluster, and to the same one. If not, only bootstrap RPCs pass between
-    them.
+    """Returns whether both nodes belong to a cluster, and to the same one. If not, only the RPCs that create or join a
+    cluster pass between them.
     """
     return mine.cluster == theirs.cluster != NO_CLUSTER
 
@@ -285,7 +298,9 @@ _TARGET = struct.Struct("<QB")
 
 
 class _IdentityExtras(msgspec.Struct):
-    """The JSON object after the fixed part of an identity. Later releases may add fields, which this one ignores."""
+    """The extensible JSON part of a handshake message: the newest feature level that the sender supports, how far its
+    disk is, and how far it last saw the receiver's. Later releases may add fields, which this one ignores.
+    """
 
     feature_level: int
     boot_position: BootPosition
@@ -294,6 +309,7 @@ class _IdentityExtras(msgspec.Struct):
 
 
 def encode_hello(hello: Hello) -> bytes:
+    """Returns the payload of the HELLO frame, with which a dialing node begins the handshake."""
     head = _VERSIONS.pack(hello.version_min, hello.version_max) + _TARGET.pack(hello.target, hello.purpose)
     return head + _encode_identity(hello.identity, hello.last_seen)
 
@@ -318,6 +334,7 @@ def decode_hello(payload: bytes) -> Hello:
 
 
 def encode_hello_reply(reply: HelloReply) -> bytes:
+    """Returns the payload of the HELLO_REPLY frame, with which a node accepts a handshake."""
     return _VERSIONS.pack(reply.version, 0) + _encode_identity(reply.identity, reply.last_seen)
 
 
@@ -332,6 +349,7 @@ def decode_hello_reply(payload: bytes) -> HelloReply:
 
 
 def encode_refusal(refusal: HelloRefusal) -> bytes:
+    """Returns the payload of the REFUSE frame, with which a node rejects a handshake. A long explanation is cut."""
     last_seen = b"\0" + msgspec.json.encode(refusal.last_seen) if refusal.last_seen != NEVER_SEEN else b""
     return bytes([refusal.reason]) + refusal.explanation.encode()[:EXPLANATION_BYTES_MAX] + last_seen
 
@@ -351,6 +369,9 @@ def decode_refusal(payload: bytes) -> HelloRefusal:
 
 
 def _encode_identity(identity: PeerIdentity, last_seen: BootPosition) -> bytes:
+    """Encodes the part that both handshake messages share: the sender's ids, address and limits, and `last_seen`, the
+    process start and log position at which it last saw the receiver.
+    """
     host, port = identity.address
     name = host.encode()
     assert len(name) <= HOST_BYTES_MAX, f"a host name of {len(name)} bytes; the configuration allows {HOST_BYTES_MAX}"
@@ -360,8 +381,8 @@ def _encode_identity(identity: PeerIdentity, last_seen: BootPosition) -> bytes:
 
 
 def _decode_identity(payload: bytes, start: int) -> tuple[PeerIdentity, BootPosition]:
-    """Decodes the rest of a handshake message from byte `start`. Returns the sender's identity, and the position at
-    which the sender last saw this node.
+    """Decodes the rest of a handshake message from byte `start`. Returns the sender's identity, and the process start
+    and log position at which the sender last saw this node.
     """
     cluster, node, incarnation, frame_bytes_max, port, size = _IDENTITY.unpack_from(payload, start)
     start += _IDENTITY.size

@@ -111,9 +111,11 @@ class PeerListener:
         return bound[0], bound[1]
 
     def _accept(self) -> PeerConnection:
+        """Returns the asyncio protocol for a connection that a peer has just dialed."""
         return InboundConnection(self, self._local, self._snapshots).connection
 
     def _on_tls_refused(self, address: str, certificate: str, reason: str) -> None:
+        """Counts and logs a connection from `address` whose TLS handshake was refused."""
         self.refusals += 1
         self._local.report("peer_refused", peer=0, address=address, certificate=certificate, error=reason)
 
@@ -129,8 +131,9 @@ class PeerListener:
             accepted.housekeep()
 
     def drop_bootstrap_links(self) -> None:
-        """Ends the links that peers opened while this node had no cluster. It is called when the node joins one, so
-        that those peers dial again and handshake as members.
+        """Ends the lasting connections that peers opened while this node had no cluster, on which only init and join
+        requests may pass. It is called when the node joins one, so that those peers dial again and handshake as
+        members.
         """
         for accepted in list(self._accepted):
             # The one-shot connection that told this node to join still waits for its response. It closes by itself.
@@ -147,6 +150,7 @@ class PeerListener:
 
     @property
     def connections(self) -> list[PeerConnection]:
+        """The open connections that peers have dialed."""
         return [accepted.connection for accepted in self._accepted]
 
     def response_bytes_waiting(self, node: NodeId) -> int:
@@ -175,8 +179,9 @@ class PeerListener:
         return True
 
     def on_handshake_done(self, accepted: "InboundConnection", hello: Hello) -> None:
-        """Handles a successful handshake with a node of this cluster. If the connection is a link, it replaces that
-        node's older link, and the handler learns that the node is connected.
+        """Handles a successful handshake with a node of this cluster. If the connection is a link (that node's one
+        lasting connection for Raft messages and RPCs), it replaces the older link, and this node's `PeerHandler` learns
+        that the peer is connected.
         """
         node = hello.identity.node
         if hello.purpose is ConnectionPurpose.LINK:
@@ -244,10 +249,15 @@ class InboundConnection:
     # --- Called by the connection -----------------------------------------------------------------------------------------
 
     def on_connected(self, connection: PeerConnection) -> None:
+        """Registers the newly accepted connection with the listener, or aborts it if there are too many."""
         if not self._listener.admit(self):
             connection.abort(Overloaded("too many connections of other nodes"))
 
     def on_frame(self, connection: PeerConnection, frame_type: FrameType, payload: memoryview) -> None:
+        """Dispatches a frame from the dialing peer: to the handshake until that is done, and then by its type (Raft
+        messages, request, ping, snapshot data, disk position or goodbye). Raises: `ProtocolError` if the frame does not
+        belong on this connection.
+        """
         node = self.node
         if node is None:
             self._on_hello(connection, frame_type, bytes(payload))
@@ -281,6 +291,10 @@ class InboundConnection:
                 raise ProtocolError(f"node {node} sent a {frame_type.name} frame on a connection that it dialed")
 
     def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
+        """Cleans up after an accepted connection has closed: discards an incomplete snapshot, logs a protocol error,
+        and unregisters it. If a restarted peer broke off the handshake, it is recorded as running on an old copy of its
+        data directory.
+        """
         if self._snapshot is not None:
             self._snapshot.on_disconnected(error)
         if error is not None and not isinstance(error, OSError | Unavailable | Overloaded):
@@ -349,8 +363,9 @@ class InboundConnection:
             self._listener.on_handshake_done(self, hello)
 
     def _on_confirmation(self, node: NodeId, hello: Hello, frame_type: FrameType, payload: bytes) -> None:
-        """Completes the handshake of a link. With this DURABLE frame the dialer confirms that it has checked our reply
-        and is not a stale copy of the node that we saw before.
+        """Completes the handshake with its third message, a DURABLE frame (the dialer's position on disk). With it the
+        dialer confirms that it has checked our reply, and does not run on an outdated copy of the data directory that
+        we saw before.
         """
         if frame_type is not FrameType.DURABLE:
             raise ProtocolError(f"node {node} sent a {frame_type.name} frame before the end of the handshake")
@@ -359,7 +374,9 @@ class InboundConnection:
         self._on_durable(node, payload)
 
     def _on_durable(self, node: NodeId, payload: bytes | memoryview) -> None:
-        """Records how far the peer's log and votes are on its disk, as its DURABLE frame reports."""
+        """Records how far the peer's log and votes are on its disk, as its DURABLE frame reports, so that an older copy
+        of its data directory can be refused later.
+        """
         if len(payload) != DURABLE.size:
             raise ProtocolError(f"node {node} sent a DURABLE frame of {len(payload)} bytes")
         log, votes = DURABLE.unpack(payload)
@@ -388,7 +405,7 @@ class InboundConnection:
             self._local.handler.on_request(node, rpc_number, body, partial(self._on_served, request_id))
 
     def _on_served(self, request_id: int, outcome: bytes | RaftCacheError) -> None:
-        """Sends the handler's response to a request, or its error."""
+        """Sends the response to the peer's RPC `request_id`, or its error, once this node has served the request."""
         if isinstance(outcome, RaftCacheError):
             self._respond(request_id, ResponseStatus.ERROR, encode_error(outcome))
         else:
@@ -427,13 +444,18 @@ class InboundConnection:
 
     @property
     def response_bytes_waiting(self) -> int:
+        """The bytes of RPC responses that are queued on this connection and not yet written to its socket."""
         return self._outbox.rpc_bytes_waiting
 
     @property
     def silent_ms(self) -> int:
+        """The milliseconds since the peer last sent a byte on this connection, in steps of the periodic timeout
+        check.
+        """
         return self.connection.silent_rounds * self._local.settings.housekeeping_ms
 
     def flush(self) -> None:
+        """Writes the queued responses to the socket, as far as it takes them."""
         self._dirty = False
         self.connection.write_pending()
 

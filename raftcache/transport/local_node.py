@@ -99,6 +99,9 @@ class PeerSettings:
     """The time that the receiver of a snapshot may take after the last byte, to verify it, sync it and respond."""
 
     def __post_init__(self) -> None:
+        """Asserts that the idle timeout spans at least three pings and three timeout checks, and that the backoff
+        bounds are in order.
+        """
         assert self.ping_interval_ms * 3 <= self.idle_timeout_ms, (
             f"two lost pings of {self.ping_interval_ms} ms must fit into {self.idle_timeout_ms} ms"
         )
@@ -109,7 +112,8 @@ class PeerSettings:
 class PeerHandler(Protocol):
     """The callbacks through which the peer network passes incoming traffic and connection events to the node."""
 
-    def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None: ...
+    def on_messages(self, from_node: NodeId, messages: list[tuple[ShardId, Message]]) -> None:
+        """Handles Raft messages that have arrived from `from_node`, each with the shard that it is for."""
 
     def on_request(self, from_node: NodeId, rpc_number: int, payload: bytes, respond: Respond) -> None:
         """Serves an RPC request. The handler must call `respond` exactly once, now or later; otherwise the caller waits
@@ -131,7 +135,7 @@ class PeerHandler(Protocol):
 
     def on_address_learned(self, node: NodeId, address: Address) -> None:
         """Tells the handler that a node of this cluster wants to be dialed at `address`. This was learned without a
-        link: from a one-shot request, or from a refused handshake.
+        lasting connection: from one that carried a single request, or from a refused handshake.
         """
         ...
 
@@ -154,9 +158,9 @@ class PeerHandler(Protocol):
         ...
 
     def on_stale_copy(self, reason: str, by: NodeId, boot_id: int) -> None:
-        """Tells the handler that this node seems to run on a stale copy of its data directory. The peer `by` has seen
-        this node further along, under the given boot id; 0 means that another process with this node's id is connected
-        to `by` now.
+        """Tells the handler that this node seems to run on an outdated copy of its data directory, such as a restored
+        disk image. The peer `by` has seen this node further along, in the process start that `boot_id` identifies; 0
+        means that another process with this node's id is connected to `by` now.
 
         The process must end before it votes or acknowledges anything, unless it works with a majority of the cluster.
         In that case `by` is the copy.
@@ -165,16 +169,16 @@ class PeerHandler(Protocol):
 
 
 class OwnBootIds(Protocol):
-    """The boot ids of this node's data directory (`storage.boot_ids`). A boot id is a random number that each process
-    start draws.
+    """The history of process starts on this node's data directory (`storage.boot_ids`), with which the handshake
+    detects an outdated copy of that directory. Each start draws a random number, its boot id.
     """
 
     boot_id: int
     """The boot id of the running process."""
 
     def has_reached(self, last_seen: BootPosition) -> bool:
-        """Returns whether this data directory has the boot id and log position that a peer last saw. If not, it is a
-        stale copy.
+        """Returns whether this data directory's history includes the process start and log position at which a peer
+        last saw this node. If not, the directory is an outdated copy, such as a restored backup.
         """
         ...
 
@@ -182,7 +186,8 @@ class OwnBootIds(Protocol):
 class ReportEvent(Protocol):
     """A function that logs an event, given as a constant `snake_case` name and its fields."""
 
-    def __call__(self, name: str, **fields: object) -> None: ...
+    def __call__(self, name: str, **fields: object) -> None:
+        """Logs the event `name` with its `fields`."""
 
 
 def ignore_report(name: str, **fields: object) -> None:
@@ -190,7 +195,9 @@ def ignore_report(name: str, **fields: object) -> None:
 
 
 class InboundLink(Protocol):
-    """A link that a peer has dialed to this node, as far as the check for duplicate nodes needs it."""
+    """The view of a peer's connection to this node that is needed to detect two running processes with the same node
+    id.
+    """
 
     boot_id: int
     """The boot id of the peer's process, or 0 if it has none yet."""
@@ -208,11 +215,15 @@ class InboundLink(Protocol):
 class Flushable(Protocol):
     """A connection with queued frames, which `flush` writes."""
 
-    def flush(self) -> None: ...
+    def flush(self) -> None:
+        """Writes the connection's queued frames to its socket."""
 
 
 def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarnation: int, realm: str) -> PeerIdentity:
-    """Returns the identity that a node with these settings and ids presents in handshakes."""
+    """Returns the identity that a node with these settings and ids presents in handshakes. `incarnation` is its data
+    directory's counter that reveals restored copies. `realm` is a name that is mixed into the cluster id, so that a
+    clone of the cluster under another name cannot connect.
+    """
     address = settings.advertise or settings.listen
     return PeerIdentity(
         cluster_id_in_realm(cluster, realm), node, incarnation, address, settings.frame_bytes_max, NEWEST
@@ -220,6 +231,7 @@ def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarn
 
 
 def _call_soon(function: Callable[[], None]) -> None:
+    """Runs `function` in the next iteration of the running event loop."""
     asyncio.get_running_loop().call_soon(function)
 
 
@@ -275,14 +287,18 @@ class LocalNode:
     _flush_scheduled: bool = False
 
     def __post_init__(self) -> None:
+        """Creates the limit on the time that all connections together may spend on received frames in one event-loop
+        iteration.
+        """
         self.budget = SharedBudget(self.clock, _call_soon)
 
     def traffic_of(self, node: NodeId) -> PeerTraffic:
+        """Returns the traffic counters of the peer `node`, and creates them on first use."""
         return self.traffic.setdefault(node, PeerTraffic())
 
     def record_peer(self, theirs: PeerIdentity) -> None:
-        """Records a successful handshake with a node of this cluster: clears its refusal, and saves its incarnation,
-        boot id and durable position.
+        """Records a successful handshake with a node of this cluster. It forgets an earlier refusal of that node, and
+        notes how far its data directory has come, so that an older copy of it can be refused later.
         """
         node = theirs.node
         self.refusals.pop(node, None)
@@ -304,8 +320,8 @@ class LocalNode:
                 self.report("peer_refused", peer=node, error=why)
 
     def record_position(self, node: NodeId, position: BootPosition) -> None:
-        """Records the boot id and durable position that `node` has reported. Within one boot id, the position never
-        goes back.
+        """Records how far the log and votes of the peer `node` are on its disk, and in which process start (boot id),
+        to recognize an older copy of its data directory later. Within one process start, the position never goes back.
         """
         if position != NEVER_SEEN:
             number, log, votes = self.last_seen.get(node, NEVER_SEEN)
@@ -316,7 +332,9 @@ class LocalNode:
     # --- The handshake ------------------------------------------------------------------------------------------------
 
     def current_identity(self) -> PeerIdentity:
-        """Returns this node's identity for a handshake, with its current boot id and durable position."""
+        """Returns this node's identity for a handshake, with the id of this process start and how far its log and votes
+        are on disk now.
+        """
         return (
             self.identity
             if self.boot_ids is None
@@ -393,8 +411,8 @@ class LocalNode:
         return check_hello_reply(reply, self.identity, expected, newest, level=self.feature_level())
 
     def has_reached(self, last_seen: BootPosition) -> bool:
-        """Returns whether this node's data directory has reached the boot id and durable position at which a peer last
-        saw it. If not, it is a stale copy.
+        """Returns whether this node's data directory has reached the process start (boot id) and the position on disk
+        at which a peer last saw it. If not, it is an outdated copy, such as a restored disk image.
         """
         if self.boot_ids is None:
             return True
@@ -407,8 +425,8 @@ class LocalNode:
         return log <= log_now and votes <= votes_now
 
     def check_stale_copy(self, last_seen: BootPosition, by: NodeId) -> RaftCacheError | None:
-        """Checks whether this node is a stale copy, given the position at which the peer `by` last saw it. Returns None
-        if this data directory has reached that position.
+        """Checks whether this node runs on an outdated copy of its data directory, given the process start and log
+        position at which the peer `by` last saw it. Returns None if this data directory has reached that position.
 
         Otherwise it tells the handler, which usually ends the process. If the handler concludes that the peer is the
         copy, the error for the connection is returned.
@@ -425,9 +443,11 @@ class LocalNode:
         return IdentityMismatch(why)
 
     def set_cluster(self, cluster: ClusterId) -> None:
+        """Sets the cluster id that this node presents in later handshakes."""
         self.identity = replace(self.identity, cluster=cluster_id_in_realm(cluster, self.realm))
 
     def set_address(self, address: Address) -> None:
+        """Sets the address at which this node asks to be dialed in later handshakes."""
         self.identity = replace(self.identity, address=address)
 
     def flush(self) -> None:
@@ -439,13 +459,14 @@ class LocalNode:
             flushable.flush()
 
     def flush_soon(self) -> None:
-        """Schedules a `flush` for the next event-loop iteration. Requests and responses need it, because they may be
-        queued when the engine is not about to flush.
+        """Schedules one write of all connections' queued frames for the next event-loop iteration. RPC requests and
+        responses need it, because they may be queued when no flush of Raft messages is about to follow.
         """
         if not self._flush_scheduled:
             self._flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush_now)
 
     def _flush_now(self) -> None:
+        """Writes the queued frames of all connections. It is the callback that `flush_soon` schedules."""
         self._flush_scheduled = False
         self.flush()

@@ -66,8 +66,9 @@ class PeerNetwork:
     def __init__(
         self, local: LocalNode, *, address_of: Callable[[NodeId], Address | None], begin_snapshot: BeginSnapshot
     ) -> None:
-        """`address_of` is called at each dial, and `begin_snapshot` for each incoming snapshot. A cluster member
-        refuses all links until `enable_membership` is called.
+        """Creates the network without opening a socket. `address_of` returns a peer's address at each dial, and
+        `begin_snapshot` the destination of each incoming snapshot. A cluster member refuses lasting connections from
+        its peers until `enable_membership` is called.
         """
         self._local = local
         self._address_of = address_of
@@ -169,8 +170,8 @@ class PeerNetwork:
         on_done: Callable[[bool], None],
         rate_limit: RateLimit | None = None,
     ) -> None:
-        """Streams a checkpoint to a follower on `node`. `on_done` is called once, later, with whether the receiver has
-        verified and stored it.
+        """Streams a Raft snapshot, whose bytes come from `source`, to a follower on `node`. `on_done` is called once,
+        later, with whether the receiver has verified and stored it.
         """
         self._outgoing_snapshots.send(node, shard, message, source, on_done, rate_limit)
 
@@ -232,14 +233,15 @@ class PeerNetwork:
     ) -> None:
         """Lets this node handshake as a member of its cluster. It is called once the log is open.
 
-        The handshake needs the data directory's boot ids, and two functions that are called repeatedly: `durable`
-        returns how far log and votes are on disk, and `feature_level` the cluster's feature level.
+        The arguments let the handshake refuse outdated copies of a data directory, and releases that are too old.
+        `boot_ids` is this directory's history of process starts. `durable` returns how far log and votes are on disk
+        now, and `feature_level` the version of the formats that the cluster has enabled.
         """
         self._local.boot_ids, self._local.durable, self._local.feature_level = boot_ids, durable, feature_level
 
     def connect_to(self, nodes: Iterable[NodeId]) -> None:
-        """Dials each of `nodes` whose link is idle, even with nothing to send. A peer that has seen this process's boot
-        id will refuse a stale copy of its data directory.
+        """Dials each of `nodes` whose connection is idle, even with nothing to send. The handshake tells the peer of
+        this process start, so that it will refuse an older copy of this node's data directory.
         """
         for node in nodes:
             link = self._links.get(node) or self._create_link(node)
@@ -271,6 +273,9 @@ class PeerNetwork:
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     def _create_link(self, node: NodeId) -> OutboundLink:
+        """Creates, registers and returns this node's outgoing connection to `node`, which dials only when there is
+        something to send.
+        """
         assert node not in (ANY_NODE, self._local.identity.node), (
             f"node {node} does not talk to itself over the network"
         )
@@ -278,19 +283,25 @@ class PeerNetwork:
         return link
 
     def _end_one_shot(self, link: OutboundLink) -> None:
+        """Closes and forgets a connection that was opened for a single request, once that request has ended."""
         link.close("the one-shot request has ended")
         self._one_shot_links.discard(link)
 
     def _on_inbound_link(self, node: NodeId) -> None:
+        """Ends the redial backoff towards `node`, because that peer has just dialed this node and so is alive."""
         link = self._links.get(node)
         if link is not None:
             link.reset_backoff()
 
     def _schedule_housekeeping(self) -> None:
+        """Sets the timer for the next periodic check of all connections' timeouts and pings."""
         loop = asyncio.get_running_loop()
         self._housekeeping = loop.call_later(self._local.settings.housekeeping_ms * NS_PER_MS / 1e9, self._housekeep)
 
     def _housekeep(self) -> None:
+        """Lets every connection check its timeouts and send its pings, lets the node's handler do its periodic work,
+        and schedules the next round.
+        """
         now_ns = self._local.clock.monotonic_ns()
         for link in (*self._links.values(), *self._one_shot_links):
             link.housekeep(now_ns)

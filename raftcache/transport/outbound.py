@@ -207,8 +207,8 @@ class OutboundLink:
             self._dial_task = self._local.tasks.create_task(self._dial(), name=f"dial-{self.node}")
 
     def _queue_durable_position(self) -> bool:
-        """Queues a DURABLE frame with this node's durable log position if that has changed since the last one. Returns
-        whether it queued a frame.
+        """Queues a DURABLE frame, which tells the peer how far this node's log and votes are on disk, if that has
+        changed since the last one. Returns whether it queued a frame.
 
         The frame is sent before all messages. A peer that gets a vote or an acknowledgement can therefore recognize a
         later copy of this data directory that lacks it.
@@ -220,6 +220,7 @@ class OutboundLink:
         return True
 
     def _mark_dirty(self) -> None:
+        """Adds this link, once, to the connections that the network's next flush writes."""
         if not self._dirty:
             self._dirty = True
             self._local.dirty.append(self)
@@ -292,6 +293,7 @@ class OutboundLink:
 
     @property
     def dialed_address(self) -> Address | None:
+        """The address at which this link last dialed its peer, or None if there is none."""
         return self._dialed_address
 
     # --- Dialing --------------------------------------------------------------------------------------------------------
@@ -340,6 +342,9 @@ class OutboundLink:
                 self._handshake = None
 
     def _dial_failed(self, connection: PeerConnection, error: Exception) -> None:
+        """Handles a failed attempt to connect or handshake: drops the connection, logs the reason if it is new, notes
+        whether another node has the address, and starts the backoff.
+        """
         if self.state is not LinkState.DIALING:
             return  # The handshake succeeded in the same instant as the timeout expired.
         connection.abort(None)
@@ -381,11 +386,14 @@ class OutboundLink:
         self._check_idle()
 
     def _end_backoff(self) -> None:
+        """Ends the wait after a connection failure, so that the next message or request dials the peer again."""
         self._backoff_timer = None
         self.state = LinkState.IDLE
 
     def _check_idle(self) -> None:
-        """Calls the `on_idle` callback of a one-shot link, once, when no request is in flight any more."""
+        """Calls the `on_idle` callback, once, when no request is in flight any more. A link that was opened for a
+        single request has this callback, which closes it.
+        """
         if self._on_idle is not None and not self._in_flight:
             on_idle, self._on_idle = self._on_idle, None
             on_idle()
@@ -393,9 +401,13 @@ class OutboundLink:
     # --- Called by the connection -----------------------------------------------------------------------------------------
 
     def on_connected(self, connection: PeerConnection) -> None:
-        """Does nothing: `_dial` sends the HELLO."""
+        """Ignores the news that the socket is open, because `_dial` itself begins the handshake."""
 
     def on_frame(self, connection: PeerConnection, frame_type: FrameType, payload: memoryview) -> None:
+        """Handles a frame from the dialed peer: its handshake reply, an RPC response, the echo of a ping, or its
+        GOODBYE, after which the connection closes once the owed responses have arrived. Raises: `ProtocolError` for any
+        other frame.
+        """
         if self.state is LinkState.DIALING:
             self._on_handshake_frame(connection, frame_type, bytes(payload))
             return
@@ -445,9 +457,9 @@ class OutboundLink:
         self._establish(connection, reply)
 
     def _on_duplicate_node(self, explanation: str) -> None:
-        """Handles the peer's refusal that another process with this node's id is connected to it. A dead process is
-        soon forgotten. If the refusals persist, that process is the real node, and this one is reported as a stale
-        copy.
+        """Handles a peer's refusal of the handshake on the ground that another process with this node's id is connected
+        to it. The peer soon forgets a dead process. If the refusals persist, that process is the real node, and this
+        one is reported as running on a copy of its data directory.
         """
         now_ns = self._local.clock.monotonic_ns()
         self._duplicate_since_ns = self._duplicate_since_ns or now_ns
@@ -494,6 +506,9 @@ class OutboundLink:
         connection.write_pending()
 
     def _on_pong(self, payload: memoryview) -> None:
+        """Updates the smoothed round-trip time from the peer's echo of a ping. Raises: `ProtocolError` if no such ping
+        is outstanding.
+        """
         if len(payload) != PING.size or PING.unpack(payload)[0] != self._ping_sent_ns or not self._ping_pending:
             raise ProtocolError(f"{self._peer} echoed a ping that was not sent")
         self._ping_pending = False
@@ -504,6 +519,9 @@ class OutboundLink:
         )
 
     def on_closed(self, connection: PeerConnection, error: RaftCacheError | OSError | None) -> None:
+        """Handles the end of the dialed connection. During the handshake it fails the dial; afterwards it fails the
+        requests in flight, starts the backoff, and reports the peer as disconnected.
+        """
         if connection is not self._connection:
             return
         handshake = self._handshake

@@ -141,7 +141,9 @@ class Outbox:
         return True
 
     def add_control(self, frame_type: FrameType, payload: bytes) -> None:
-        """Queues a frame that leaves before all messages. A DURABLE frame replaces an older one that still waits."""
+        """Queues a control frame, such as a ping, that leaves before all messages. A DURABLE frame (this node's
+        position on disk) replaces an older one that still waits.
+        """
         if self._control and frame_type is FrameType.DURABLE:
             self._control = [each for each in self._control if each[0] is not frame_type]
         self._control.append((frame_type, payload))
@@ -177,6 +179,7 @@ class Outbox:
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def is_empty(self) -> bool:
+        """Returns whether no message or frame waits to be sent."""
         return not (
             self._heartbeats
             or self._bulk
@@ -188,11 +191,13 @@ class Outbox:
 
     @property
     def bytes_waiting(self) -> int:
+        """The bytes of all queued Raft messages, requests and responses."""
         urgent = self._urgent_bytes + HEARTBEAT_BYTES * len(self._heartbeats)
         return urgent + HEARTBEAT_REPLY_BYTES * len(self._heartbeat_replies) + self._rpc_bytes + self._bulk_bytes
 
     @property
     def rpc_bytes_waiting(self) -> int:
+        """The bytes of the queued RPC requests and responses."""
         return self._rpc_bytes
 
     def take(self, bytes_wanted: int) -> bytearray:
@@ -251,6 +256,9 @@ class Outbox:
         replies.clear()
 
     def _take_rpc_frames(self, writer: FrameWriter, size_wanted: int) -> None:
+        """Moves queued RPC frames into `writer` until it holds `size_wanted` bytes, and marks them as sent. Cancelled
+        frames are dropped.
+        """
         frames = self._rpc_frames
         while frames and writer.size < size_wanted:
             frame = frames.popleft()

@@ -64,6 +64,9 @@ class ResponseStatus(IntEnum):
 
 
 def encode_request(request_id: int, rpc_number: int, payload: bytes) -> RpcFrame:
+    """Returns the REQUEST frame that asks a peer to run the RPC `rpc_number` on `payload`. The response will carry the
+    same `request_id`.
+    """
     return RpcFrame(FrameType.REQUEST, [_REQUEST.pack(request_id, rpc_number), payload])
 
 
@@ -78,6 +81,7 @@ def decode_request(payload: Payload) -> tuple[int, int, bytes]:
 
 
 def encode_response(request_id: int, status: ResponseStatus, payload: bytes) -> RpcFrame:
+    """Returns the RESPONSE frame that answers a peer's request `request_id` with `status` and `payload`."""
     return RpcFrame(FrameType.RESPONSE, [_RESPONSE.pack(request_id, status), payload])
 
 
@@ -108,6 +112,9 @@ def decode_error(body: bytes) -> RaftCacheError:
 
 
 def encode_goodbye(last_request_id: int) -> bytes:
+    """Returns the payload of the GOODBYE frame, with which a node that closes a connection names the last request that
+    it will still respond to.
+    """
     return _GOODBYE.pack(last_request_id)
 
 
@@ -204,6 +211,9 @@ class InFlightRequests:
                 )
 
     def _on_part(self, request_id: int, part: bytes) -> None:
+        """Buffers one part of a response that spans several frames, unless its request has already ended. Raises:
+        `ProtocolError` if the parts exceed `RESPONSE_BYTES_MAX`.
+        """
         waiting = self._waiting.get(request_id)
         if waiting is None:
             return

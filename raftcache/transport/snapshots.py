@@ -65,17 +65,19 @@ chunk, and the node's own limit applies as well.
 
 
 class SnapshotSource(Protocol):
-    """A checkpoint that is read chunk by chunk, to be sent as a snapshot."""
+    """A saved copy of a replica's state that is read chunk by chunk, to be sent to a follower as a Raft snapshot."""
 
     @property
-    def size(self) -> int: ...
+    def size(self) -> int:
+        """The snapshot's total size in bytes."""
+
     @property
     def digest(self) -> bytes:
-        """The checkpoint's digest, of up to 255 bytes, with which the receiver's storage verifies it."""
+        """The hash of the snapshot's content, of up to 255 bytes, with which the receiver's storage verifies it."""
         ...
 
     def chunk(self) -> bytes:
-        """Returns the next bytes of the checkpoint, or empty bytes at its end. It is called in a thread, never
+        """Returns the next bytes of the snapshot, or empty bytes at its end. It is called in a thread, never
         concurrently, and never after the transfer has ended.
         """
         ...
@@ -120,6 +122,9 @@ class BeginSnapshot(Protocol):
 
 
 def encode_begin(shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes) -> bytes:
+    """Returns the payload of the SNAPSHOT_BEGIN frame, which announces a transfer: the InstallSnapshot message, and the
+    snapshot's size in bytes and its digest.
+    """
     assert len(digest) < 256, f"a digest of {len(digest)} bytes"
     buffers: list[bytes] = []
     encode_message(shard, message, buffers)
@@ -155,6 +160,9 @@ class IncomingSnapshots:
 
     @property
     def has_capacity(self) -> bool:
+        """Whether this node may begin to receive one more snapshot without exceeding its limit of concurrent
+        transfers.
+        """
         return len(self._streams) < self._count_max
 
     def begin(
@@ -178,6 +186,7 @@ class IncomingSnapshots:
         return sink
 
     def remove(self, stream: "SnapshotReceiver") -> None:
+        """Forgets a snapshot transfer that has ended, which frees its place for another."""
         self._streams = {key: other for key, other in self._streams.items() if other is not stream}
 
 
@@ -213,6 +222,9 @@ class SnapshotReceiver:
                 self._on_end(payload)
 
     def _on_begin(self, payload: bytes) -> None:
+        """Handles the frame that announces a snapshot: asks the node for a sink to store it in, or refuses the transfer
+        with the node's reason. Raises: `ProtocolError` if a snapshot is already being received.
+        """
         if self._sink is not None:
             raise ProtocolError(f"node {self.node} began a second snapshot on one connection")
         shard, message, size, digest = decode_begin(payload)
@@ -224,11 +236,15 @@ class SnapshotReceiver:
         self._bytes_left = size
 
     def _require_sink(self) -> SnapshotSink:
+        """Returns the sink that stores the arriving snapshot. Raises: `ProtocolError` if no transfer has begun."""
         if self._sink is None:
             raise ProtocolError(f"node {self.node} sent a part of a snapshot that has not begun")
         return self._sink
 
     def _on_chunk(self, chunk: bytes) -> None:
+        """Adds the next chunk of the snapshot to the running checksum and to storage, and pauses reading while the disk
+        lags. Raises: `ProtocolError` if more bytes arrive than were announced.
+        """
         sink = self._require_sink()
         self._bytes_left -= len(chunk)
         if self._bytes_left < 0:
@@ -244,6 +260,9 @@ class SnapshotReceiver:
             self.fail(error.message)
 
     def _on_end(self, payload: bytes) -> None:
+        """Handles the last frame of a snapshot: fails the transfer if its checksum differs, and otherwise lets storage
+        verify the snapshot. Raises: `ProtocolError` if bytes are missing.
+        """
         sink = self._require_sink()
         if self._bytes_left or len(payload) != _CHECKSUM.size:
             raise ProtocolError(f"node {self.node} ended a snapshot {self._bytes_left} bytes before its end")
@@ -256,6 +275,7 @@ class SnapshotReceiver:
         sink.finish(self._on_verified)
 
     def _on_verified(self, verified: bool) -> None:
+        """Tells the sender whether the snapshot is intact and stored, and closes the connection."""
         self._owner.remove(self)
         explanation = b"" if verified else b"the receiver found the snapshot damaged, or could not keep it"
         self._connection.write_frame(FrameType.SNAPSHOT_RESULT, bytes([verified]) + explanation)
@@ -274,6 +294,9 @@ class SnapshotReceiver:
         self._abort_sink()
 
     def _abort_sink(self) -> None:
+        """Discards the partly received snapshot and unregisters the transfer. A complete snapshot that is being
+        verified is left alone.
+        """
         sink, self._sink = self._sink, None
         if not self._verifying:
             self._owner.remove(self)
@@ -334,6 +357,7 @@ class OutgoingSnapshots:
         self._tasks[key] = task
 
     def stop(self) -> None:
+        """Cancels all running snapshot transfers."""
         for task in self._tasks.values():
             task.cancel()
 
@@ -346,6 +370,9 @@ class OutgoingSnapshots:
         on_done: Callable[[bool], None],
         rate_limit: RateLimit | None,
     ) -> None:
+        """Sends one snapshot to `node`, logs a failure instead of raising it, and calls `on_done` with whether the
+        receiver has verified it. It also records whether the receiver replied to the handshake at all.
+        """
         verified = replied = False
 
         def on_handshake() -> None:
@@ -422,6 +449,9 @@ async def send_snapshot(
 
 
 def _configure_connection(writer: asyncio.StreamWriter, settings: PeerSettings) -> None:
+    """Sets the socket options and buffer limits of a newly dialed snapshot connection and, with TLS, checks the
+    receiver's certificate.
+    """
     require_open(writer)
     set_socket_options(writer.get_extra_info("socket"), settings.idle_timeout_ms)
     writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_HIGH_BYTES, low=WRITE_BUFFER_LOW_BYTES)
@@ -431,6 +461,7 @@ def _configure_connection(writer: asyncio.StreamWriter, settings: PeerSettings) 
 
 
 def _write(writer: asyncio.StreamWriter, frame_type: FrameType, payload: bytes) -> None:
+    """Writes one frame to a snapshot connection, after checking that it is still open."""
     require_open(writer)
     writer.write(encode_frame(frame_type, payload))
 
@@ -474,6 +505,9 @@ def _check_handshake_frame(local: LocalNode, node: NodeId, frame_type: FrameType
 
 
 async def _await_result(frames: _FrameReader) -> None:
+    """Waits for the receiver's verdict on a snapshot. Raises: `Unavailable` if it refused the snapshot; `ProtocolError`
+    if another frame arrives.
+    """
     frame_type, payload = await frames.next_frame()
     if frame_type is not FrameType.SNAPSHOT_RESULT or not payload:
         raise ProtocolError(f"a {frame_type.name} frame came where the result of a snapshot was expected")

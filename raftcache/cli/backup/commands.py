@@ -43,6 +43,9 @@ def _location_and_name_arguments(function: Decorated) -> Decorated:
 
 
 def _rate_option(default: str) -> Callable[[Decorated], Decorated]:
+    """Returns a decorator that adds `--rate` to a command: the limit of a backup or restore in uncompressed bytes per
+    second.
+    """
     about = "Uncompressed bytes per second; 0: no limit."
     return click.option("--rate", type=size, metavar="SIZE", default=default, show_default=True, help=about)
 
@@ -217,6 +220,9 @@ def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest
 
 
 def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Document:
+    """Returns a backup's summary for JSON output: its name, state, start time, cluster, shards, namespaces and
+    sizes.
+    """
     return {
         "name": archive.name,
         "state": _state_name(manifest.complete),
@@ -233,12 +239,15 @@ def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Do
 
 
 def _state_name(complete: bool) -> str:
+    """Returns the word for a backup's state: "complete" or "unfinished"."""
     return "complete" if complete else "unfinished"
 
 
 def _utc_time(time_ms: int) -> datetime:
+    """Converts milliseconds since 1970 to a time in UTC, in whole seconds."""
     return datetime.fromtimestamp(time_ms // 1000, UTC)
 
 
 def _format_size(count: int) -> str:
+    """Formats a number of bytes in kB or MB."""
     return f"{count / 1e6:,.1f} MB" if count >= 1e6 else f"{count / 1e3:.1f} kB"

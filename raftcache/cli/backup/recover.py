@@ -65,6 +65,9 @@ def recover(
 
 
 def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -> str:
+    """Returns the report of `raftcache recover` as text: how far each surviving data directory reaches in each shard,
+    and what can be rescued of the shard and what may be missing.
+    """
     held = [(each.shard, index, path) for each in findings for path, index in each.survivors.items()]
     saved = [
         (each.shard, each.keys, each.index, each.unconfirmed_entries, each.missing or "nothing") for each in findings
@@ -78,6 +81,7 @@ def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -
 
 
 def _shard_document(finding: "RecoveredShard") -> Document:
+    """Returns what can be rescued of one shard, and from which data directories, as a JSON document."""
     survivors = {path: str(index) for path, index in finding.survivors.items()}
     return asdict(finding) | {"index": str(finding.index), "survivors": survivors}
 

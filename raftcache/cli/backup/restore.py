@@ -91,10 +91,11 @@ def restore_backup(archive: BackupArchive, target: Target, *, bytes_per_second: 
 def restore_requests(
     manifest: BackupManifest, head: BackupShardHeader, columns: Columns
 ) -> Iterator[admin_pb2.RestoreKeysRequest]:
-    """Yields the `RestoreKeys` requests for a block of saved records, grouped by namespace.
+    """Yields the `RestoreKeys` requests that write one block of a backup's records (`columns`: their keys and their
+    contents) into the new cluster, grouped by namespace.
 
-    It leaves out leased keys, records of unknown or internal namespaces except fences, and slots that the shard did not
-    own. The new cluster drops expired keys by its own clocks.
+    It leaves out leased keys, slots that the shard did not own, and records of unknown or internal namespaces, except
+    those that keep the locks' fencing tokens. The new cluster drops expired keys by its own clocks.
     """
     names = {namespace.number: namespace.name for namespace in manifest.namespaces} | {FENCES: ""}
     requests: dict[int, admin_pb2.RestoreKeysRequest] = {}
@@ -149,5 +150,8 @@ def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:
 
 
 def _change_namespace(admin: AdminClient, name: str, settings: admin_pb2.NamespaceSettings) -> None:
+    """Applies `settings` to the namespace `name` in the cluster that is being restored, retrying while no node
+    responds.
+    """
     request = admin_pb2.ChangeNamespaceRequest(name=name, settings=settings)
     admin.call_with_retries("ChangeNamespace", request, admin_pb2.ChangeNamespaceResponse)

@@ -68,10 +68,11 @@ def save_backup(
 def _choose_sources(
     cluster: admin_pb2.GetClusterResponse, manifest: BackupManifest, failed: set[tuple[int, int]]
 ) -> dict[int, list[admin_pb2.Shard]]:
-    """Chooses a replica for each shard that is not saved yet, and returns the shards grouped by node id.
+    """Chooses the replica from which to back up each shard that is not saved yet, and returns the shards grouped by
+    node id.
 
-    It prefers the node that began the shard, then followers, then the node with the fewest shards. `failed` holds the
-    (shard, node) pairs to avoid. Raises: `CliError` if a shard has no replica left.
+    It prefers the node from which the shard is partly saved, then followers, then the node with the fewest shards.
+    `failed` holds the (shard, node) pairs to avoid. Raises: `CliError` if a shard has no replica left.
     """
     plan: dict[int, list[admin_pb2.Shard]] = {node.node: [] for node in cluster.nodes if node.alive}
     for shard in cluster.shards:
@@ -129,8 +130,8 @@ class _SaveAttempt:
                         _release_copy(admin, of)
 
     def _save_shard(self, admin: AdminClient, of: admin_pb2.CopyOf) -> None:
-        """Waits until the node has copied one shard, streams the copy into the archive, and releases it. It continues a
-        partly saved shard if the copy is still the same.
+        """Backs up one shard: waits until the node has made a point-in-time copy of it, streams that into the archive,
+        and lets the node delete it. It continues a partly saved shard if the copy is still the same.
         """
         while not (made := _request_copy(admin, of)).copy:
             self._progress.pause(COPY_POLL_SECONDS)
@@ -143,14 +144,16 @@ class _SaveAttempt:
         _release_copy(admin, of)
 
     def _read_blocks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[BackupBlock]:
-        """Yields the blocks of a shard's copy, and counts each toward the progress bar and the rate limit."""
+        """Yields the blocks of records in a node's point-in-time copy of a shard, and counts each toward the backup's
+        progress bar and rate limit.
+        """
         for block in blocks_of(self._read_chunks(admin, request)):
             self._progress.advance(records=block.records, size=block.plain_bytes)
             yield block
 
     def _read_chunks(self, admin: AdminClient, request: admin_pb2.ReadCopyRequest) -> Iterator[bytes]:
-        """Yields the bytes of a shard's copy in the chunks that the node sends, without end. Raises: `Corruption` if a
-        checksum is wrong.
+        """Yields the bytes of a node's point-in-time copy of a shard, in the chunks that the node sends. It never ends
+        by itself: the caller stops at the end of the data. Raises: `Corruption` if a checksum is wrong.
         """
         while True:
             response = admin.call_with_retries("ReadCopy", request, admin_pb2.ReadCopyResponse)

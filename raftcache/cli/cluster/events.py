@@ -33,6 +33,9 @@ def _parse_since(text: str) -> int:
 
 
 def _parse_event_name(text: str) -> str:
+    """Returns `text` if it names a kind of event that the cluster records. Raises: `BadParameter`, which suggests
+    similar names.
+    """
     if text not in JOURNALED_EVENTS:
         near = difflib.get_close_matches(text, JOURNALED_EVENTS, cutoff=0.5)
         hint = f"did you mean {' or '.join(near)}?" if near else "see docs/operating/metrics-and-events.md"
@@ -109,6 +112,7 @@ def _follow(
 
 
 def _list_events(target: Target, request: "admin_pb2.ListEventsRequest") -> "admin_pb2.ListEventsResponse":
+    """Asks a node for the recorded cluster events that match `request`. Raises: `CliError`."""
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
 
@@ -117,6 +121,9 @@ def _list_events(target: Target, request: "admin_pb2.ListEventsRequest") -> "adm
 
 
 def _print_events(found: "list[admin_pb2.ClusterEvent]", silent: list[str], output: str) -> None:
+    """Prints cluster events, one on each line or as one JSON document. Only the JSON lists `silent`, the nodes that did
+    not respond.
+    """
     if output == JSON:
         write_json("events", {"events": [event_document(event) for event in found], "silent_nodes": silent})
     else:

@@ -23,7 +23,9 @@ def findings_text(cluster: admin_pb2.GetClusterResponse) -> list[str]:
 
 
 def _format_group(alike: list[admin_pb2.Finding]) -> str:
-    """Formats findings that differ only in their shard as one entry, with the earliest start time and the advice."""
+    """Formats problems or notices of `raftcache status` that differ only in their shard as one entry, with the earliest
+    start time and the advice.
+    """
     first, *more = alike
     lines = [f"  {first.text}" + (f" (and {plural(len(more), 'more shard')})" if more else "")]
     if since_ms := min((each.since_ms for each in alike if each.since_ms), default=0):

@@ -20,7 +20,9 @@ BAR_WIDTH = 20
 
 
 def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2.GetJobResponse:
-    """Returns the job with this number or idempotency key. Raises: `CliError` if the cluster knows none."""
+    """Returns the job (a long cluster operation, such as a replica move) whose number or idempotency key is `name`,
+    with each shard's progress if `steps` is set. Raises: `CliError` if the cluster knows none.
+    """
     found = admin.job(name, steps=steps)
     if not found.HasField("job"):
         hint = "`raftcache jobs list` and `raftcache jobs history` show those that it remembers"
@@ -29,7 +31,7 @@ def find_job(admin: AdminClient, name: str, *, steps: bool = False) -> admin_pb2
 
 
 def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
-    """Returns a table with one line for each job."""
+    """Returns a table with one line for each job (a long cluster operation, such as a replica move)."""
     rows = [
         (
             job.id,
@@ -46,7 +48,9 @@ def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
 
 
 def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
-    """Returns the details of one job as text, followed by its `steps`."""
+    """Returns the details of one job (a long cluster operation, such as a drain) as text, followed by `steps`, the
+    lines on its shards' progress.
+    """
     facts = {
         "state": f"{job.state}, {job.done} of {job.total} done",
         "waits for" if _is_blocked(job) else "note": job.note,
@@ -60,7 +64,7 @@ def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
 
 
 def job_document(job: admin_pb2.Job) -> Document:
-    """Returns a job as a JSON document."""
+    """Returns a job (a long cluster operation, such as a replica move) as a JSON document."""
     return {
         "id": str(job.id),
         "kind": job.kind,
@@ -88,6 +92,9 @@ def _note_cell(job: admin_pb2.Job) -> str:
 
 
 def _format_time(wall_ms: int) -> str | None:
+    """Formats milliseconds since 1970 in RFC 3339 and UTC, in whole seconds. Returns None for 0, which means that the
+    time is not set.
+    """
     return f"{datetime.fromtimestamp(wall_ms // 1000, UTC):%Y-%m-%dT%H:%M:%SZ}" if wall_ms else None
 
 

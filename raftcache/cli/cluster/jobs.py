@@ -34,6 +34,7 @@ class JobOptions:
 
     @property
     def should_wait(self) -> bool:
+        """Whether the command must wait for its jobs to end: `--wait` was given, and `--dry-run` was not."""
         return self.wait and not self.dry_run
 
     def report(self, schema: str, document: Document, description: str, job_ids: list[int]) -> None:

@@ -204,6 +204,9 @@ def _fetch_namespaces(name: str, target: Target) -> list[dict[str, Any]]:
 
 
 def _namespace_document(found: "admin_pb2.Namespace") -> dict[str, Any]:
+    """Returns a namespace's limits, eviction policy, default TTL and statistics, and its usage on each shard, as a JSON
+    document.
+    """
     from raftcache.admin.v1 import admin_pb2
 
     return {
@@ -221,10 +224,12 @@ def _namespace_document(found: "admin_pb2.Namespace") -> dict[str, Any]:
 
 
 def _limits(message: Any) -> dict[str, int | None]:
+    """Returns the `bytes_max` and `keys_max` of a protobuf message about a namespace, each None if it is not set."""
     return {name: getattr(message, name) if message.HasField(name) else None for name in ("bytes_max", "keys_max")}
 
 
 def _overview_table(documents: list[dict[str, Any]]) -> str:
+    """Returns the table of `raftcache namespace list`, with one line for the JSON document of each namespace."""
     from raftcache.config.quantities import format_duration
 
     rows = []
@@ -245,5 +250,6 @@ def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:
 
 
 def _format_size(count: int) -> str:
+    """Formats a number of bytes in a binary unit, as in `1.5GiB`."""
     power = min(4, max(0, count.bit_length() - 1) // 10)
     return f"{round(count / 1024**power, 1):g}{('B', 'KiB', 'MiB', 'GiB', 'TiB')[power]}"

@@ -58,6 +58,7 @@ def status(target: Target, output: str, watch: bool, interval: float) -> None:
 
 
 def _fetch_cluster(target: Target) -> "admin_pb2.GetClusterResponse":
+    """Returns the cluster's status from the endpoint that sees most of it. Raises: `CliError` if no node responds."""
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     with translate_errors(writes=False), AdminClient(target) as admin:
@@ -65,6 +66,7 @@ def _fetch_cluster(target: Target) -> "admin_pb2.GetClusterResponse":
 
 
 def _print_status(cluster: "admin_pb2.GetClusterResponse", output: str) -> None:
+    """Prints the cluster's status as tables, or as JSON if `output` asks for it."""
     from raftcache.cli.cluster.status_view import status_document, status_text
 
     if output == JSON:

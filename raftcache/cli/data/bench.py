@@ -57,6 +57,7 @@ class BenchWorkload:
     prefix: bytes
 
     def key(self, number: int) -> bytes:
+        """Returns the benchmark's key with this number: the run's prefix, followed by the number."""
         return self.prefix + b"%d" % number
 
 
@@ -162,6 +163,7 @@ async def _run(load: BenchWorkload, target: Target, routing: "Routing", *, keep:
 
 
 async def _remove_keys(client: "AsyncClient", load: BenchWorkload) -> None:
+    """Deletes the keys that the benchmark has written. If that fails, it prints a note instead of raising."""
     from raftcache.client.model import ops
     from raftcache.errors import RaftCacheError
 
@@ -248,10 +250,14 @@ def report_document(load: BenchWorkload, measured: BenchResult) -> Document:
 
 
 def _operations_per_second(latencies: LatencyHistogram, measured: BenchResult) -> float:
+    """Returns the throughput of the operations counted in `latencies` over the benchmark's duration."""
     return round(latencies.count / measured.seconds, 1) if measured.seconds else 0.0
 
 
 def _latency_document(latencies: LatencyHistogram, measured: BenchResult) -> Document:
+    """Returns the count, throughput, latency percentiles and maximum of a set of benchmark operations as a JSON
+    document.
+    """
     return {
         "operations": str(latencies.count),
         "operations_per_second": _operations_per_second(latencies, measured),
@@ -263,6 +269,7 @@ def _latency_document(latencies: LatencyHistogram, measured: BenchResult) -> Doc
 
 
 def _to_milliseconds(latency_ns: int) -> float:
+    """Converts nanoseconds to milliseconds, rounded to three decimals."""
     return round(latency_ns / 1e6, 3)
 
 

@@ -134,6 +134,9 @@ class _ExpiryCheck:
 
 
 def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
+    """Writes the keys in a file of JSON lines into the cluster in batches, skips those that have expired, and prints
+    both counts. Raises: `CliError` that names the first line that fails.
+    """
     imported = expired = 0
     with translate_errors(writes=True), open_client(target) as client:
         for batch in _read_batches(file, _ExpiryCheck(client).has_expired):
@@ -201,6 +204,9 @@ def _parse_line(line: bytes, has_expired: Callable[[int], bool]) -> "Operation[P
 
 
 def _parse_bytes(field: object) -> bytes:
+    """Returns the bytes of a key or value in an imported line: a string, `{"text": ...}` or `{"b64": ...}`. Raises:
+    `ValueError`.
+    """
     match field:
         case str(text) | {"text": str(text)}:
             return text.encode()

@@ -69,7 +69,9 @@ def consistency_option(function: Decorated) -> Decorated:
 
 
 def parse_guard(value: str) -> "Guard":
-    """Parses `LOCK:TOKEN`, a lock's name and a fencing token, into a write guard. Raises: `BadParameter`."""
+    """Parses `LOCK:TOKEN`, a lock's name and a fencing token, into a guard: the condition that fences off a write from
+    an earlier holder of that lock. Raises: `BadParameter`.
+    """
     from raftcache.client.model.results import Guard
 
     name, _, token = value.rpartition(":")
@@ -198,6 +200,9 @@ def get(
 
 
 def _print_entry_json(key: bytes, entry: "Entry | None", consistency: "Consistency") -> None:
+    """Prints the result of reading `key` as JSON: whether it was found, its entry and, for a stale read, how old that
+    may be.
+    """
     document: Document = {"found": entry is not None, **(entry_document(entry) or {"key": bytes_document(key)})}
     if entry is not None and consistency == "stale":
         document["age_seconds"] = entry.age if math.isfinite(entry.age) else None

@@ -121,6 +121,9 @@ def revoke(number: int, target: Target, output: str) -> None:
 
 
 def _print_result(name: str, number: int, output: str, text: str = "ok") -> None:
+    """Prints the outcome of a command on the lease with the id `number`: `text`, or a JSON document of the schema
+    `name` with that id.
+    """
     if output == JSON:
         write_json(name, {"lease": str(number)})
     else:
@@ -128,4 +131,5 @@ def _print_result(name: str, number: int, output: str, text: str = "ok") -> None
 
 
 def _lease_not_found(number: int) -> CliError:
+    """Returns the error (exit code 3) that says that the lease with this id does not exist."""
     return CliError(f"lease {number} has expired, was revoked, or was never granted", code=ExitCode.NOT_FOUND)

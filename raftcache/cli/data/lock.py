@@ -99,6 +99,7 @@ def lock(
 
 
 def _print_holder(name: str, holder: "Holder | None", output: str) -> None:
+    """Prints who holds the lock `name`, as text or JSON. Raises: `CliError` (exit code 3) if nobody does."""
     if holder is None:
         raise CliError(f"nobody holds the lock {name}", code=ExitCode.NOT_FOUND)
     if output == JSON:
@@ -109,6 +110,7 @@ def _print_holder(name: str, holder: "Holder | None", output: str) -> None:
 
 
 def _describe_holder(holder: "Holder") -> str:
+    """Returns one line on a lock's holder: its value, fencing token and lease, and how many clients wait."""
     return f"held by {printable(holder.value) or 'a client'}: token {holder.token}, lease {holder.lease}, {holder.waiting} waiting"
 
 

@@ -105,6 +105,7 @@ class RedisSource:
         return [reply.decode(errors="replace") if isinstance(reply, bytes) else "unknown" for reply in replies]
 
     def _send(self, commands: Sequence[tuple[bytes, ...]]) -> None:
+        """Sends `commands` to Redis as one pipeline, without reading their replies. Raises: `CliError`."""
         try:
             packed = self._connection.pack_commands(commands)  # type: ignore[no-untyped-call] # redis-py leaves it untyped
             self._connection.send_packed_command(packed)  # type: ignore[no-untyped-call] # and this one

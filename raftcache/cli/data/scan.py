@@ -82,6 +82,7 @@ def _one_prefix(words: tuple[str, ...], prefix: bytes | None) -> bytes | None:
 
 
 def _print_count(count: int, output: str) -> None:
+    """Prints the number of keys that a scan has counted, plain or as JSON."""
     if output == JSON:
         write_json("count", {"count": str(count)})
     else:

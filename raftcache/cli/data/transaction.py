@@ -146,6 +146,9 @@ def _parse_list(fields: Document, name: str, read: Callable[[Any, str], Any]) ->
 
 
 def _parse_condition(item: Any, where: str) -> "Condition":
+    """Parses one JSON condition of a transaction: a comparison of a key's existence, value, version or revision.
+    Raises: `UsageError` that names the position `where`.
+    """
     from raftcache.client.model.when import Condition
 
     targets = ("exists", "value", "version", "revision", "create_revision")
@@ -171,6 +174,9 @@ def _parse_condition(item: Any, where: str) -> "Condition":
 
 
 def _parse_operation(item: Any, where: str) -> "Operation[Any]":
+    """Parses one JSON operation of a transaction, such as `{"put": {...}}`. Raises: `UsageError` that names the
+    position `where`.
+    """
     from raftcache.client.model import ops
 
     if not isinstance(item, dict) or len(item) != 1:
@@ -222,6 +228,9 @@ def _suggestion(name: str, known: tuple[str, ...]) -> str:
 
 
 def _parse_key(value: Any, where: str) -> bytes:
+    """Returns the bytes of a key in a JSON transaction. Raises: `UsageError` that names the position `where`, if the
+    key is malformed or empty.
+    """
     key = _parse_bytes(value, where)
     if not key:
         _reject(where, "is empty; keys have at least one byte")
@@ -229,6 +238,9 @@ def _parse_key(value: Any, where: str) -> bytes:
 
 
 def _parse_bytes(value: Any, where: str) -> bytes:
+    """Returns the bytes of a key or value in a JSON transaction: a string, `{"text": ...}` or `{"b64": ...}`. Raises:
+    `UsageError` that names the position `where`.
+    """
     if isinstance(value, dict) and len(value) == 1:
         ((form, text),) = value.items()
         if form == "b64" and isinstance(text, str):
@@ -247,12 +259,18 @@ def _parse_bytes(value: Any, where: str) -> bytes:
 
 
 def _parse_flag(value: Any, where: str) -> bool:
+    """Returns `value` if it is a JSON boolean. Raises: `UsageError` that names its position `where` in the
+    transaction.
+    """
     if not isinstance(value, bool):
         _reject(where, "is not true or false")
     return value
 
 
 def _parse_ttl(value: Any, where: str) -> object:
+    """Parses a TTL in a JSON transaction into seconds, or into the time of expiry. Raises: `UsageError` that names the
+    position `where`.
+    """
     try:
         return parse_ttl(str(value))
     except click.BadParameter as error:
@@ -260,6 +278,9 @@ def _parse_ttl(value: Any, where: str) -> object:
 
 
 def _parse_number(value: Any, where: str, lo: int = INT64_MIN, hi: int = INT64_MAX) -> int:
+    """Returns a JSON integer, or a string of digits, as a number from `lo` to `hi`. Raises: `UsageError` that names its
+    position `where` in the transaction.
+    """
     if isinstance(value, str) and value.removeprefix("-").isascii() and value.removeprefix("-").isdigit():
         # Python refuses to read thousands of digits, which are out of range anyway.
         value = int(value) if len(value) <= INT_DIGITS_MAX else hi + 1
@@ -294,6 +315,7 @@ def result_document(result: "TxnResult", operations: Operations) -> Document:
 
 
 def _operation_document(operation: "Operation[Any]", value: Any) -> Document:
+    """Returns `value`, the result of one operation of a transaction, as a JSON object under the operation's name."""
     from raftcache.client.model import ops
 
     if operation.kind is ops.GET:
@@ -330,5 +352,6 @@ def _result_line(result: Document) -> str:
 
 
 def _printable_value(value: dict[str, str]) -> str:
+    """Returns bytes in their JSON form, `{"text": ...}` or `{"b64": ...}`, as text that is safe for a terminal."""
     data = base64.b64decode(value["b64"]) if "b64" in value else value["text"].encode()
     return printable(data)

@@ -88,6 +88,7 @@ def watch(
 
 
 def _print_position(position: str, output: str) -> None:
+    """Prints the token from which a later watch can resume, plain or as JSON."""
     if output == JSON:
         write_json("position", {"position": position})
     else:
@@ -95,11 +96,15 @@ def _print_position(position: str, output: str) -> None:
 
 
 def _print_event_line(event: "Event") -> None:
+    """Prints one change of a watched key as a line with tabs between its kind, key, value and, if present, previous
+    value.
+    """
     values = [event.value or b"", *([] if event.previous is None else [event.previous.value])]
     click.echo("\t".join([event.kind, printable(event.key), *map(printable, values)]).rstrip("\t"))
 
 
 def _print_event_json(event: "Event", position: str) -> None:
+    """Prints one change of a watched key as a line of JSON, with the `position` from which a watch can resume."""
     write_json(
         "event",
         {

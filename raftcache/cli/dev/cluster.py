@@ -112,6 +112,7 @@ def _ports_of(node: DevNode) -> dict[str, int]:
 
 
 def _is_free(port: int) -> bool:
+    """Returns whether a node could listen on this local TCP port, by binding it for a moment."""
     with socket.socket() as probe:
         # Bind as the node will, so that connections in TIME_WAIT do not count.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -197,10 +198,14 @@ def wait_ready(cluster: DevCluster, nodes: Iterable[DevNode]) -> None:
 
 
 def _ready_file(cluster: DevCluster, node: DevNode) -> Path:
+    """Returns the path of the file that a development node writes once it listens."""
     return cluster.node_directory(node) / "ready.json"
 
 
 def _start_failure(cluster: DevCluster, node: DevNode, what: str) -> CliError:
+    """Returns the error for a development node that did not start. `what` says what happened, and the hint shows the
+    end of its log.
+    """
     return CliError(f"{node.name} {what}; the last lines of its log:", hint="\n".join(log_tail(cluster.log(node))))
 
 
@@ -366,5 +371,7 @@ def ready_document(cluster: DevCluster, identity: int) -> dict[str, object]:
 
 
 def write_ready_file(path: Path, document: dict[str, object]) -> None:
-    """Atomically writes the cluster's ready document to `path`, for scripts that wait for that file."""
+    """Atomically writes `document`, the JSON with a development cluster's endpoints and pids, to `path`, for scripts
+    that wait for that file.
+    """
     dev_state.write_file(path, json.dumps({"schema": "raftcache.dev-ready/v1", **document}))

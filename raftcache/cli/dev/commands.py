@@ -176,6 +176,7 @@ def _announce(cluster: DevCluster, identity: int, *, detach: bool, ready_file: P
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
+    """Handles a stop signal by raising `KeyboardInterrupt`, as Ctrl-C does."""
     raise KeyboardInterrupt
 
 
@@ -466,14 +467,19 @@ def ps(ctx: click.Context, tag: str | None, output: str) -> None:
 
 
 def _is_in_foreground(cluster: DevCluster) -> bool:
+    """Returns whether the `raftcache dev` command that started this cluster without `--detach` is still running."""
     return cluster.supervisor is not None and is_alive(cluster.supervisor)
 
 
 def _pid_text(node: DevNode) -> str:
+    """Returns a node's pid for a table, or "-" if its process is dead."""
     return str(node.process.pid) if node.process is not None and node.state != "dead" else "-"
 
 
 def _cluster_document(cluster: DevCluster) -> dict[str, object]:
+    """Returns a development cluster's tag, data directory and nodes, with their states, pids and addresses, as a JSON
+    document.
+    """
     return {
         "tag": cluster.tag,
         "data_dir": str(cluster.directory),
@@ -645,6 +651,7 @@ def start(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> Non
 
 
 def _require_directory(cluster: DevCluster) -> None:
+    """Raises `CliError` if the data directory of a development cluster no longer exists."""
     if not cluster.directory.is_dir():
         raise CliError(
             f"the data of development cluster {cluster.tag!r} is gone: {cluster.directory}",

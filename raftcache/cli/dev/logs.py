@@ -99,5 +99,6 @@ def format_line(line: str) -> str:
 
 
 def _format_value(value: object) -> str:
+    """Formats the value of a log field for `name=value` output, in quotes if it is empty or has spaces."""
     text = value if isinstance(value, str) else json.dumps(value)
     return json.dumps(text) if " " in text or not text else text

@@ -36,7 +36,9 @@ NAMES_SHOWN_MAX = 5
 
 @dataclass(slots=True)
 class ExaminedNode:
-    """A node that has reported its facts to `raftcache doctor`."""
+    """A node that has responded to `raftcache doctor`, with the facts that it reported: its version, settings, disk,
+    memory and limits.
+    """
 
     name: str
     facts: NodeFacts
@@ -61,8 +63,9 @@ class CheckResult:
 
 
 def run_checks(nodes: list[ExaminedNode], found: list[CheckResult]) -> list[CheckResult]:
-    """Runs all checks on the facts of `nodes`, and returns their results together with `found`, the results from
-    collecting the facts.
+    """Runs all checks of `raftcache doctor` on what `nodes` have reported about their disks, limits, software,
+    settings, clocks and connections. Returns the results together with `found`, those that came up while the nodes were
+    asked.
 
     A check without a complaint gets one "ok" result. Equal results of several nodes are merged.
     """
@@ -128,7 +131,9 @@ def _ok_summaries(nodes: list[ExaminedNode]) -> dict[str, str]:
 
 
 def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
-    """Yields results for low free space, an unsuitable file system and slow fsyncs."""
+    """Yields a warning or failure of `raftcache doctor` if a node has little free disk space, an unsuitable file system
+    or slow fsyncs.
+    """
     free, floor = facts.disk_free_bytes, facts.settings["storage.disk_free_bytes_min"]
     if free < max(2 * floor, facts.disk_bytes // 10):
         text = f"{free // MIB:,} of {facts.disk_bytes // MIB:,} MiB are free; writes stop at {floor // MIB:,} MiB"
@@ -147,7 +152,7 @@ def _check_disk(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
-    """Yields results for a node that is short of file descriptors or memory."""
+    """Yields a warning or failure of `raftcache doctor` if a node is short of file descriptors or memory."""
     connections, advice = facts.settings["limits.connections_max"], "raise LimitNOFILE, or `ulimit -Hn`"
     if facts.files_open > facts.files_max * 0.9:
         yield CheckResult("limits", FAILURE, f"{facts.files_open:,} of {facts.files_max:,} files are open", advice)
@@ -162,7 +167,9 @@ def _check_limits(facts: NodeFacts) -> Iterator[CheckResult]:
 
 
 def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
-    """Yields results for expiring certificates, unsafe settings and the interpreted build."""
+    """Yields a warning or failure of `raftcache doctor` if a node has expiring certificates or unsafe settings, or runs
+    as plain Python instead of the faster compiled build.
+    """
     settings = facts.settings
     for notice in facts.certificate_notices:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING

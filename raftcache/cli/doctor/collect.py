@@ -55,7 +55,9 @@ def check_cluster(admin: AdminClient, cluster: Cluster) -> list[CheckResult]:
 
 
 def _examine_all(admin: AdminClient, cluster: Cluster) -> tuple[list[ExaminedNode], list[CheckResult]]:
-    """Asks each node for its facts. Returns the nodes that responded, and a failed result for each of the others."""
+    """Asks each node for its version, settings, disk, memory and limits, for `raftcache doctor`. Returns the nodes that
+    responded, and a failed check for each of the others.
+    """
     nodes, silent = [], []
     for node in sorted(cluster.nodes, key=lambda each: each.name):
         name, asked_ms = node_name(cluster, node.node), SystemClock().wall_ms()
@@ -70,8 +72,8 @@ def _examine_all(admin: AdminClient, cluster: Cluster) -> tuple[list[ExaminedNod
 
 
 def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = False) -> admin_pb2.ExamineNodeResponse:
-    """Returns the facts that `node` reports, and its metrics if `metrics` is set. If the node cannot be asked, the
-    response's `error` says why.
+    """Returns what `node` reports about its version, settings, disk, memory and limits, and its metrics if `metrics` is
+    set. If the node cannot be asked, the response's `error` says why.
     """
     if not node.alive:
         return admin_pb2.ExamineNodeResponse(error="no response")
@@ -83,7 +85,9 @@ def examine_node(admin: AdminClient, node: admin_pb2.Node, *, metrics: bool = Fa
 
 
 def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
-    """Yields the results that follow from the cluster's status: problems, fault tolerance and unfinished upgrades."""
+    """Yields the results of `raftcache doctor` that follow from the cluster's status: problems, fault tolerance and
+    unfinished upgrades.
+    """
     if cluster.problems:
         first, *more = cluster.problems
         yield CheckResult(

@@ -31,7 +31,9 @@ BundleFiles = Iterator[tuple[str, str]]
 
 
 def default_path() -> Path:
-    """Returns a file name for a bundle in the working directory, with the current time in it."""
+    """Returns a name for a support bundle (a ZIP file of diagnostics) in the working directory, with the current time
+    in it.
+    """
     return Path(f"raftcache-support-{re.sub('[-:]', '', format_timestamp(SystemClock().wall_ms())[:19])}Z.zip")
 
 
@@ -56,8 +58,8 @@ def write_bundle(path: Path, admin: AdminClient) -> dict[str, str]:
 
 
 def _write_parts(archive: ZipFile, parts: dict[str, BundleFiles]) -> dict[str, str]:
-    """Writes the files of all parts and a manifest into `archive`. Returns the parts that failed, each with the
-    reason.
+    """Writes the files of all parts of a support bundle, such as the status or one node's metrics, and a manifest into
+    `archive`. Returns the parts that could not be fetched, each with the reason.
     """
     missing = {}
     for part, files in parts.items():
@@ -72,24 +74,35 @@ def _write_parts(archive: ZipFile, parts: dict[str, BundleFiles]) -> dict[str, s
 
 
 def _status_files(admin: AdminClient, cluster: Cluster) -> BundleFiles:
+    """Yields the name and content of the support bundle's files with the cluster's status and the report of `raftcache
+    doctor`.
+    """
     yield "status.txt", status_text(cluster)
     yield "status.json", json.dumps(status_document(cluster), indent=1)
     yield "doctor.txt", report_text(check_cluster(admin, cluster))
 
 
 def _event_files(admin: AdminClient) -> BundleFiles:
+    """Yields the name and content of the support bundle's files with the cluster's recorded events, as text and as
+    JSON.
+    """
     found = admin.query("ListEvents", admin_pb2.ListEventsRequest(limit=LIMIT_MAX), admin_pb2.ListEventsResponse)
     yield "events.txt", "\n".join(map(event_text, found.events))
     yield "events.json", json.dumps([event_document(event) for event in found.events], indent=1)
 
 
 def _job_files(admin: AdminClient) -> BundleFiles:
-    """Yields the file with the jobs that have ended. Open jobs are part of the status."""
+    """Yields the name and content of the support bundle's file with the cluster's ended jobs, such as replica moves.
+    Open jobs are part of the status.
+    """
     found = admin.query("ListJobs", admin_pb2.ListJobsRequest(ended=True), admin_pb2.ListJobsResponse)
     yield "jobs-history.json", json.dumps([job_document(job) for job in found.jobs], indent=1)
 
 
 def _node_files(admin: AdminClient, node: admin_pb2.Node, folder: str) -> BundleFiles:
+    """Yields the name and content of the support bundle's files on one node, in `folder`: its settings and resources,
+    and its metrics. Raises: `CliError` if the node cannot be asked.
+    """
     response = examine_node(admin, node, metrics=True)
     if response.error:
         raise CliError(response.error)

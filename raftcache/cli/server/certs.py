@@ -94,6 +94,7 @@ def client(name: str, directory: Path, days: int | None, force: bool, output: st
 
 
 def _print_certificate(issued: "IssuedCertificate", output: str) -> None:
+    """Prints the paths of a new certificate and its key, and when it expires, as text or JSON."""
     if output == JSON:
         write_json(
             "certificate",

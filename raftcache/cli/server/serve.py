@@ -133,8 +133,8 @@ def _run_alone(config: "Config", ready_file: Path | None) -> None:
 
 
 def _run_supervised(host: "Config", number: int) -> None:
-    """Runs node `number` of a host with several nodes, as a child of the supervisor. `host` holds the settings of the
-    whole host.
+    """Runs node `number` of a machine with several nodes in this process, which is a child of the process that
+    supervises them. `host` holds the settings of the whole machine.
     """
     from raftcache.config.processes import HostedNode
     from raftcache.server.process import NodeProcess, main_loop

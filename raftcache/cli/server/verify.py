@@ -51,6 +51,9 @@ def verify(ctx: click.Context, directory: str, output: str) -> None:
 
 
 def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
+    """Returns the result of `raftcache verify` for these data directories as one JSON document: the worst verdict, its
+    advice, the damaged files and all replicas.
+    """
     verdict = max(found.verdict for found in nodes).name.lower()
     damage = [{"file": path, "reason": reason} for found in nodes for path, reason in found.damage]
     replicas = [
@@ -62,6 +65,9 @@ def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
 
 
 def _report_text(found: "DataDirectoryCheck") -> str:
+    """Returns the result of `raftcache verify` for one data directory as text: a table of its replicas, the damaged
+    files, and advice.
+    """
     rows = [
         [
             "?" if each.shard is None else each.shard,

@@ -79,6 +79,7 @@ class AdminClient:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        """Closes the client's connections."""
         self._transport.close()
 
     @property
@@ -147,11 +148,15 @@ class AdminClient:
         return self._change("ChangeReplicas", request, admin_pb2.ChangeReplicasResponse)
 
     def change_nodes(self, request: admin_pb2.ChangeNodesRequest) -> admin_pb2.ChangeNodesResponse:
-        """Submits a job that drains, undrains, labels or decommissions nodes."""
+        """Submits a job (an operation that the cluster carries out in the background) that drains, undrains, labels or
+        decommissions nodes.
+        """
         return self._change("ChangeNodes", request, admin_pb2.ChangeNodesResponse)
 
     def jobs(self, *, ended: bool) -> list[admin_pb2.Job]:
-        """Returns the jobs that are still open, or with `ended` those that have ended."""
+        """Returns the cluster's jobs (long operations, such as replica moves) that are still open, or with `ended`
+        those that have ended.
+        """
         return list(
             self._read_metadata("ListJobs", admin_pb2.ListJobsRequest(ended=ended), admin_pb2.ListJobsResponse).jobs
         )
@@ -163,7 +168,7 @@ class AdminClient:
         return self._read_metadata("GetJob", admin_pb2.GetJobRequest(name=name, steps=steps), admin_pb2.GetJobResponse)
 
     def cancel_job(self, request: admin_pb2.CancelJobRequest) -> admin_pb2.Job:
-        """Cancels a job and returns it in its new state."""
+        """Cancels a job (a long cluster operation, such as a drain), and returns it in its new state."""
         return self._change("CancelJob", request, admin_pb2.CancelJobResponse).job
 
     def transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
@@ -227,8 +232,8 @@ class AdminClient:
     # --- Asking -------------------------------------------------------------------------------------------------------
 
     def _read(self, name: str, request: Message, response: type[Response]) -> Response:
-        """Sends a call to one endpoint after the other and returns the first response. That endpoint is tried first
-        from then on.
+        """Sends the read-only admin call `name` to one endpoint after the other, and returns the first response. That
+        endpoint is tried first from then on.
         """
         failed: list[CallFailure] = []
         for endpoint in list(self._endpoints):
@@ -321,8 +326,7 @@ class AdminClient:
 
 
 def _view_rank(view: admin_pb2.GetClusterResponse) -> tuple[bool, int, int]:
-    """Returns a sort key that is greater for a node that sees more of the cluster.
-
-    It compares whether every shard has a majority, then the number of live nodes, then the epoch.
+    """Returns a sort key that is greater for the status from a node that sees more of the cluster. It compares whether
+    every shard has a majority, then the number of live nodes, then the version (epoch) of the node's cluster metadata.
     """
     return view.failure_tolerance >= 0, sum(node.alive for node in view.nodes), view.epoch

@@ -73,6 +73,7 @@ class DevCluster:
         return any(process is not None and is_alive(process) for process in processes)
 
     def node_directory(self, node: DevNode) -> Path:
+        """Returns the directory of one node, inside the development cluster's data directory."""
         return self.directory / node.name
 
     def log(self, node: DevNode) -> Path:
@@ -211,6 +212,7 @@ def running_clusters() -> list[DevCluster]:
 
 
 def _encode(cluster: DevCluster) -> dict[str, Any]:
+    """Returns a development cluster with its nodes and processes as the JSON document of its state file."""
     return {
         "schema": SCHEMA,
         "tag": cluster.tag,
@@ -234,10 +236,16 @@ def _encode(cluster: DevCluster) -> dict[str, Any]:
 
 
 def _encode_process(process: ProcessIdentity | None) -> dict[str, Any] | None:
+    """Returns a process's pid and start time as JSON for a development cluster's state file, or None without a
+    process.
+    """
     return None if process is None else {"pid": process.pid, "started": process.started}
 
 
 def _decode(document: dict[str, Any]) -> DevCluster:
+    """Returns the development cluster that the JSON document of a state file describes. Raises: `ValueError` if it has
+    another schema.
+    """
     if document["schema"] != SCHEMA:
         raise ValueError(f"its schema is {document['schema']!r}, not {SCHEMA!r}")
     return DevCluster(
@@ -262,4 +270,7 @@ def _decode(document: dict[str, Any]) -> DevCluster:
 
 
 def _decode_process(document: dict[str, Any] | None) -> ProcessIdentity | None:
+    """Returns the process (pid and start time) that a development cluster's state file names, or None if it names
+    none.
+    """
     return None if document is None else ProcessIdentity(int(document["pid"]), str(document["started"]))

@@ -56,7 +56,9 @@ _Value = TypeVar("_Value")
 
 
 def exit_code_of(error: errors.RaftCacheError, *, writes: bool = False) -> ExitCode:
-    """Returns the exit code for `error`. If the command `writes` and the error is indefinite, the code is `UNKNOWN`."""
+    """Returns the exit code for `error`. It is `UNKNOWN` if the command `writes` and the error leaves open whether the
+    write took effect.
+    """
     if writes and not error.definite:
         return ExitCode.UNKNOWN
     return _lookup_by_class(EXIT_CODES, error, ExitCode.FAILURE)
@@ -76,7 +78,7 @@ def to_cli_error(error: errors.RaftCacheError, *, writes: bool = False) -> CliEr
 @contextmanager
 def translate_errors(*, writes: bool) -> Iterator[None]:
     """Turns a `RaftCacheError` that the block raises into a `CliError`. `writes` says whether the block may change
-    something, which makes an indefinite error exit with `UNKNOWN`.
+    something; then an error that leaves the outcome open exits with `UNKNOWN`.
     """
     try:
         yield
@@ -97,7 +99,9 @@ def _limit_hint(error: errors.RaftCacheError) -> str:
 
 
 def _lookup_by_class(table: dict[str, _Value], error: errors.RaftCacheError, otherwise: _Value) -> _Value:
-    """Returns the value in `table` for the reason of the error's class or its nearest base class, or `otherwise`."""
+    """Looks `error` up in a `table` that is keyed by the `reason` codes of error classes. Returns the value for its
+    class or its nearest base class, or else `otherwise`.
+    """
     for cls in type(error).__mro__:
         if issubclass(cls, errors.RaftCacheError) and cls.reason in table:
             return table[cls.reason]

@@ -220,6 +220,9 @@ class TextCommand(click.Command):
     """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Parses the arguments as click does. The error for an unknown option gets a hint, usually to write `--` before
+        a key or value that begins with a dash.
+        """
         try:
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:

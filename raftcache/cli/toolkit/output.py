@@ -95,12 +95,18 @@ def printable(data: bytes, *, lines: bool = False) -> str:
 
 
 def _escape_byte(byte: int) -> str:
+    """Returns a byte as text for a terminal: printable ASCII as it is, a backslash doubled, and anything else as a
+    hexadecimal escape.
+    """
     if byte == 0x5C:
         return "\\\\"
     return chr(byte) if 0x20 <= byte < 0x7F else f"\\x{byte:02x}"
 
 
 def _escape_character(character: str) -> str:
+    """Returns a character as text for a terminal: as it is if it is printable, a backslash doubled, and anything else
+    as a Python escape.
+    """
     if character == "\\":
         return "\\\\"
     return character if character.isprintable() else ascii(character)[1:-1]

@@ -124,6 +124,9 @@ def _read_status(pid: int) -> tuple[str, str] | None:
 
 
 def _kernel_boot_id() -> str:
+    """Returns Linux's random id of the current boot, which tells process start times of different boots apart, or an
+    empty string if it is unreadable.
+    """
     try:
         return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
     except OSError:
@@ -131,6 +134,9 @@ def _kernel_boot_id() -> str:
 
 
 def _read_status_with_ps(pid: int) -> tuple[str, str] | None:
+    """Returns the start time and the state letter of process `pid` from `ps`, for systems without /proc. Returns None
+    if it does not exist or is a zombie.
+    """
     import subprocess
 
     done = subprocess.run(

@@ -19,8 +19,8 @@ class TransferProgress:
     """
 
     def __init__(self, label: str, records: int, *, bytes_per_second: int = 0) -> None:
-        """`records` is the expected total, which may be an estimate. `bytes_per_second` limits all threads together; 0
-        means no limit.
+        """Creates the progress bar, titled `label`, and the rate limit of a backup or restore. `records` is the
+        expected total, which may be an estimate. `bytes_per_second` limits all threads together; 0 means no limit.
         """
         self._bar = click.progressbar(length=max(1, records), label=label, file=sys.stderr)
         self._bytes_per_second = bytes_per_second

@@ -44,8 +44,9 @@ class RollingPlan:
     """
 
     def __init__(self, cluster: Cluster, release: str, *, force: bool = False) -> None:
-        """`release` is the version that all nodes should run; if it is empty, any restart counts. `force` accepts
-        problems and outages.
+        """Begins to track a rolling restart or upgrade from the cluster's present status. `release` is the version that
+        all nodes should run; if it is empty, any restart counts. `force` lets hosts stop in spite of problems and
+        outages.
         """
         self.cluster = cluster
         """The cluster's status at the latest poll."""
@@ -95,6 +96,9 @@ class RollingPlan:
                 self.done.discard(node.node)
 
     def _has_restarted(self, node: admin_pb2.Node) -> bool:
+        """Returns whether `node` reports another start time than when this rolling restart first saw it running. It
+        remembers that first time.
+        """
         first_ms = self._started_ms[node.node] = self._started_ms.get(node.node) or node.started_ms
         return node.started_ms not in (0, first_ms)
 

@@ -84,6 +84,7 @@ def _release_order(release: str) -> tuple[list[int], bool, str]:
 
 
 def _version_numbers(release: str) -> list[int]:
+    """Returns the major, minor and patch numbers of a release, as in `[0, 4, 0]`."""
     return [int(number) for number in re.findall(r"\d+", release)[:3]]
 
 
@@ -91,8 +92,9 @@ class RollingRunner:
     """Runs one rolling restart or upgrade from start to end, following a `RollingPlan`."""
 
     def __init__(self, target: Target, plan: RollingPlan, *, command: str | None, raises_level: bool) -> None:
-        """`target.timeout` applies to each host. `command` is the shell command that restarts a host, or None if the
-        operator does it by hand. `raises_level` says whether to raise the feature level at the end.
+        """Prepares a rolling restart that follows `plan`, with an admin client that may ask any node. `target.timeout`
+        applies to each host. `command` is the shell command that restarts a host, or None if the operator does it by
+        hand. `raises_level` says whether to enable the new release's features (raise the feature level) at the end.
         """
         # The given endpoints will restart too, so use the addresses of all nodes.
         endpoints = dict.fromkeys((*target.endpoints, *(node.client_address for node in plan.cluster.nodes)))
@@ -168,7 +170,9 @@ class RollingRunner:
         return self._plan.next_step(self._admin.call_with_retries("GetCluster", request, admin_pb2.GetClusterResponse))
 
     def _poll_and_record(self) -> WaitForCluster | RestartHost | FinishRestart:
-        """Returns the next step, after recording it in the cluster's job."""
+        """Polls the cluster for the next step of the rolling restart, and returns it after noting it in the job that
+        shows the progress in `raftcache jobs`.
+        """
         if not self._job_id:
             # First, because the record knows which nodes an earlier run has restarted.
             self._record("its first step")
@@ -180,8 +184,8 @@ class RollingRunner:
         return step
 
     def _finish(self) -> str:
-        """Raises the feature level if that was requested, marks the job as finished, and returns the outcome as a
-        sentence.
+        """Ends the rolling restart: enables the new release's features (raises the feature level) if that was
+        requested, marks its job in the cluster as finished, and returns the outcome as a sentence.
         """
         try:
             outcome = self._conclude(dry_run=False)
@@ -192,8 +196,8 @@ class RollingRunner:
         return outcome
 
     def _conclude(self, *, dry_run: bool) -> str:
-        """Raises the feature level if that was requested, and returns the sentence that reports the end of the restart
-        or upgrade.
+        """Enables the new release's features (raises the feature level) if that was requested, and returns the sentence
+        that reports the end of the restart or upgrade. With `dry_run` it changes nothing.
         """
         release = self._plan.release
         if not release:
@@ -236,6 +240,9 @@ class RollingRunner:
         self._last_commanded_host = host
 
     def _describe_step(self, step: WaitForCluster | RestartHost) -> str:
+        """Returns the progress line for a step of the rolling restart: what it waits for, or what must be done to a
+        host now.
+        """
         if isinstance(step, WaitForCluster):
             return f"wait: {step.reason}"
         if step.host == self._last_commanded_host:
@@ -249,6 +256,9 @@ class RollingRunner:
         return f"stop {host}, install {release}, start it" if release else f"restart {host}"
 
     def _print_progress(self, words: str) -> None:
+        """Prints `words` to standard error behind the count of finished hosts, as in `[1/3]`, unless they repeat the
+        last message.
+        """
         if words != self._last_message:
             self._last_message, hosts = words, len(self._plan.hosts())
             note(f"[{hosts - len(self._plan.pending_hosts())}/{hosts}] {words}")

@@ -70,6 +70,9 @@ class WebConsole:
         }
 
     def __call__(self, request: HttpRequest) -> HandlerResult:
+        """Answers a request to the web console with a static file, a future of a JSON document, or status 404. A Host
+        header that is not allowed gets status 421, and only permitted callers see key names.
+        """
         if not self._access.allows_host(request):
             return HttpResponse(421, _MISDIRECTED)
         responses = self._private if self._access.shows_key_names(request) else self._public
@@ -106,6 +109,9 @@ class CachedResponse:
             self._task.cancel()
 
     async def _respond(self) -> HttpResponse:
+        """Builds the JSON document and returns it as a response, with status 503 and the reason if that raises a
+        `RaftCacheError`. The cache time starts when it ends.
+        """
         try:
             status, document = 200, await self._make()
         except RaftCacheError as error:

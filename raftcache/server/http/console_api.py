@@ -30,7 +30,7 @@ async def fetch_cluster(node: Node) -> Document:
 
 
 def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
-    """Returns the nodes, shards and findings of `info` as the console's JSON document."""
+    """Returns the cluster's nodes, shards, problems and notices as the web console's JSON document."""
     return {
         "cluster": str(cluster_id_in_realm(info.cluster, realm)),
         "healthy": info.healthy,
@@ -43,8 +43,8 @@ def cluster_document(info: ClusterInfo, realm: str = "") -> Document:
 
 
 async def fetch_jobs(node: Node) -> Document:
-    """Returns the console's document of the open jobs, followed by those that ended last. It reads this node's copy of
-    the cluster metadata.
+    """Returns the web console's document of the cluster's jobs (long operations, such as replica moves): the open ones,
+    followed by those that ended last. It reads this node's copy of the cluster metadata.
     """
     metadata = node.require_engine().metadata
     ended = sorted((job for job in metadata.jobs.values() if not job.is_open), key=lambda job: -job.ended_ms)
@@ -58,6 +58,9 @@ async def fetch_events(node: Node) -> Document:
 
 
 def _job_document(job: Job) -> Document:
+    """Returns a job (a long cluster operation, such as a replica move) as JSON for the web console, with users' keys
+    hidden in its note.
+    """
     return {
         "id": job.id,
         "kind": job.kind,
@@ -74,6 +77,7 @@ def _job_document(job: Job) -> Document:
 
 
 def _event_document(event: JournalEvent) -> Document:
+    """Returns a recorded cluster event, such as an election, as JSON for the web console."""
     return {
         "id": event.id,
         "time_ms": event.time_ms,
@@ -88,6 +92,7 @@ def _event_document(event: JournalEvent) -> Document:
 
 
 def _finding_document(finding: Finding) -> Document:
+    """Returns a problem or notice of the cluster's status, with its advice, as JSON for the web console."""
     return {
         "code": finding.code,
         "severity": finding.severity,
@@ -98,6 +103,9 @@ def _finding_document(finding: Finding) -> Document:
 
 
 def _node_document(node: NodeInfo) -> Document:
+    """Returns a node's name, liveness, labels, version and numbers of replicas and leaders as JSON for the web
+    console.
+    """
     return {
         "node": str(node.node),
         "name": node.name,
@@ -112,6 +120,9 @@ def _node_document(node: NodeInfo) -> Document:
 
 
 def _shard_document(shard: ShardInfo) -> Document:
+    """Returns a shard's leader, nodes, unresponsive replicas, key count and running membership change as JSON for the
+    web console.
+    """
     return {
         "shard": shard.shard,
         "leader": str(shard.leader_node) if shard.leader_node else None,

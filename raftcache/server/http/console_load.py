@@ -117,6 +117,9 @@ class LoadRecorder:
         return [(shard, count / seconds) for shard, count in counts if count > 0]
 
     def _report(self, _: None) -> NodeLoad:
+        """Serves the RPC with which the web console asks for this node's load: returns the latest window's figures and
+        the history of earlier ones.
+        """
         return structs.replace(self._latest, history={name: list(values) for name, values in self._history.items()})
 
 
@@ -188,8 +191,10 @@ def printable(key: bytes) -> str:
 
 
 def _escape(character: str) -> str:
+    """Returns the UTF-8 bytes of a character as hexadecimal escapes, to show an unprintable part of a key."""
     return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))
 
 
 def _busiest_first(rates: Mapping[_Counted, float]) -> list[tuple[_Counted, float]]:
+    """Returns the (item, rate) pairs with the highest rate first, each rounded to one decimal."""
     return [(each, round(rate, 1)) for each, rate in sorted(rates.items(), key=lambda item: -item[1])]

@@ -135,6 +135,7 @@ class NodePages:
     fallback: HttpHandler = not_found
 
     def __call__(self, request: HttpRequest) -> HandlerResult:
+        """Answers /metrics, /livez, /readyz and /version, and passes a request for any other path to `fallback`."""
         match request.path:
             case b"/metrics":
                 content_type, body = self.metrics(request.accept)
@@ -228,6 +229,7 @@ class _HttpConnection(asyncio.Protocol):
     # --- Called by asyncio ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Registers the new connection with the server, and starts the timeout for the headers of its first request."""
         self._transport = cast(asyncio.Transport, transport)
         # The limits are low, so that `resume_writing` means that the client has read nearly all of the response.
         self._transport.set_write_buffer_limits(high=64 * 1024, low=0)
@@ -235,6 +237,7 @@ class _HttpConnection(asyncio.Protocol):
         self._set_timer("head", HEAD_SECONDS_MAX)
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Unregisters the closed connection from the server, and cancels its timer."""
         self._server.connections.pop(self, None)
         if self._timer is not None:
             self._timer.cancel()
@@ -242,6 +245,9 @@ class _HttpConnection(asyncio.Protocol):
         self._transport = None
 
     def data_received(self, data: bytes) -> None:
+        """Buffers bytes from the client, and serves the requests that they complete. The first bytes after an idle
+        period start the timeout for the headers.
+        """
         if self._closing:
             return
         if not self._buffer and self._waiting_for == "idle":
@@ -250,6 +256,9 @@ class _HttpConnection(asyncio.Protocol):
         self._serve_buffered()
 
     def eof_received(self) -> bool:
+        """Handles a client that has closed its sending side. Returns True if a response is still being written, which
+        then goes out before the connection closes.
+        """
         # Half-closed by a client that still reads (`printf ... | nc`): let what is being written go out.
         if self._transport is not None and self._transport.get_write_buffer_size() and not self._buffer:
             self._closing = True
@@ -258,18 +267,22 @@ class _HttpConnection(asyncio.Protocol):
         return False
 
     def pause_writing(self) -> None:
+        """Notes that the client is not keeping up with the response, and starts the timeout within which it must read
+        it.
+        """
         self._paused = True
         self._set_timer("write", WRITE_SECONDS_MAX)
 
     def resume_writing(self) -> None:
+        """Continues to serve requests, now that the client has read the buffered response."""
         self._paused = False
         self._resume()
 
     # --- Ours ---
 
     def _resume(self) -> None:
-        """Resumes reading and serving requests, after the client has read the last response or a new event-loop
-        iteration has renewed the time budget.
+        """Resumes reading and serving requests after a pause: the client has read the last response, or the requests
+        were put off to this event-loop iteration for lack of time.
         """
         if self._closing or self._transport is None or self._transport.is_closing():
             return
@@ -292,6 +305,9 @@ class _HttpConnection(asyncio.Protocol):
         self._timer = asyncio.get_running_loop().call_later(seconds, self._on_timeout)
 
     def _wait_for_request(self) -> None:
+        """Starts the timeout for the next request: the one for headers if part of it has arrived, otherwise the one for
+        idle connections.
+        """
         if self._buffer:
             self._set_timer("head", HEAD_SECONDS_MAX)
         else:
@@ -307,8 +323,8 @@ class _HttpConnection(asyncio.Protocol):
             self.abort()
 
     def _serve_buffered(self) -> None:
-        """Serves the complete requests in the buffer. If the port's time budget is spent, it pauses reading and
-        continues in a later event-loop iteration.
+        """Serves the complete requests in the buffer. If the admin port has used up the time that it may take in one
+        event-loop iteration, it pauses reading and continues in a later one.
         """
         assert self._transport is not None, "serving a closed connection"
         caller = (self._transport.get_extra_info("peername") or ("",))[0]
@@ -352,6 +368,9 @@ class _HttpConnection(asyncio.Protocol):
             result.add_done_callback(partial(self._on_response_ready, request))
 
     def _on_response_ready(self, request: HttpRequest, result: asyncio.Future[HttpResponse]) -> None:
+        """Sends the response that an asynchronous handler has produced, and continues with the next request. If the
+        handler was cancelled or raised, the connection is aborted, and the exception is raised again.
+        """
         if self._transport is None or self._transport.is_closing() or result.cancelled():
             self.abort()
             return
@@ -364,9 +383,13 @@ class _HttpConnection(asyncio.Protocol):
         self._serve_buffered()
 
     def _refuse(self, status: int, reason: str) -> None:
+        """Sends an error response with `reason` as its body, and closes the connection."""
         self._send_response(HttpResponse(status, f"{reason}\n".encode()), keep_alive=False, head_only=False)
 
     def _send_response(self, response: HttpResponse, *, keep_alive: bool, head_only: bool) -> None:
+        """Writes an HTTP response, without its body if `head_only`. It then closes the connection unless `keep_alive`
+        is set, and otherwise pauses reading while the client lags behind.
+        """
         assert self._transport is not None, "responding on a closed connection"
         lines = [
             f"HTTP/1.1 {response.status} {_PHRASES[response.status]}",

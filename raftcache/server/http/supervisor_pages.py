@@ -28,19 +28,23 @@ PagesByNode = Mapping[str, str]
 
 
 class SupervisorPages:
-    """The HTTP handler of the supervisor's admin port. It combines /readyz and /metrics of all nodes on the host, and
-    redirects other paths to one of them.
+    """The HTTP handler of the supervisor, the parent process of a machine's several nodes. It combines /readyz and
+    /metrics of all those nodes, and redirects other paths to one of them.
     """
 
     def __init__(self, host: Config, listening: Callable[[], list[str]]) -> None:
-        """`host` holds the settings of the whole host. `listening` returns the names of the nodes that are listening
-        now.
+        """Creates the HTTP handler that combines the admin pages of all nodes on one machine. `host` holds that
+        machine's settings, which give the nodes' addresses. `listening` returns the names of the nodes that are
+        listening now.
         """
         self._nodes = {config.node.name: config.listen for config in (hosted.config() for hosted in hosted_nodes(host))}
         self._listening = listening
         self._pending: dict[bytes, asyncio.Task[HttpResponse]] = {}
 
     def __call__(self, request: HttpRequest) -> HandlerResult:
+        """Answers /livez itself, /readyz and /metrics with the combined pages of all nodes on this machine, and any
+        other path with a redirect to one node. Concurrent requests for a page share one fetch.
+        """
         path = request.path
         if path == b"/livez":
             return HttpResponse(200, b"ok\n")

@@ -24,8 +24,8 @@ DISK = ReadOnlyDisk()
 
 @dataclass(slots=True, frozen=True, order=True)
 class StateFile:
-    """An LMDB file with a replica's state at `index`: a checkpoint, or the live state after a clean shutdown. It is
-    intact if it has this size and digest.
+    """An LMDB file with a replica's state at the log index `index`: a checkpoint (a saved snapshot), or the working
+    database after a clean shutdown. It is intact if it has this size and digest.
     """
 
     index: int
@@ -51,6 +51,7 @@ class ReplicaRemains:
 
     @property
     def last_index(self) -> int:
+        """The highest log index that any surviving state file or log entry of this replica reaches, or 0."""
         return max([0, *(state.index for state in self.states), *(piece.last_index() for piece in self.pieces)])
 
 
@@ -60,8 +61,9 @@ class StoppedNode:
     """
 
     def __init__(self, path: str, stack: ExitStack) -> None:
-        """Opens the directory at `path` until `stack` is closed. Raises: `DataDirectoryInUse`, `UnsupportedVersion`,
-        `OSError`; `Corruption` or `InvalidRequest` if it does not belong to a cluster member.
+        """Locks a stopped node's data directory until `stack` is closed, and reads what is intact of its identity,
+        cluster metadata and log. Raises: `DataDirectoryInUse`, `UnsupportedVersion`, `OSError`; `Corruption` or
+        `InvalidRequest` if it does not belong to a cluster member.
         """
         if DISK.exists(f"{path}/{LOCK}") and not stack.enter_context(closing(DISK.open(f"{path}/{LOCK}"))).lock():
             raise DataDirectoryInUse(f"a node is running on {path}: stop all nodes of the old cluster first")
@@ -109,6 +111,9 @@ class StoppedNode:
                 )
 
     def _state_files(self, replica: ReplicaId) -> list[StateFile]:
+        """Returns the LMDB files from which a replica's state might be recovered: its saved snapshots with a readable
+        header, and its working database if that was closed cleanly. Their content is not verified yet.
+        """
         home, states = Path(self.path, REPLICAS, str(replica)), []
         for path in home.glob(f"checkpoints/*/{HEADER_FILE}"):
             with suppress(Corruption):

@@ -61,8 +61,9 @@ class UnsafeRecovery:
     """
 
     def __init__(self, paths: Sequence[str], stack: ExitStack) -> None:
-        """Opens the data directories at `paths`, which stay locked until `stack` is closed. Raises: `RaftCacheError` if
-        they are in use, unusable or of different clusters; `OSError`.
+        """Opens the data directories of a stopped cluster's surviving nodes, and finds what is left of each shard in
+        them. They stay locked until `stack` is closed. Raises: `RaftCacheError` if they are in use, unusable or of
+        different clusters; `OSError`.
         """
         self.notes: list[str] = []
         """Messages for the operator: what is wrong with the directories, and which others would help."""
@@ -99,7 +100,9 @@ class UnsafeRecovery:
         self._shards.pop(CATALOG_SHARD, None)
 
     def assess_shards(self) -> Iterator[RecoveredShard]:
-        """Rebuilds each shard as a trial, and yields what can be recovered of it."""
+        """Rebuilds each shard from the surviving data directories as a trial, and yields what can be recovered of it
+        and what may be missing, for the operator to confirm.
+        """
         for shard, replicas in self._shards.items():
             with _rebuild_shard(shard, replicas) as (finding, _):
                 yield finding
@@ -146,8 +149,9 @@ def _rebuild_shard(shard: ShardId, replicas: list[ReplicaRemains]) -> Iterator[t
 
 
 def _load_newest(live: LmdbEngine, replicas: list[ReplicaRemains]) -> Records | None:
-    """Loads the newest intact state of any of the replicas into `live` and returns its records, or None. A state holds
-    only committed entries, so the newest contains all others.
+    """Loads the newest intact state file that any of a shard's surviving replicas has into the LMDB database `live`,
+    and returns its records, or None if there is none. A state holds only committed entries, so the newest contains all
+    others.
     """
     for state in sorted((state for remains in replicas for state in remains.states), reverse=True):
         with suppress(Corruption):
@@ -169,8 +173,8 @@ def _apply(machine: StateMachine, entry: LogEntry) -> None:
 
 
 def _describe_missing(machine: StateMachine, replicas: list[ReplicaRemains]) -> str:
-    """Returns a description of the writes that the rebuilt state may lack. It is empty if a majority of the voters
-    survived intact and none of them had a longer log.
+    """Returns a description of the writes that a shard may lack after it was recovered into `machine` from its
+    surviving `replicas`. It is empty if a majority of the voters survived intact and none of them had a longer log.
     """
     index, members = machine.applied_index, decode_configuration(machine.configuration)
     reached = (machine.applied_term, index)

@@ -66,8 +66,8 @@ class DamageVerdict(IntEnum):
 
 @dataclass(slots=True)
 class ReplicaReport:
-    """What a data directory still holds of one replica: the indexes of its newest intact checkpoint, its live state and
-    the end of its log. An index is 0 if there is no intact one.
+    """What a data directory still holds of one replica: the log indexes of its newest intact checkpoint (saved
+    snapshot), of its working LMDB database and of the end of its log. An index is 0 if there is no intact one.
     """
 
     replica: ReplicaId
@@ -88,8 +88,9 @@ class DataDirectoryCheck:
     """
 
     def __init__(self, path: str) -> None:
-        """Checks the data directory at `path`. Raises: `ConfigError`, `UnsupportedVersion`, `Unavailable`;
-        `PreconditionFailed` if a node is running on it.
+        """Reads the whole data directory of a stopped node, and records its damage, the verdict and a report for each
+        replica. Raises: `ConfigError`, `UnsupportedVersion`, `Unavailable`; `PreconditionFailed` if a node is running
+        on it.
         """
         self.verdict = DamageVerdict.SOUND
         self.damage: list[tuple[str, str]] = []
@@ -110,8 +111,8 @@ class DataDirectoryCheck:
                 log.close()
 
     def _check_small_files(self) -> bool:
-        """Checks the identity, boot id, cluster metadata, init plan and address book files. Returns whether the
-        directory should have a log.
+        """Records any damage in the node's bookkeeping files: its identity, history of process starts, current and
+        planned cluster metadata, and peer addresses. Returns whether the directory should have a write-ahead log.
         """
         path, has_log = self._path, True
         with self._catch_damage(f"{path}/{IDENTITY}", DamageVerdict.NEEDS_REPLACING):
@@ -152,10 +153,15 @@ class DataDirectoryCheck:
         return log
 
     def _replica_directories(self) -> list[ReplicaId]:
+        """Returns the ids of the replicas that have a folder in the data directory. It is used when the log, which
+        lists them too, is unreadable.
+        """
         return [ReplicaId(int(name)) for name in self._list_directory(f"{self._path}/{REPLICAS}") if name.isdecimal()]
 
     def _check_replica(self, replica: ReplicaId, log: WalInspection | None) -> ReplicaReport:
-        """Checks a replica's checkpoints and live state, and reports how far they and the log reach."""
+        """Checks a replica's checkpoints (saved snapshots) and its working LMDB database for damage, and reports up to
+        which index they and the log reach.
+        """
         directory = f"{self._path}/{REPLICAS}/{replica}"
         before = len(self.damage)
         checkpoint, live = self._check_checkpoints(f"{directory}/checkpoints"), self._check_live_state(directory)
@@ -185,7 +191,9 @@ class DataDirectoryCheck:
         return report
 
     def _check_checkpoints(self, directory: str) -> tuple[Index, Term]:
-        """Checks all checkpoints in `directory`, and returns the index and term of the newest intact one, or zeros."""
+        """Checks all checkpoints (saved snapshots of a replica's state) in `directory` for damage, and returns the
+        index and term of the newest intact one, or zeros.
+        """
         newest = Index(0), Term(0)
         for name in filter(parse_directory_name, self._list_directory(directory)):
             with self._catch_damage(path := f"{directory}/{name}/{HEADER_FILE}"):
@@ -227,6 +235,9 @@ class DataDirectoryCheck:
         return len(self.damage) == before
 
     def _list_directory(self, directory: str) -> list[str]:
+        """Returns the names in `directory`, or none if it is missing or unreadable. An unreadable one is recorded as
+        damage.
+        """
         with self._catch_damage(directory), suppress(FileNotFoundError):
             return DISK.listdir(directory)
         return []
@@ -244,6 +255,9 @@ class DataDirectoryCheck:
             self._record_damage(path, f"it has the content of another file ({error!r})", verdict)
 
     def _record_damage(self, path: str, what: str, verdict: DamageVerdict = DamageVerdict.REPAIRS_ITSELF) -> None:
+        """Adds the file `path` to the list of damage, with the description `what`, and worsens the overall verdict to
+        at least `verdict`.
+        """
         self.damage.append((path, what if path in what else f"{path}: {what}"))
         self.verdict = max(self.verdict, verdict)
 

@@ -164,6 +164,9 @@ def _issue(
 
 
 def _load_authority(directory: Path) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
+    """Reads the certificate authority's certificate and private key from `directory`. Raises: `ConfigError` if they are
+    missing, unreadable or do not match.
+    """
     certificate_path, key_path = directory / AUTHORITY_CERTIFICATE, directory / AUTHORITY_KEY
     try:
         certificate = x509.load_pem_x509_certificate(certificate_path.read_bytes())
@@ -199,10 +202,14 @@ def _builder(
 
 
 def _name(common_name: str) -> x509.Name:
+    """Returns an X.509 subject or issuer name that consists only of `common_name`."""
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
 
 
 def _key_usage(*, authority: bool) -> x509.KeyUsage:
+    """Returns the X.509 key usage extension: signing certificates and revocation lists for an `authority`, otherwise
+    only digital signatures.
+    """
     return x509.KeyUsage(
         digital_signature=not authority,
         key_cert_sign=authority,
@@ -217,6 +224,9 @@ def _key_usage(*, authority: bool) -> x509.KeyUsage:
 
 
 def _host_names(hosts: Sequence[str]) -> list[x509.GeneralName]:
+    """Returns host names and IP addresses as a certificate's subject alternative names, without duplicates. Raises:
+    `ConfigError` if one is neither.
+    """
     names: list[x509.GeneralName] = []
     for host in dict.fromkeys(hosts):
         try:
@@ -245,6 +255,9 @@ def _refuse_to_overwrite(paths: list[Path], *, force: bool, loss: str) -> None:
 def _write_pair(
     certificate_path: Path, certificate: x509.Certificate, key_path: Path, key: ec.EllipticCurvePrivateKey
 ) -> None:
+    """Writes a certificate and its unencrypted private key as PEM files, and creates their directory if needed. Raises:
+    `ConfigError`.
+    """
     key_pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     try:
         certificate_path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)

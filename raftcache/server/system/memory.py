@@ -53,7 +53,9 @@ class MemoryMonitor:
     """
 
     def __init__(self, bytes_max: int, clock: Clock, process: Path = Path("/proc/self")) -> None:
-        """`bytes_max` is the setting `limits.memory_bytes_max`; 0 means that it is not set."""
+        """Determines the process's memory limit from `bytes_max`, the machine's memory and the cgroups. `bytes_max` is
+        the setting `limits.memory_bytes_max`; 0 means that it is not set. `process` is the process's folder in /proc.
+        """
         machine = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
         self._bytes_max = min(bytes_max or machine, machine)
         self._clock = clock
@@ -121,6 +123,7 @@ def cgroups(process: Path, controller: str) -> Iterator[tuple[Path, CgroupLayout
 
 
 def _read_text(path: Path) -> str:
+    """Returns a file's text without surrounding whitespace, or an empty string if it cannot be read."""
     try:
         return os.fsdecode(path.read_bytes()).strip()
     except OSError:

@@ -32,8 +32,8 @@ def raise_limit() -> int:
 
 
 def open_states_max(limit: int) -> int:
-    """Returns how many LMDB states may be open at once under the descriptor `limit`, even if clients use their whole
-    share.
+    """Returns how many replicas' LMDB databases may be open at once under the file descriptor `limit`, even if clients
+    use all descriptors that they are allowed.
     """
     return max(1, min(limit // STORAGE_SHARE, STORAGE_FILES_MAX) // FILES_PER_STATE)
 

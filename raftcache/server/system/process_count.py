@@ -23,8 +23,8 @@ AUTO_MEMORY_BYTES = 2 * MEMORY_BYTES_MIN
 
 
 def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
-    """Returns the host's settings with the name, the memory limit and the number of node processes filled in. Raises:
-    `ConfigError`.
+    """Decides how many node processes to run on a machine with these cores and memory, and returns its settings with
+    that number, the name and the memory limit filled in. Raises: `ConfigError`.
     """
     node = config.node
     if node.processes == AUTO:
@@ -46,8 +46,8 @@ def plan_host(config: Config, *, cores: int, memory_bytes: int) -> Config:
 
 
 def require_all_members(data_dir: str, count: int) -> None:
-    """Checks that `count` processes run every node in `data_dir` that has joined a cluster. Raises: `ConfigError` if
-    not.
+    """Checks that starting `count` node processes on this machine leaves out no node in `data_dir` that has joined a
+    cluster. Raises: `ConfigError` if it does.
     """
     if left_out := [number for number in joined_nodes(data_dir) if number > count]:
         paths = ", ".join(node_directories(data_dir)[number] for number in left_out)
@@ -72,6 +72,9 @@ def joined_nodes(data_dir: str) -> list[int]:
 
 
 def _has_joined(path: str) -> bool:
+    """Returns whether the node with the data directory `path` belongs to a cluster. If its identity file is unreadable,
+    having a log counts as yes.
+    """
     try:
         return read_identity(OsDisk(), path).cluster != NO_CLUSTER
     except (OSError, RaftCacheError):

@@ -43,7 +43,9 @@ class CertificateReloader:
     """
 
     def __init__(self, tls: TlsSection, clock: Clock) -> None:
-        """Loads the files that `tls` names. Raises: `ConfigError`."""
+        """Loads the certificates and keys that `tls` names for the client and peer ports. Changes are noticed only
+        after `watch`. Raises: `ConfigError`.
+        """
         self.client: ClientPortTls | None = None
         self.peer: PeerTls | None = None
         self.expiries: dict[str, CertificateExpiry] = {}
@@ -132,6 +134,7 @@ class CertificateReloader:
         self._warn_of_expiry()
 
     def _warn_of_expiry(self) -> None:
+        """Logs a `certificate_expires` event for each certificate that has expired or will soon."""
         for notice in itertools.chain(*self.notices().values()):
             self._report("certificate_expires", reason=notice)
 
