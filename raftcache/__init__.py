@@ -100,4 +100,5 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
+    """Returns the module's names for `dir()`, including the exported ones that have not been imported yet."""
     return sorted({*globals(), *__all__})

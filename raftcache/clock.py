@@ -38,9 +38,11 @@ class SystemClock:
     __slots__ = ()
 
     def monotonic_ns(self) -> int:
+        """Returns the operating system's monotonic time in nanoseconds, for measuring timeouts and durations."""
         return time.monotonic_ns()
 
     def wall_ms(self) -> int:
+        """Returns this machine's wall-clock time, in milliseconds since 1970-01-01 UTC."""
         return time.time_ns() // NS_PER_MS
 
 
@@ -53,4 +55,5 @@ class NodeClock(SystemClock):
     __slots__ = ()
 
     def monotonic_ns(self) -> int:
+        """Returns the nanoseconds since the machine booted, including the time for which it was suspended."""
         return time.clock_gettime_ns(time.CLOCK_BOOTTIME)

@@ -162,8 +162,8 @@ class SessionExpired(RaftCacheError):
 
 
 class SessionWindow(RaftCacheError):
-    """The sequence number of a write is outside the range that its client session accepts: below `first_unacked`, or
-    too far above it. Nothing was applied.
+    """The sequence number of a write, by which its client session deduplicates retries, is outside the accepted range:
+    below the client's oldest unfinished write (`first_unacked`), or too far above it. Nothing was applied.
     """
 
     reason = "SESSION_WINDOW"

@@ -63,15 +63,21 @@ class WorkBudget:
         self._started = False
 
     def restart(self) -> None:
-        """Resets the budget for a new event loop iteration. Its time runs from the next call of `spent`."""
+        """Makes the whole time and amount of work available again, for a new event-loop iteration. The time runs from
+        the next call of `spent`.
+        """
         self._work, self._started = 0, False
 
     def charge(self, work: int) -> None:
-        """Adds `work`, in the unit of `work_max`, to the amount used since the last `restart`."""
+        """Counts `work` that was done, such as a number of bytes, against this event-loop iteration's limit
+        `work_max`.
+        """
         self._work += work
 
     def exhaust(self) -> None:
-        """Marks the budget as spent until the next `restart`."""
+        """Uses up what is left of this event-loop iteration's allowance, so that `spent` returns True until the next
+        `restart`.
+        """
         self._work = self._work_max
 
     def spent(self) -> bool:
@@ -140,14 +146,16 @@ class SharedBudget:
             self._start_turn()
 
     def _start_turn(self) -> None:
-        """Starts the budget of the current event-loop iteration, and schedules `_next_turn` for the next one."""
+        """Starts to measure the time that callers may use in the current event-loop iteration, and schedules the reset
+        of that limit for the next iteration.
+        """
         self._running = True
         self._budget.restart()
         self._call_soon(self._next_turn)
 
     def _next_turn(self) -> None:
-        """Ends the budget of the previous event-loop iteration, and resumes deferred callers until the new budget is
-        spent.
+        """Resets the time limit at the start of a new event-loop iteration, and resumes the callers that had to stop
+        for lack of time, until the new time is used up.
         """
         self._running = self._just_resumed = False
         if not self._waiting:

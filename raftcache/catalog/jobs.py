@@ -56,6 +56,9 @@ class ReplicaChangeSpec(Struct, frozen=True, tag="replicas"):
         return self.node if self.action in ("add", "promote", "rebuild") else self.target
 
     def describe(self, name_of: NameOf) -> str:
+        """Returns the job's description for operators, such as `move shard 3 from n1 to n2`. `name_of` gives a node's
+        name.
+        """
         if self.target is not None:
             return f"move shard {self.shard} from {name_of(self.node)} to {name_of(self.target)}"
         return f"{self.action} a replica of shard {self.shard} on {name_of(self.node)}"
@@ -69,6 +72,7 @@ class DrainSpec(Struct, frozen=True, tag="drain"):
     nodes: tuple[NodeId, ...]
 
     def describe(self, name_of: NameOf) -> str:
+        """Returns the job's description for operators, such as `drain n1, n2`. `name_of` gives a node's name."""
         return f"drain {format_nodes(self.nodes, name_of)}"
 
 
@@ -78,6 +82,7 @@ class UndrainSpec(Struct, frozen=True, tag="undrain"):
     nodes: tuple[NodeId, ...]
 
     def describe(self, name_of: NameOf) -> str:
+        """Returns the job's description for operators, such as `undrain n1, n2`. `name_of` gives a node's name."""
         return f"undrain {format_nodes(self.nodes, name_of)}"
 
 
@@ -88,6 +93,7 @@ class LabelSpec(Struct, frozen=True, tag="label"):
     labels: dict[str, str]
 
     def describe(self, name_of: NameOf) -> str:
+        """Returns the job's description for operators, such as `label n1: zone=a`. `name_of` gives a node's name."""
         labels = " ".join(f"{name}={value}" for name, value in sorted(self.labels.items()))
         return f"label {format_nodes(self.nodes, name_of)}: {labels}"
 
@@ -98,6 +104,7 @@ class DecommissionSpec(Struct, frozen=True, tag="decommission"):
     nodes: tuple[NodeId, ...]
 
     def describe(self, name_of: NameOf) -> str:
+        """Returns the job's description for operators, such as `decommission n1, n2`. `name_of` gives a node's name."""
         return f"decommission {format_nodes(self.nodes, name_of)}"
 
 
@@ -113,6 +120,7 @@ class ReplaceSpec(Struct, frozen=True, tag="replace"):
         return (self.node,)
 
     def describe(self, name_of: NameOf) -> str:
+        """Returns the job's description for operators, such as `replace n1 by n4`. `name_of` gives a node's name."""
         return f"replace {name_of(self.node)} by {name_of(self.successor)}"
 
 
@@ -131,6 +139,7 @@ class RollingRestartSpec(Struct, frozen=True, tag="rolling-restart"):
     """Whether the driving command has stopped, so that another one may continue the job."""
 
     def describe(self, name_of: NameOf) -> str:
+        """Returns the job's description for operators: `upgrade to RELEASE` or `restart all nodes`."""
         return f"upgrade to {self.release}" if self.release else "restart all nodes"
 
 
@@ -221,7 +230,9 @@ class Job:
         return self.is_open and now_ms - (self.progressed_ms or self.submitted_ms) >= STALLED_MS
 
     def with_progress(self, now_ms: int, *, left: int, waits_for: str) -> "Job":
-        """Returns a copy of the job in the running state, with `left` parts still to do and `waits_for` as its note."""
+        """Returns a copy of the job in the running state, with updated progress for operators: `left` parts, such as
+        replicas to move, remain, and `waits_for` says what it is waiting for.
+        """
         total = max(self.total, left)
         progressed = self.state is JobState.QUEUED or total - left > self.done
         since_ms = now_ms if progressed else self.progressed_ms
@@ -245,9 +256,10 @@ def format_nodes(nodes: tuple[NodeId, ...], name_of: NameOf) -> str:
 
 
 def with_ended_job(jobs: dict[int, Job], ended: Job) -> dict[int, Job]:
-    """Returns the jobs by id with the job `ended` stored, and without the oldest ended jobs beyond `HISTORY_MAX`.
+    """Adds the finished job `ended` to the cluster's job history, and returns the new history by job id. The oldest
+    finished jobs beyond `HISTORY_MAX` are dropped.
 
-    A restore job is never dropped, because it determines whether the cluster accepts clients.
+    The job that restored a backup is never dropped, because it determines whether the cluster accepts clients.
     """
     alike = sorted(
         (job.ended_ms, job.id)

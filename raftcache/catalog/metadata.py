@@ -125,14 +125,18 @@ class ShardMetadata:
         return next((replica for replica in self.replicas if replica.node == node), None)
 
     def replica(self, replica_id: ReplicaId) -> ReplicaMetadata | None:
+        """Returns the entry of the shard's replica with this id, or None if the shard has no such replica."""
         return next((replica for replica in self.replicas if replica.replica == replica_id), None)
 
     def voters(self) -> tuple[ReplicaMetadata, ...]:
+        """Returns the shard's replicas that are listed as Raft voters, without learners and those that are still
+        joining.
+        """
         return tuple(replica for replica in self.replicas if replica.membership == "voter")
 
     def receiving_node(self) -> NodeId | None:
-        """Returns the node on which the change in progress is adding a replica, or None if no replica is being
-        added.
+        """Returns the node on which the shard's running membership change is adding a replica, or None if no replica is
+        being added.
         """
         change = self.change
         coming = (
@@ -238,7 +242,9 @@ class ClusterMetadata:
         return table
 
     def encode(self) -> bytes:
-        """Returns the document as JSON, without its epoch. Equal documents give equal bytes."""
+        """Returns the cluster metadata as JSON, without its epoch (its version number, which is stored separately).
+        Equal metadata gives equal bytes.
+        """
         document = _Document(
             format=self.feature_level,
             cluster=self.cluster,
@@ -255,10 +261,10 @@ class ClusterMetadata:
 
     @staticmethod
     def decode(data: bytes, epoch: int) -> "ClusterMetadata":
-        """Parses the output of `encode`, and gives the document the version `epoch`.
+        """Parses the JSON that `encode` wrote, and returns it as cluster metadata with the version number `epoch`.
 
-        Raises: `UnsupportedVersion` if the document has a feature level that this release does not know; `ValueError`
-        if it is malformed.
+        Raises: `UnsupportedVersion` if it is in a newer format than this release knows; `ValueError` if it is
+        malformed.
         """
         try:
             level = json.decode(data, type=_Header).format
@@ -285,7 +291,9 @@ class ClusterMetadata:
 
 
 class _Header(Struct):
-    """The part of the encoded cluster metadata that every release can read: its format, which is the feature level."""
+    """The part of the encoded cluster metadata that every release can read: its format version. It is decoded first, so
+    that a newer format gives a clear error.
+    """
 
     format: int
 
@@ -323,8 +331,8 @@ def initial_metadata(
     *,
     feature_level: int = BASE,
 ) -> ClusterMetadata:
-    """Returns the metadata of a new cluster: the catalog and `shards` data shards, each with up to three voters on
-    different hosts.
+    """Returns the metadata of a new cluster. It has the catalog (shard 0, which stores this metadata) and `shards` data
+    shards, each with up to three voters on different hosts.
 
     Raises: `InvalidRequest` if the number of shards is out of range, or if `nodes` is empty or has a node twice.
     """
@@ -384,10 +392,10 @@ def with_node(metadata: ClusterMetadata, node: NodeMetadata) -> ClusterMetadata:
 
 
 def with_feature_level(metadata: ClusterMetadata, level: int, *, promised: set[NodeId]) -> ClusterMetadata:
-    """Returns the metadata with the cluster's feature level raised to `level`.
+    """Returns the cluster metadata with its feature level (the version of the formats and features that all nodes may
+    use) raised to `level`. This finishes an upgrade.
 
     `promised` are the nodes that have durably recorded that no older release may start on their data.
-
     Raises: `Unavailable` if a member is not in `promised`, because it joined after the nodes were asked.
     """
     if metadata.feature_level >= level:

@@ -63,7 +63,9 @@ class NamespaceChange:
 
 @dataclass(slots=True, frozen=True)
 class NamespaceList:
-    """One immutable version of the list of all namespaces in a cluster, with their numbers and settings."""
+    """One immutable version of the list of a cluster's namespaces (separate key spaces, like Redis' databases), with
+    their numeric ids and settings.
+    """
 
     epoch: int
     """The number of changes made to the list. It is 0 in a new cluster."""
@@ -162,9 +164,11 @@ class StoredNamespaces(Struct):
 
     @staticmethod
     def from_list(namespaces: NamespaceList) -> "StoredNamespaces":
+        """Converts the list of namespaces to the form that can be encoded as JSON in the cluster metadata."""
         listed = [_StoredNamespace(**asdict(each)) for each in namespaces.by_name.values()]
         return StoredNamespaces(namespaces.epoch, namespaces.next_number, listed)
 
     def to_list(self) -> NamespaceList:
+        """Converts the namespaces that were decoded from the cluster metadata back to a `NamespaceList`."""
         by_name = {each.name: Namespace(**structs.asdict(each)) for each in self.listed}
         return NamespaceList(self.epoch, self.next_number, by_name)

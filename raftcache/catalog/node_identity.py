@@ -11,7 +11,9 @@ from raftcache.ids import ClusterId
 
 @dataclass(slots=True, frozen=True)
 class NodeIdentity:
-    """A node's report of its id, addresses, cluster and resources."""
+    """What a node reports about itself before it is added to a cluster: its id, addresses and resources, and the
+    cluster that it belongs to already, if any.
+    """
 
     address: str
     """The address at which the node was contacted. It may differ from the one that the node advertises in `entry`."""
@@ -35,8 +37,8 @@ class NodeIdentity:
     def check_can_join(self, metadata: ClusterMetadata) -> None:
         """Checks that the node can be a member of the cluster that `metadata` describes.
 
-        Raises: `PreconditionFailed` if it belongs to another cluster, or if its release is too old for the cluster's
-        feature level.
+        Raises: `PreconditionFailed` if it belongs to another cluster, or if its release is too old for the formats and
+        features that the cluster uses.
         """
         if self.cluster not in (None, metadata.cluster):
             raise PreconditionFailed(

@@ -64,8 +64,8 @@ def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetada
 
 
 def _merge(old: dict[Any, Any], written: dict[Any, Any], lost: list[Any]) -> dict[Any, Any]:
-    """Returns `old` with the entries of `written` set and the keys in `lost` removed. It is sorted by key, like a
-    decoded document.
+    """Applies a patch to one dict of the cluster metadata: returns `old` with the entries of `written` set and the keys
+    in `lost` removed. The result is sorted by key, as in decoded metadata.
     """
     merged = old | written
     if len(merged) > len(old):

@@ -31,7 +31,9 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
 
     @property
     def leaving(self) -> ReplicaId:
-        """The replica that this change removes: `outgoing`, or `incoming` if the change was cancelled."""
+        """The replica that this membership change removes from the Raft group: the old one (`outgoing`), or the new one
+        (`incoming`) if the change was cancelled.
+        """
         return self.incoming if self.action == "cancel" else self.outgoing
 
     def describe(self) -> str:
@@ -47,8 +49,8 @@ class ReplicaChange(Struct, frozen=True, tag="replicas"):
 
 
 class NewShard(Struct, frozen=True, tag="new-shard"):
-    """The change in progress of a shard that was added to a running cluster, and whose Raft group has yet to start with
-    one replica.
+    """Marks, in the cluster metadata, a shard that was added to a running cluster and whose Raft group has not started
+    yet. It names the replica that starts the group as its only voter.
     """
 
     founder: ReplicaId

@@ -119,23 +119,27 @@ class AsyncClient(AsyncMethods, ConfiguredClient):
             await driver.close()
 
     async def __aenter__(self) -> Self:
+        """Returns the client itself, which is closed at the end of the `async with` block."""
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Closes the client and its connections."""
         await self.close()
 
     def _current_driver(self) -> AsyncDriver:
-        """Returns the driver for the running event loop and this process, and creates it if necessary."""
+        """Returns the driver (the object that holds the client's connections and performs its I/O) for the running
+        event loop and this process. It creates one on first use, after a fork, and on a new loop.
+        """
         driver, loop = self._driver, asyncio.get_running_loop()
         if driver is None or driver.loop is not loop or driver.process_id != os.getpid():
             driver = self._driver = self._replace_driver(driver, loop)
         return driver
 
     def _replace_driver(self, driver: AsyncDriver | None, loop: asyncio.AbstractEventLoop) -> AsyncDriver:
-        """Creates the driver for `loop` in this process, in place of `driver`, which is None or belongs to another loop
-        or the parent process.
+        """Returns a new driver (the object that holds the client's connections and performs its I/O) for `loop` in this
+        process. The old `driver` is None, or is unusable because it belongs to another loop or the parent process.
 
         Raises: `ClientClosed`; `RuntimeError` if the other loop is still running.
         """

@@ -40,8 +40,10 @@ class AsyncDriver:
         self.transport = _transport_class(options)(options, loop)
 
     async def run(self, flow: Flow[T]) -> T:
-        """Performs the steps of a flow until it ends, and returns its result or raises its error. Cancelling it leaves
-        the outcome of a write unknown.
+        """Runs a flow (a generator with the logic of one client call) by making the requests and waits that it yields,
+        and returns its result or raises its error.
+
+        Cancelling it leaves the outcome of a write unknown.
         """
         outcome: Any = None
         call = self.transport.call
@@ -64,8 +66,8 @@ class AsyncDriver:
         return self.run(run_operation(self.core, operation, timeout, consistency))
 
     async def close(self) -> None:
-        """Closes the idle write sessions and all connections, which ends the calls in flight. It may be called
-        again.
+        """Closes the client's idle write sessions (which let shards deduplicate retried writes) and all connections,
+        which ends the calls in flight. It may be called again.
         """
         core = self.core
         if not core.closed and core.sessions is not None:
@@ -74,7 +76,9 @@ class AsyncDriver:
         await self.transport.close()
 
     async def _run_step(self, step: ClientCall | ParallelCalls | Pause | WaitFor) -> Any:
-        """Performs one step of a flow, and returns its result: the outcomes of calls, or None after a wait."""
+        """Performs one I/O action that the client's logic has asked for: a request, several parallel requests, a pause,
+        or a wait for an event. Returns the responses or failures of requests, and None after a wait.
+        """
         match step:
             case ClientCall():
                 return await self._call(step)
@@ -95,9 +99,10 @@ class AsyncDriver:
         return None
 
     async def _call(self, call: ClientCall) -> Any:
-        """Makes a call and returns its response or `CallFailure`.
+        """Sends one request, and returns its response or a `CallFailure`.
 
-        While the call is slow, its `recheck` runs concurrently and may end the call as timed out.
+        While the response is slow, `call.recheck` asks concurrently whether the shard's leader has changed. If so, the
+        request fails as timed out, so that it can be retried.
         """
         if call.recheck is None:
             return await self.transport.call(call)
@@ -115,8 +120,10 @@ class AsyncDriver:
                 checker.cancel()
 
     def _start_checker(self, call: ClientCall, scope: asyncio.Timeout, checkers: "list[asyncio.Task[None]]") -> None:
-        """Starts a task that runs the `recheck` of a slow call periodically, and expires the call's timeout `scope`
-        when that returns False. The task is appended to `checkers`.
+        """Starts a task that periodically asks, by `call.recheck`, whether a slow write is still worth waiting for.
+        Once the shard's leader has changed, it expires the timeout `scope` in which the write waits.
+
+        The task is appended to `checkers`, so that the caller can cancel it.
         """
 
         async def check() -> None:
@@ -131,6 +138,9 @@ class AsyncDriver:
 
 
 def _transport_class(options: ClientOptions) -> type[AsyncTransport]:
+    """Returns the class that carries an `AsyncClient`'s requests: the one on grpcio if `options` ask for it, otherwise
+    the client's own HTTP/2.
+    """
     if options.transport == "grpcio":
         from raftcache.client.transport.grpcio_transport import GrpcioAsyncTransport
 

@@ -57,6 +57,7 @@ class _MisuseGuard:
     _STATEMENT = "with"
 
     def __repr__(self) -> str:
+        """Returns a hint that this object is not the lock or lease itself, and must be used in a `with` statement."""
         return f"<{type(self).__name__}: write `{self._STATEMENT} ... as held:`, and use `held`>"
 
     if not TYPE_CHECKING:  # Type checkers would otherwise accept every attribute.
@@ -89,6 +90,9 @@ class LeaseContext(_MisuseGuard, Generic[Held]):
         self._blocks: _OpenBlocks[AbstractContextManager[Held]] = _OpenBlocks()
 
     def __enter__(self) -> Held:
+        """Acquires a new lease or lock, waiting if necessary, and returns it. A background thread renews it until the
+        block ends.
+        """
         manager = self._hold(ensure=self._ensure)
         held = manager.__enter__()
         self._blocks.add(manager, sys._getframe(1), threading.get_ident())
@@ -97,6 +101,10 @@ class LeaseContext(_MisuseGuard, Generic[Held]):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Releases the lease or lock that this `with` block acquired.
+
+        Raises: `LockLost` if the block of a `Client.lock` ends normally but has lost its lock meanwhile.
+        """
         self._blocks.take(sys._getframe(1), threading.get_ident()).__exit__(kind, error, traceback)
 
     def __call__(self, function: Callable[P, T]) -> Callable[P, T]:
@@ -161,6 +169,9 @@ class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
         self._blocks: _OpenBlocks[AbstractAsyncContextManager[Held]] = _OpenBlocks()
 
     async def __aenter__(self) -> Held:
+        """Acquires a new lease or lock, waiting if necessary, and returns it. A background task renews it until the
+        block ends.
+        """
         manager, frame = self._hold(ensure=self._ensure), sys._getframe(1)
         held = await manager.__aenter__()
         self._blocks.add(manager, frame, asyncio.current_task())
@@ -169,6 +180,10 @@ class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Releases the lease or lock that this `async with` block acquired.
+
+        Raises: `LockLost` if the block of an `AsyncClient.lock` ends normally but has lost its lock meanwhile.
+        """
         await self._blocks.take(sys._getframe(1), asyncio.current_task()).__aexit__(kind, error, traceback)
 
     def __call__(self, function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
@@ -211,7 +226,9 @@ class AsyncLeaseContext(_MisuseGuard, Generic[Held]):
 
 @dataclass(slots=True, eq=False)
 class _WithBlock(Generic[T]):
-    """A `with` block that has begun: the context manager that ends it, and the stack frame and thread or task that began it."""
+    """The record of one `with` block that holds a lock or lease: the context manager that will release it, and the
+    stack frame and thread or task that entered the block.
+    """
 
     manager: T
     frame: FrameType
@@ -219,10 +236,12 @@ class _WithBlock(Generic[T]):
 
 
 class _OpenBlocks(Generic[T]):
-    """The `with` blocks of one lease context that were entered and not yet left.
+    """Matches each `__exit__` of a shared lock or lease context manager with its `__enter__`, by tracking the `with`
+    blocks that were entered and not yet left.
 
-    Python does not tell `__exit__` which `__enter__` it belongs to. A `with` statement calls both from one stack frame, even in a
-    generator that moves between threads. `ExitStack` calls them from different frames, but in one thread or task.
+    Python does not tell `__exit__` which `__enter__` it belongs to. A `with` statement calls both from one stack frame,
+    even in a generator that moves between threads. `ExitStack` calls them from different frames, but in one thread or
+    task.
     """
 
     def __init__(self) -> None:
@@ -250,7 +269,8 @@ class _OpenBlocks(Generic[T]):
 
 @contextmanager
 def _forbid_reentry(wanted: Lease[Any], owner: object) -> Iterator[None]:
-    """Wraps the acquisition of `wanted`, and records a lock as held by the thread or task `owner` afterwards.
+    """A context manager around the acquisition of the lock `wanted` that prevents a self-deadlock. Afterwards it
+    records the lock as held by the thread or task `owner`.
 
     Raises: `LockHeld` if `owner` holds that lock already, because it would wait for itself.
     """

@@ -44,7 +44,7 @@ class SyncMethods:
     """The generated methods of `Client`: one for each operation and each call."""
 
     def _current_driver(self) -> "SyncDriver":
-        """Returns the driver that runs the client's calls in this process."""
+        """Returns the driver (the object that performs the client's network I/O) of this process."""
         raise NotImplementedError
 
     def _entries(self, pages: Iterator[Flow[list[T]]]) -> Iterator[T]:
@@ -485,7 +485,7 @@ class AsyncMethods:
     """The generated methods of `AsyncClient`: one for each operation and each call."""
 
     def _current_driver(self) -> "AsyncDriver":
-        """Returns the driver that runs the client's calls in this process, on the running event loop."""
+        """Returns the driver (the object that performs the client's network I/O) of this process and event loop."""
         raise NotImplementedError
 
     async def _entries(self, pages: Iterator[Flow[list[T]]]) -> AsyncIterator[T]:
@@ -933,6 +933,7 @@ class PipelineMethods:
     """The generated methods of `Pipeline`. Each enqueues one operation and returns a future of its result."""
 
     def _enqueue(self, operation: Operation[T]) -> "Future[T]":
+        """Queues an operation for sending on the pipeline's stream, and returns the future of its result."""
         raise NotImplementedError
 
     def get(self, key: str | bytes, *, max_age: Duration | None = None) -> "Future[Entry | None]":
@@ -1134,6 +1135,7 @@ class AsyncPipelineMethods:
     """The generated methods of `AsyncPipeline`. Each enqueues one operation and returns a future of its result."""
 
     async def _enqueue(self, operation: Operation[T]) -> "asyncio.Future[T]":
+        """Queues an operation for sending on the pipeline's stream, and returns the future of its result."""
         raise NotImplementedError
 
     async def get(self, key: str | bytes, *, max_age: Duration | None = None) -> "asyncio.Future[Entry | None]":

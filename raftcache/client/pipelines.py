@@ -69,6 +69,9 @@ class Pipeline(PipelineMethods):
         """A lock that is held from the start of a `with` block to its end, to detect a second entry."""
 
     def __enter__(self) -> Self:
+        """Opens the pipeline's stream to a node, and returns the pipeline. Raises: `RuntimeError` if it is open
+        already.
+        """
         if not self._in_block.acquire(blocking=False):
             raise RuntimeError(_ALREADY_OPEN)
         try:
@@ -81,6 +84,9 @@ class Pipeline(PipelineMethods):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Waits for the responses to all enqueued operations, unless an exception ends the block, and closes the
+        pipeline's stream.
+        """
         try:
             self._close(wait=kind is None)
         finally:
@@ -119,6 +125,11 @@ class Pipeline(PipelineMethods):
             _avoid_endpoint_if_failing(self._driver.core, state)
 
     def _enqueue(self, operation: Operation[T]) -> "Future[T]":
+        """Queues an operation for sending, and returns the future of its result. It blocks while too many operations
+        are unfinished.
+
+        Raises: `ClientClosed` if the pipeline is not open; `Unavailable` if its stream is broken.
+        """
         state = self._state
         if state is None:
             raise ClientClosed("the pipeline is not open: use it in a `with` block")
@@ -174,8 +185,8 @@ class Pipeline(PipelineMethods):
                     self._stream.cancel("no response in time")
 
     def _settle(self, state: "PipelineState[Future[Any]]", settled: "list[OperationOutcome[Future[Any]]]") -> None:
-        """Completes the futures of finished operations, and then wakes the callers that wait for space in the
-        window.
+        """Completes the futures of finished operations, and then wakes the callers that are blocked because too many
+        operations were unfinished.
         """
         for one in settled:
             one.apply()
@@ -206,6 +217,9 @@ class AsyncPipeline(AsyncPipelineMethods):
         self._in_block = False
 
     async def __aenter__(self) -> Self:
+        """Opens the pipeline's stream to a node, and returns the pipeline. Raises: `RuntimeError` if it is open
+        already.
+        """
         if self._in_block:
             raise RuntimeError(_ALREADY_OPEN)
         self._in_block = True
@@ -219,6 +233,9 @@ class AsyncPipeline(AsyncPipelineMethods):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Waits for the responses to all enqueued operations, unless an exception ends the block, and closes the
+        pipeline's stream.
+        """
         try:
             await self._close(wait=kind is None)
         finally:
@@ -251,6 +268,11 @@ class AsyncPipeline(AsyncPipelineMethods):
         _avoid_endpoint_if_failing(self._driver.core, self._pump.state)
 
     async def _enqueue(self, operation: Operation[T]) -> "asyncio.Future[T]":
+        """Queues an operation for sending, and returns the future of its result. It waits while too many operations are
+        unfinished.
+
+        Raises: `ClientClosed` if the pipeline is not open; `Unavailable` if its stream is broken.
+        """
         pump = self._pump
         if pump is None:
             raise ClientClosed("the pipeline is not open: use it in an `async with` block")
@@ -263,7 +285,9 @@ class AsyncPipeline(AsyncPipelineMethods):
         return future
 
     def _on_settled(self, settled: list[OperationOutcome[asyncio.Future[Any]]]) -> None:
-        """Completes the futures of finished operations, and wakes the callers that wait for space in the window."""
+        """Completes the futures of finished operations, and wakes the callers that wait because too many operations
+        were unfinished.
+        """
         assert self._pump is not None
         for one in settled:
             one.apply()

@@ -124,11 +124,13 @@ class Client(SyncMethods, ConfiguredClient):
             driver.close()
 
     def __enter__(self) -> Self:
+        """Returns the client itself, which is closed at the end of the `with` block."""
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
+        """Closes the client and its connections."""
         self.close()
 
     def _scan_pages(self, prefix: bytes | None) -> Iterator[list[Entry]]:
@@ -141,18 +143,23 @@ class Client(SyncMethods, ConfiguredClient):
         return map(driver.run, calls.scan(driver.core, prefix=prefix))
 
     def _init_state(self) -> None:
+        """Finishes the construction of the client by creating its driver (the object that holds its connections and
+        performs its I/O). Nothing is connected yet.
+        """
         self._driver = self._new_driver()
         self._lock = threading.Lock()
         self._closed = False
 
     def _current_driver(self) -> SyncDriver:
-        """Returns the driver of this process. After a fork it creates a new one."""
+        """Returns the driver (the object that holds the client's connections and performs its I/O) of this process.
+        After a fork it creates a new one.
+        """
         driver = self._driver
         return driver if driver.process_id == os.getpid() else self._after_fork()
 
     def _after_fork(self) -> SyncDriver:
-        """Replaces the driver that a forked child inherited with one that has its own connections and sessions, and
-        returns it.
+        """Gives the client its own connections and write sessions in a forked child, which must not use the parent's.
+        Returns the new driver, the object that holds them.
         """
         with self._lock:
             if self._closed:
@@ -163,9 +170,15 @@ class Client(SyncMethods, ConfiguredClient):
             return self._driver
 
     def _new_driver(self, cluster: str = "") -> SyncDriver:
+        """Returns a new driver (the object that holds the client's connections and performs its I/O). `cluster` is the
+        id of the cluster that the nodes must belong to, or empty if that is not known yet.
+        """
         return SyncDriver(self._options, cluster, self._new_transport())
 
     def _new_transport(self) -> SyncTransport:
+        """Returns a new object that carries the client's gRPC requests: through grpcio if the options ask for it,
+        otherwise through the client's own HTTP/2.
+        """
         # Imported late: grpcio is slow to import, and starts threads that do not survive a fork.
         if self._options.transport == "grpcio":
             from raftcache.client.transport.grpcio_transport import GrpcioTransport

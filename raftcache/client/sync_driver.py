@@ -50,7 +50,7 @@ class SyncByteStream(Protocol):
         ...
 
     def end(self) -> None:
-        """Tells the node that there is no more to send."""
+        """Half-closes the stream: tells the node that no more messages will be sent. Responses can still be read."""
         ...
 
     def read(self, seconds: float) -> bytes | None:
@@ -69,9 +69,10 @@ class SyncTransport(Protocol):
     """Sends the gRPC calls and streams of a blocking client. Implementations are thread-safe."""
 
     def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
-        """Sends a call, blocks, and returns the response message or a `CallFailure`. `run` runs the call's `recheck`
-        while it is slow.
+        """Sends one gRPC request, blocks, and returns the response message or a `CallFailure`.
 
+        While a write is slow, `run` is used to execute `call.recheck`, which ends the wait if the shard's leader has
+        changed.
         Raises: `ConfigError` for a configuration that no retry can fix; `ClientClosed`.
         """
         ...
@@ -143,7 +144,9 @@ class SyncDriver:
         self.transport = transport
 
     def run(self, flow: Flow[T]) -> T:
-        """Performs the steps of a flow until it ends, and returns its result or raises its error."""
+        """Runs a flow (a generator with the logic of one client call) by making the requests and waits that it yields,
+        and returns its result or raises its error.
+        """
         outcome: Any = None
         call = self.transport.call
         try:
@@ -173,8 +176,8 @@ class SyncDriver:
         return SyncMessageStream(self.transport.open_stream(endpoint, method.path, self.core.routes.cluster), method)
 
     def close(self) -> None:
-        """Closes the idle write sessions and all connections, which ends the calls in flight. It may be called
-        again.
+        """Closes the client's idle write sessions (which let shards deduplicate retried writes) and all connections,
+        which ends the calls in flight. It may be called again.
         """
         core = self.core
         if not core.closed and core.sessions is not None:
@@ -183,7 +186,9 @@ class SyncDriver:
         self.transport.close()
 
     def _run_step(self, step: ClientCall | ParallelCalls | Pause | WaitFor) -> Any:
-        """Performs one step of a flow, and returns its result: the outcomes of calls, or None after a wait."""
+        """Performs one I/O action that the client's logic has asked for: a request, several parallel requests, a pause,
+        or a wait for an event. Returns the responses or failures of requests, and None after a wait.
+        """
         match step:
             case ParallelCalls([call]):
                 return [self.transport.call(call, self.run)]

@@ -121,7 +121,9 @@ class _EventBuffer:
         return self._taken == len(self._events)
 
     def _fill(self, responses: list[watch_pb2.WatchResponse]) -> None:
-        """Replaces the buffer with the events of `responses`, the last of which has a resumable position."""
+        """Replaces the watch's buffered events with those of newly received `responses`, and remembers the position
+        from which a new watch would resume after them.
+        """
         self._events = [_parse_event(event, response.shard) for response in responses for event in response.events]
         self._taken, self._before, self._after = 0, self._after, responses[-1].position
         self._entered = True
@@ -174,6 +176,9 @@ class Watch(_EventBuffer):
         self._stream.close()
 
     def __enter__(self) -> Self:
+        """Starts the watch, and returns it once a node has confirmed it, so that no later change is missed. Raises:
+        `RuntimeError` if it was entered before.
+        """
         self._enter_once()
         try:
             if self._driver.core.routes.table is None:
@@ -185,12 +190,17 @@ class Watch(_EventBuffer):
         return self
 
     def __exit__(self, *_: object) -> None:
+        """Ends the watch and closes its stream."""
         self.close()
 
     def __iter__(self) -> Self:
+        """Returns the watch itself, which is an iterator over its events."""
         return self
 
     def __next__(self) -> Event:
+        """Blocks until the next change of a watched key, and returns its event. The iteration ends when the watch is
+        closed.
+        """
         try:
             while self._is_empty():
                 self._read()
@@ -242,6 +252,9 @@ class AsyncWatch(_EventBuffer):
         self._stream.close()
 
     async def __aenter__(self) -> Self:
+        """Starts the watch, and returns it once a node has confirmed it, so that no later change is missed. Raises:
+        `RuntimeError` if it was entered before.
+        """
         self._enter_once()
         try:
             if self._driver.core.routes.table is None:
@@ -253,12 +266,17 @@ class AsyncWatch(_EventBuffer):
         return self
 
     async def __aexit__(self, *_: object) -> None:
+        """Ends the watch and closes its stream."""
         await self.close()
 
     def __aiter__(self) -> Self:
+        """Returns the watch itself, which is an asynchronous iterator over its events."""
         return self
 
     async def __anext__(self) -> Event:
+        """Waits for the next change of a watched key, and returns its event. The iteration ends when the watch is
+        closed.
+        """
         try:
             while self._is_empty():
                 await self._read()
@@ -274,6 +292,7 @@ class AsyncWatch(_EventBuffer):
 
 
 def _parse_event(message: watch_pb2.WatchEvent, shard: int) -> Event:
+    """Converts a protobuf watch event, which reports a change of one key in `shard`, to the `Event` that users get."""
     entry = parse_entry(message.entry) if message.HasField("entry") else None
     previous = parse_entry(message.previous) if message.HasField("previous") else None
     return Event(_KINDS[message.kind], message.key, message.revision, shard, entry, previous)

@@ -37,8 +37,8 @@ RETRY_SECONDS: Final = 0.1
 
 
 class _ResumeState:
-    """The logic that both kinds of watch share: it decides which responses reach the user, and when and where to open a
-    new stream.
+    """The reconnection logic that the blocking and the asyncio watch share. It decides which responses reach the user,
+    and when and where a failed stream is opened again so that no event is lost or repeated.
     """
 
     def __init__(self, core: ClientCore, create: WatchCreate, timeout: float) -> None:
@@ -64,29 +64,36 @@ class _ResumeState:
             cancel("the watch was closed")
 
     def _now(self) -> float:
+        """Returns the client's monotonic time in seconds."""
         return self._core.clock.monotonic_ns() / NS_PER_SECOND
 
     def _require_open(self) -> None:
+        """Raises `ClientClosed`, after cancelling the current stream, if the watch or its client has been closed."""
         if self._closed or self._core.closed:
             self._drop()
             raise ClientClosed("the watch or its client is closed")
 
     def _choose_endpoint(self) -> str:
+        """Picks the node for the watch's next stream, avoiding those that failed recently. It remembers and returns its
+        address.
+        """
         self._endpoint = self._core.routes.endpoint_for(NO_SHARD, stale=True, now_ns=self._core.clock.monotonic_ns())
         return self._endpoint
 
     def _on_waited(self, began: float) -> None:
-        """Adds the time since `began` to the counters of how long the watch has been silent and failing."""
+        """Adds the seconds since `began`, which were spent waiting for a response, to the two counters that decide when
+        the watch's stream counts as dead and when the watch gives up.
+        """
         waited = self._now() - began
         self._silent_seconds += waited
         self._failing_seconds += waited
 
     def _on_response(self, response: WatchResponse | None, ended_by: CallFailure | None) -> list[WatchResponse]:
-        """Processes the next response of the stream. `response` is None if the stream has ended, and `ended_by` then
-        says why.
+        """Processes the next response of the watch's stream. `response` is None if the stream has ended, and `ended_by`
+        then says why; a reconnect is then prepared.
 
-        Returns the responses up to the next resumable position, or an empty list if fragments are still missing or the
-        stream has ended.
+        A node may split a large response into fragments. Returns all of them once the last has arrived, and otherwise
+        an empty list.
         """
         self._silent_seconds = 0.0
         if response is None:
@@ -107,7 +114,9 @@ class _ResumeState:
         return []
 
     def _on_silence(self) -> None:
-        """Treats the current stream as dead because no progress mark has arrived, and prepares a new one."""
+        """Drops the watch's stream as dead and prepares a reconnect, because not even the empty response that the node
+        sends every second has arrived.
+        """
         self._recover(response_lost(self._endpoint, "the watch has fallen silent"))
 
     def _recover(self, failure: CallFailure) -> None:
@@ -134,7 +143,9 @@ class _ResumeState:
         self._retry_at = self._now() + RETRY_SECONDS
 
     def _drop(self) -> None:
-        """Cancels the current stream, if any, and discards the fragments received on it."""
+        """Cancels the watch's current stream, if any, and discards the parts of an incomplete response that were
+        received on it.
+        """
         cancel, self._cancel, self._fragments = self._cancel, None, []
         if cancel is not None:
             cancel("the watch has left this stream")
@@ -144,7 +155,8 @@ class AsyncResumingStream(_ResumeState):
     """The stream of an `AsyncWatch`, which reconnects and resumes after a failure. One task at a time may use it."""
 
     async def read(self, channels: AsyncChannels) -> list[WatchResponse]:
-        """Waits until the watch reaches its next resumable position, and returns the responses up to there.
+        """Waits for the watch's next complete response, reconnecting as necessary, and returns it as the list of
+        fragments in which it came.
 
         Raises: `Compacted`, `Unavailable`, `ClientClosed`, or the error with which the node refused the watch.
         """
@@ -174,6 +186,9 @@ class AsyncResumingStream(_ResumeState):
             self._on_waited(began)
 
     async def _open(self, channels: AsyncChannels) -> None:
+        """Opens a new gRPC stream to a node, and asks it to continue the watch after the last position that was
+        received.
+        """
         opened = channels.open_stream(self._choose_endpoint(), WATCH.path, self._core.routes.cluster)
         self._stream: AsyncMessageStream[WatchRequest, WatchResponse] = AsyncMessageStream(opened, WATCH)
         self._cancel = opened.cancel
@@ -190,7 +205,8 @@ class SyncResumingStream(_ResumeState):
     """
 
     def read(self, driver: SyncDriver, until: float = math.inf) -> list[WatchResponse]:
-        """Blocks until the watch reaches its next resumable position, and returns the responses up to there.
+        """Blocks until the watch's next complete response, reconnecting as necessary, and returns it as the list of
+        fragments in which it came.
 
         Raises: `TimeoutError` at `until`, in seconds of the client's clock; `Compacted`, `Unavailable`, `ClientClosed`,
         or the error with which the node refused the watch.
@@ -225,6 +241,9 @@ class SyncResumingStream(_ResumeState):
             self._on_waited(began)
 
     def _open(self, driver: SyncDriver) -> None:
+        """Opens a new gRPC stream to a node, and asks it to continue the watch after the last position that was
+        received.
+        """
         stream = driver.open_stream(self._choose_endpoint(), WATCH)
         self._stream: SyncMessageStream[WatchRequest, WatchResponse] = stream
         self._cancel = stream.cancel

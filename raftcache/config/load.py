@@ -232,6 +232,9 @@ def _suggest_similar(word: str, known: Iterable[str]) -> str:
 
 
 def _error(path: str, where: str, problem: str) -> ConfigError:
+    """Returns a `ConfigError` that says what the `problem` with the setting `path` is, and `where` its value came from,
+    such as a file or an environment variable.
+    """
     return ConfigError(f"{path} ({where}): {problem}", metadata={"path": path, "where": where})
 
 
@@ -283,6 +286,7 @@ def _quote(raw: object) -> str:
 
 
 def _parse_text(raw: object) -> str:
+    """Returns the raw value of a text setting. Raises: `ValueError` if it is not a string."""
     if not isinstance(raw, str):
         raise ValueError("is not text; write it in quotes")
     return raw
@@ -324,6 +328,9 @@ def _check_range(setting: Setting, number: int) -> int:
 
 
 def _parse_ratio(setting: Setting, raw: object) -> float:
+    """Converts the raw value of a fractional setting, a number or its text, to a float. Raises: `ValueError` if it is
+    no number or out of the setting's range.
+    """
     if isinstance(raw, bool) or not isinstance(raw, int | float | str):
         raise ValueError("is not a number; write 0.01")
     try:
@@ -337,6 +344,9 @@ def _parse_ratio(setting: Setting, raw: object) -> float:
 
 
 def _parse_flag(raw: object) -> bool:
+    """Converts the raw value of a boolean setting to a bool. It accepts true/false, 1/0, yes/no and on/off as text.
+    Raises: `ValueError` otherwise.
+    """
     if isinstance(raw, bool):
         return raw
     if isinstance(raw, str) and raw.lower() in _TRUE:

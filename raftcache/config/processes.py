@@ -23,7 +23,9 @@ the node is not busy with checkpoints.
 
 @dataclass(frozen=True, slots=True)
 class HostedNode:
-    """One of several nodes on a host, identified by the host's settings and the node's number (from 1)."""
+    """One of several nodes (server processes) that run on one machine. It derives the node's own settings from the
+    machine's settings and the node's number, counted from 1.
+    """
 
     host: Config
     """The settings of the whole host, with its name, `host` label, memory limit and number of processes filled in."""
@@ -109,8 +111,10 @@ def find_port_conflict(listen: ListenSection, count: int) -> str:
 
 
 def _storage_per_node(storage: StorageSection, count: int) -> StorageSection:
-    """Returns the storage settings of one of `count` nodes that share a disk: a part of the log limit and scrub rate,
-    and a larger reserve of free space.
+    """Returns the storage settings of one of `count` nodes that share a disk.
+
+    Each gets a part of the limit on the log's size and of the rate at which files are checked for damage, and must
+    leave more disk space free.
     """
     log_bytes_min = max(LOG_SEGMENTS_MIN * storage.segment_bytes, storage.log_bytes_per_checkpoint)
     # All nodes see the same free space, and each needs a reserve in it for its own log.

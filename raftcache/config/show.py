@@ -95,5 +95,6 @@ def _toml(setting: Setting, value: object) -> str:
 
 
 def _quote(text: str) -> str:
+    """Returns `text` as a TOML string literal, in double quotes and with special characters escaped."""
     # A TOML basic string has JSON's escapes; what JSON leaves alone and TOML forbids is DEL.
     return json.dumps(text, ensure_ascii=False).replace("\x7f", "\\u007f")

@@ -28,7 +28,9 @@ other buffers each take a quarter of the memory.
 
 @dataclass(frozen=True, slots=True)
 class ConfigViolation:
-    """A broken rule between settings. `path` names the setting to change first, and `problem` is the message."""
+    """An inconsistency in a node's configuration, such as one limit being too small for another. `path` names the
+    setting to change first, and `problem` is the message.
+    """
 
     path: str
     problem: str
@@ -84,7 +86,9 @@ def _check_sizes(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
-    """Returns the lower bounds that the limits on requests and responses impose on each other."""
+    """Returns `(setting, its value, its minimum, the reason)` for each size limit on requests and responses that must
+    be large enough for another one. For example, a batch must hold the largest value.
+    """
     limits, raft = config.limits, config.raft
     record = limits.key_bytes_max + limits.value_bytes_max
     return (
@@ -144,8 +148,8 @@ def _limit_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
 
 
 def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
-    """Returns the lower bounds on the sizes of memory, log, LMDB map and Raft's buffers that follow from the other
-    settings.
+    """Returns `(setting, its value, its minimum, the reason)` for the sizes of memory, log, LMDB map and Raft's
+    buffers, whose minimums follow from other settings.
     """
     limits, raft, storage = config.limits, config.raft, config.storage
     memtables = MEMTABLES_PER_MEMORY_MIN * storage.memtable_bytes

@@ -22,7 +22,9 @@ from raftcache.shard.settings import MS
 
 @dataclass(slots=True)
 class ControllerParts:
-    """The parts of the controller that run during one Raft term in which this node leads the catalog (shard 0)."""
+    """The components that do the cluster-wide background work (running jobs, replacing nodes, allocating quotas,
+    balancing) during one Raft term in which this node leads the catalog (shard 0, which stores the cluster metadata).
+    """
 
     term: int
     job_runner: JobRunner
@@ -60,7 +62,10 @@ class Controller:
         """
 
     def tick(self) -> None:
-        """Starts or stops the parts if the catalog's leader has changed, and gives each running part one tick."""
+        """Advances the cluster-wide background work (jobs, node replacement, quotas, balancing) by one timer tick if
+        this node leads the shard that stores the cluster metadata. It starts or stops that work when the leadership
+        changes.
+        """
         parts = self._follow_term()
         self._last_metadata = self._registry.metadata
         self._count_absences()
@@ -71,7 +76,9 @@ class Controller:
             self._tick_balancer(parts)
 
     def allocate_quotas_now(self) -> None:
-        """Sends a changed list of namespaces to the shards without waiting for the next tick, if this node leads the catalog."""
+        """Begins to send a changed list of namespaces and their quotas to the shards without waiting for the next timer
+        tick. It does nothing unless this node leads the shard that stores the cluster metadata.
+        """
         if (parts := self._follow_term()) is not None:
             parts.quota_allocator.tick()
 
@@ -87,7 +94,9 @@ class Controller:
         return [job.id for job in self._registry.metadata.jobs.values() if job.is_stalled(now_ms)]
 
     def stop(self) -> None:
-        """Stops the running parts. Their rounds in progress will change nothing."""
+        """Stops the cluster-wide background work on this node, such as balancing and quota allocation. Their rounds in
+        progress will change nothing.
+        """
         parts, self.parts = self.parts, None
         if parts is not None:
             parts.quota_allocator.stop()
@@ -95,7 +104,11 @@ class Controller:
                 parts.balancer.stop()
 
     def _follow_term(self) -> ControllerParts | None:
-        """Stops the parts of a term that has ended, and starts new ones if this node leads the catalog. Returns the running parts."""
+        """Makes sure that the cluster-wide background work runs only while this node leads the catalog (the shard that
+        stores the cluster metadata), with new components for each Raft term.
+
+        Returns the running components, or None if this node does not lead.
+        """
         env, registry = self._env, self._registry
         catalog = registry.local(CATALOG_SHARD)
         term = catalog.raft.term if catalog is not None and catalog.is_leader else None
@@ -111,7 +124,9 @@ class Controller:
         return self.parts
 
     def _tick_balancer(self, parts: ControllerParts) -> None:
-        """Gives the balancer one tick if anything needs it, and starts or stops it accordingly."""
+        """Lets the balancer do its periodic work, and creates it if necessary. The balancer is stopped instead while
+        automatic repair and balancing are switched off and no job needs its load reports.
+        """
         metadata = self._registry.metadata
         settings = metadata.settings
         # Open jobs need the load reports even if healing and balancing are off.
@@ -123,9 +138,11 @@ class Controller:
             parts.balancer = None
 
     def _count_absences(self) -> None:
-        """Adds one tick to the time for which each disconnected node has been unreachable, if this node has a replica of the catalog.
+        """Adds one timer tick to the time for which each disconnected node has been unreachable. If this node later
+        takes over the balancing, it thus knows at once which nodes are dead.
 
-        Time counts only while that replica knows a leader. Otherwise this node may be the one that is cut off.
+        It counts only if this node has a replica of the catalog (the shard that stores the cluster metadata), and only
+        while that replica knows a leader. Otherwise this node may be the one that is cut off.
         """
         catalog = self._registry.local(CATALOG_SHARD)
         if catalog is None:

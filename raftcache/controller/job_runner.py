@@ -42,9 +42,11 @@ COUNT_LED_SHARDS: Final = Rpc(56, int, int | None, timeout_ms=1000)
 
 
 def count_led_shards(registry: ReplicaRegistry, job_id: int) -> int | None:
-    """Returns the number of shards that this node leads, or None if it has not learned of its drain job yet.
+    """Returns the number of shards that this node still leads, which shows whether the job that drains it (moves its
+    leaderships away) has finished.
 
-    Until it has, it still accepts leaderships, so a count of 0 would prove nothing.
+    Returns None if the node has not learned of the job `job_id` yet. Until it has, it still accepts leaderships, so a
+    count of 0 would prove nothing.
     """
     if job_id not in registry.metadata.jobs:
         return None
@@ -64,7 +66,12 @@ class JobRunner:
         metadata: ReplicatedDocument[ClusterMetadata],
         logged: ClusterMetadata,
     ) -> None:
-        """`logged` is the version of the cluster metadata up to which earlier leaders have logged the job events."""
+        """Creates the runner that advances the cluster's jobs, such as replica moves and decommissions, by writing
+        their steps to `metadata`.
+
+        `logged` is the version of the cluster metadata up to which earlier leaders have logged the starts and ends of
+        jobs, so that none is logged twice.
+        """
         self._env = env
         self._registry = registry
         self._metadata = metadata
@@ -90,7 +97,8 @@ class JobRunner:
         self._writing = False
 
     def tick(self, receivers: ReceiverInfo) -> None:
-        """Logs the jobs that began or ended, and writes the next step of every open job to the catalog.
+        """Logs the jobs (such as replica moves and decommissions) that began or ended, and writes the next step of
+        every unfinished job to the cluster metadata.
 
         `receivers` is what the balancer knows about the nodes' ability to receive replicas.
         """
@@ -112,6 +120,9 @@ class JobRunner:
             self._metadata.update(step, self._on_written)
 
     def _on_written(self, _: ClusterMetadata | RaftCacheError) -> None:
+        """Allows the next step of the jobs to be written, now that the previous update of the cluster metadata has
+        ended. A failed update needs no handling, because the step is computed again.
+        """
         self._writing = False
 
     def _log_events(self, before: Job | None, job: Job) -> None:
@@ -123,8 +134,10 @@ class JobRunner:
             observer.event("job_ended", job=job.id, what=job.what, state=job.state.value, reason=job.note)
 
     def _gather_conditions(self, metadata: ClusterMetadata, receivers: ReceiverInfo) -> NodeConditions:
-        """Returns which nodes are live, full, stuck or unreachable now, with `now_ms` left at 0. It also asks draining
-        nodes how many shards they lead.
+        """Returns what jobs need to know about the nodes to take their next step: which are connected, out of space, or
+        have a hanging disk. The caller fills in `now_ms`.
+
+        It also asks the nodes that are being drained how many shards they still lead.
         """
         network, now_ns = self._env.network, self._env.clock.monotonic_ns()
         live = {node for node in metadata.nodes if node == self._registry.node or network.connected(node)}
@@ -157,8 +170,11 @@ class JobRunner:
     def _blocked_for_long(
         self, metadata: ClusterMetadata, blocked: dict[ShardId, dict[NodeId, str]], now_ns: int
     ) -> set[tuple[ShardId, NodeId]]:
-        """Updates since when each replica move has been `blocked`, and returns `(shard, receiving node)` for those
-        blocked for at least `GIVE_UP_AFTER_NS`.
+        """Returns `(shard, receiving node)` of the replica moves that should be given up, because the shard's leader
+        has been unable to copy the replica for `GIVE_UP_AFTER_NS`.
+
+        `blocked` lists, by shard, the nodes to which it cannot copy now. The method remembers since when that has been
+        so.
         """
         before, self._blocked_since_ns = self._blocked_since_ns, {}
         for shard, nodes in blocked.items():
@@ -180,5 +196,8 @@ class JobRunner:
             self._leading[job_id, node] = 0
 
     def _on_counted(self, job_id: int, node: NodeId, count: int | RaftCacheError | None) -> None:
+        """Stores a node's answer on how many shards it still leads, for the job that drains it. An error, or None from
+        a node that does not know the job yet, is ignored.
+        """
         if isinstance(count, int):
             self._leading[job_id, node] = count

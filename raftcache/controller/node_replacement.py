@@ -26,8 +26,8 @@ RPC_TIMEOUT_NS = 2_000 * MS
 
 
 class NodeReplacement:
-    """Detects, on the catalog's leader, that a member has restarted with an empty disk, and submits the job that
-    replaces it.
+    """Detects that a member of the cluster has restarted with an empty disk, and submits the job that rebuilds its
+    replicas. It runs on the leader of the shard that stores the cluster metadata.
 
     Such a member appears as a new node with the old one's name and address.
     """
@@ -43,7 +43,9 @@ class NodeReplacement:
         """
 
     def tick(self) -> None:
-        """Asks each unknown node that answers at a member's address who it is."""
+        """Periodically looks for members that have restarted with an empty disk: it asks each unknown node that answers
+        at a member's address who it is.
+        """
         if not self._env.timers.is_due(STEP_EVERY_TICKS):
             return
         metadata = self._registry.metadata
@@ -56,8 +58,9 @@ class NodeReplacement:
                 self._env.rpc.call_address(address, IDENTIFY_NODE, None, on_response, self._deadline_ns())
 
     def _on_identified(self, listed: NodeMetadata, response: NodeIdentity | RaftCacheError) -> None:
-        """Handles the identity of the node at the address of the member `listed`. If it qualifies as the successor,
-        submits a replace job and invites it.
+        """Handles the identity that an unknown node at the address of the member `listed` has reported. If it is that
+        member with an empty disk, a job is submitted that moves the member's replicas to it, and it is invited into the
+        cluster.
         """
         if isinstance(response, IdentityMismatch):
             self._report_stranger(listed, response.message)
@@ -89,9 +92,10 @@ class NodeReplacement:
             self._env.observer.event("address_taken", member=listed.name, address=listed.peer_address, reason=reason)
 
     def _invite(self, entry: NodeMetadata, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Sends the updated cluster metadata to the successor `entry`, which makes it join the cluster.
+        """Makes the node `entry`, which replaces a member, join the cluster, by sending it the updated cluster metadata
+        `outcome`. Nothing is sent if that update failed, or did not accept the node.
 
-        If the request is lost, the successor is found and invited again by a later search.
+        If the request is lost, the node is found and invited again by a later search.
         """
         if isinstance(outcome, ClusterMetadata) and is_expected_successor(outcome, entry.node):
             self._env.observer.event("node_replacing", successor=outcome.display_name(entry.node))
@@ -99,4 +103,5 @@ class NodeReplacement:
             self._env.rpc.call_address(address, JOIN_CLUSTER, invitation, ignore_response, self._deadline_ns())
 
     def _deadline_ns(self) -> int:
+        """Returns the deadline, in monotonic nanoseconds, for an RPC to another node that is sent now."""
         return self._env.clock.monotonic_ns() + RPC_TIMEOUT_NS

@@ -91,7 +91,9 @@ class QuotaAllocator:
         self._round = None
 
     def tick(self) -> None:
-        """Begins a round of quota allocation if one is due."""
+        """Begins a round of quota allocation if one is due: it collects the shards' usage, in order to divide the byte
+        and key limits of each namespace over them anew.
+        """
         metadata = self._registry.metadata
         if metadata.epoch != self._seen_epoch:
             self._seen_epoch, self._next_round_tick, self._idle = metadata.epoch, 0, not metadata.namespaces.epoch
@@ -114,6 +116,9 @@ class QuotaAllocator:
         self._maybe_end_round(round_)
 
     def _on_reply(self, round_: UsageRound, node: NodeId, usage: NodeNamespaceUsage | RaftCacheError) -> None:
+        """Adds one node's report of its shards' namespace usage to the running round of quota allocation, and ends the
+        round if it is complete. An error counts as a response without reports.
+        """
         round_.awaited.discard(node)
         if not isinstance(usage, RaftCacheError):
             try:
@@ -204,8 +209,10 @@ class _QuotaSplit:
         return [QuotaShare(namespace, size, count) for size, count in zip(of_bytes, of_keys, strict=True)]
 
     def _divide(self, limit: int, known: list[int], claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-        """Divides one limit over the shards, and returns their shares. `known` has the value of that limit that each
-        shard knows so far.
+        """Divides a namespace's byte or key `limit` over the shards, and returns each shard's share.
+
+        `claims` has each shard's current share and usage, and `known` the value of the limit that each shard was last
+        told. `evicts` says whether the namespace evicts keys, so that a share may be less than the usage.
         """
         if limit == UNLIMITED:
             return [UNLIMITED] * len(claims)

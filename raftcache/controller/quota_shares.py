@@ -38,9 +38,11 @@ class QuotaClaim:
 
 
 def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-    """Returns the shards' next shares of `limit`: one safe step from their current shares towards `ideal_shares`.
+    """Returns each shard's next share of a namespace's byte or key `limit`, given its current share and usage in
+    `claims`. The result is one step towards `ideal_shares`.
 
-    A share grows only by quota that is free already. The shares stay as they are while no shard is short of quota.
+    A share grows only by quota that is free already, so the shares never add up to more than the limit. They stay as
+    they are while no shard is short of quota.
     """
     ideal = ideal_shares(limit, claims, evicts=evicts)
     short = [_is_short(claim, share) for claim, share in zip(claims, ideal, strict=True)]
@@ -57,8 +59,8 @@ def next_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[i
 
 
 def ideal_shares(limit: int, claims: list[QuotaClaim], *, evicts: bool) -> list[int]:
-    """Returns the share of `limit` that each shard should have, given its usage and its slots. The shares add up to the
-    limit.
+    """Returns the share of a namespace's byte or key `limit` that each shard should have, given its usage and its
+    number of hash slots in `claims`. The shares add up to the limit.
 
     `evicts` says whether the namespace evicts keys, so that a share may be less than the shard's usage.
     """
@@ -92,8 +94,8 @@ def apportion(total: int, weights: list[int]) -> list[int]:
 
 
 def _is_short(claim: QuotaClaim, ideal: int) -> bool:
-    """Returns whether raising the shard's share to `ideal` is worthwhile: a refused write would then fit, or the shard
-    has less than half its ideal headroom.
+    """Returns whether it is worthwhile to raise a shard's share of a namespace's quota to `ideal`: a write that it
+    refused would then fit, or it has less than half the unused quota that it should have.
     """
     headroom, ideal_headroom = claim.share - claim.used, ideal - claim.used
     if claim.wanted and headroom < claim.wanted <= ideal_headroom:
@@ -102,8 +104,8 @@ def _is_short(claim: QuotaClaim, ideal: int) -> bool:
 
 
 def _needs_with_refused_writes(limit: int, claims: list[QuotaClaim]) -> list[int]:
-    """Returns each shard's usage plus the amount of its refused write, as far as `limit` allows. The shards that lack
-    least are served first.
+    """Returns how much of a namespace's `limit` each shard needs: its usage, plus the size of a write that it recently
+    refused for lack of quota, as far as the limit allows. The shards that lack least are served first.
     """
     needs = [claim.used for claim in claims]
     free = limit - sum(needs)

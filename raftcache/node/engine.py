@@ -110,8 +110,11 @@ class Engine:
         save_metadata: Callable[[ClusterMetadata], bool],
         files: SmallFiles,
     ) -> None:
-        """`entry` is this node as the cluster metadata should list it. `save_metadata` writes the node's copy of the
-        metadata to disk, and returns whether that succeeded.
+        """Builds the components that run all Raft replicas of this node on the shared write-ahead log `wal`. No replica
+        is opened before `start`.
+
+        `entry` is this node as the cluster metadata should list it. `save_metadata` writes the node's copy of the
+        metadata to disk, and returns whether that succeeded. `files` stores small files that must survive a restart.
         """
         self.settings = env.settings
         self.network, self.wal = env.network, wal
@@ -171,7 +174,9 @@ class Engine:
         self._closed = False
 
     def _serve_rpcs(self) -> None:
-        """Registers the part that serves each RPC. Until then, other nodes get `Unavailable` for them."""
+        """Registers the handlers for the RPCs that other nodes send to this node's replicas, such as forwarded
+        requests. Until then, other nodes get `Unavailable` for them.
+        """
         serve, serve_deferred = self._env.rpc.serve, self._env.rpc.serve_deferred
         serve_deferred(rpcs.FORWARD, self.router.on_forwarded)
         serve(rpcs.FIND_LEADER, self.registry.known_leader)
@@ -253,8 +258,8 @@ class Engine:
 
     @property
     def feature_level(self) -> int:
-        """The feature level that every node of the cluster supports. Check it before anything new is proposed, sent or
-        stored.
+        """The cluster's feature level: the version of the formats and features that every node supports. Check it
+        before anything that older releases do not know is proposed, sent or stored.
         """
         return self.registry.metadata.feature_level
 
@@ -269,8 +274,10 @@ class Engine:
     # --- Turns --------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Does one iteration of work for all replicas in the ready queue: proposes, sends, writes and syncs the log,
-        applies, serves reads, and delivers replies. If work remains, it schedules the next turn.
+        """Does one event-loop iteration's work for all replicas that have some: proposes writes, sends Raft messages,
+        writes and syncs the log, applies committed entries, serves reads, and delivers replies.
+
+        If work remains, it schedules itself again.
         """
         ready_queue = self.ready_queue
         ready_queue.on_turn_started()
@@ -309,8 +316,10 @@ class Engine:
             ready_queue.schedule_turn()
 
     def _step_replica(self, replica: Replica, now_ns: int) -> Ready | None:
-        """Lets one replica propose its writes and start its reads, then takes its `Ready`, sends the messages and
-        passes the entries to the log writer. Returns the `Ready`, or None if there was none.
+        """Lets one replica propose its queued writes and start its reads. Then it takes the output of its Raft core (a
+        `Ready`, as in etcd), sends the messages in it, and passes its entries to the log writer.
+
+        Returns that `Ready`, or None if there was no output.
         """
         ready: Ready | None = None
         if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
@@ -358,11 +367,11 @@ class Engine:
         return ready
 
     def _apply_and_read(self, replica: Replica, ready: Ready | None, now_ns: int, read_bytes_max: int) -> bool:
-        """Queues the committed entries of `ready`, applies entries and serves reads of one replica, within this event
-        loop iteration's budgets.
+        """Applies one replica's committed entries, including the new ones in its Raft output `ready`, and serves its
+        waiting reads, up to `read_bytes_max` bytes.
 
-        Returns False if the replica had entries to apply or reads to serve, and that budget was spent before it could
-        begin.
+        All replicas share limits on how much is applied and read in one event-loop iteration. Returns False if this
+        replica had such work, and the limit was used up before it could begin.
         """
         if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
             return True
@@ -396,9 +405,11 @@ class Engine:
         return served
 
     def _apply(self, replica: Replica, now_ns: int) -> None:
-        """Applies a replica's committed entries until the apply budget is spent, then notifies the metrics, the
-        flusher, lock waiters and the metadata cache.
+        """Applies a replica's committed entries to its state machine, until this event-loop iteration's limit on
+        applying is used up.
 
+        Then it notifies what depends on the state: the metrics, the flushing to disk, clients that wait for a lock, and
+        this node's copy of the cluster metadata.
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         commands, started_ns = replica.commands_applied, self._clock.monotonic_ns()
@@ -428,8 +439,8 @@ class Engine:
             self.network.send(node, replica.shard, message)
 
     def _on_persisted(self, group: list[ReplicaReady]) -> None:
-        """Tells each replica's Raft core that its `Ready` is durable, and sends the votes and acknowledgements that
-        waited for that.
+        """Tells the Raft core of each replica in `group` that its new log entries, term and vote are durable, and sends
+        the votes and acknowledgements that waited for that.
         """
         if self._closed:
             return
@@ -498,8 +509,8 @@ class Engine:
     # --- Time ---------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Advances time by one tick: expires requests, ticks the Raft core of every replica that is not quiesced, and
-        runs the node's periodic work.
+        """Advances time by one Raft tick: fails the requests whose deadline has passed, ticks every replica that is not
+        quiesced (paused because its shard is idle), and runs the node's periodic work.
         """
         if self._closed:
             return
@@ -540,7 +551,9 @@ class Engine:
         every(1, self.replicated_metadata.tick)
 
     def _tick_replicas(self) -> None:
-        """Fails the requests whose deadline has passed, and ticks every replica that is not quiesced."""
+        """Fails the requests whose deadline has passed, and advances the Raft timers of every replica that is not
+        quiesced (paused because its shard is idle).
+        """
         now_ns = self._clock.monotonic_ns()
         log_hangs = self.log.latency.is_hanging()
         late = self.pending.expire(now_ns)
@@ -558,6 +571,7 @@ class Engine:
                 self.lifecycle.on_error(replica, error)
 
     def _connect_to_peers(self) -> None:
+        """Makes sure that this node has or dials a connection to every other node in the cluster metadata."""
         self.network.connect_to(node for node in self.metadata.nodes if node != self.registry.node)
 
     def _report_log_regressions(self) -> None:

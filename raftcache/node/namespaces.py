@@ -57,8 +57,8 @@ class NamespaceUpdater:
         node.require_engine().replicated_metadata.update(transform, updated)
 
     def _on_allocate_now(self, message: bytes, done: RelayCallback) -> None:
-        """Runs the quota allocator at once, so that the shards get a changed list of namespaces without waiting for the
-        next tick.
+        """Handles a node's notice that the list of namespaces has changed: it begins to send the list and the quotas to
+        the shards at once, instead of at the next timer tick. `done` gets an empty response.
         """
         if self._node.engine is not None:
             self._node.engine.controller.allocate_quotas_now()
@@ -66,4 +66,4 @@ class NamespaceUpdater:
 
 
 def _ignore(outcome: bytes | RaftCacheError) -> None:
-    pass
+    """Discards the response to a message whose outcome does not matter."""

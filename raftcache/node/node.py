@@ -64,11 +64,15 @@ class NodeFiles(Protocol):
 
     @property
     def boot_ids(self) -> BootHistory:
-        """The record of this data directory's starts, by which peers detect a stale copy of it."""
+        """The history of the random ids that this data directory got at each start of the node. Peers use it to detect
+        that a node runs on an old copy of its data.
+        """
 
     @property
     def files(self) -> SmallFiles:
-        """The store for small files that the engine's parts keep across restarts."""
+        """The store for small files in the data directory, in which the node's background tasks keep their state across
+        restarts.
+        """
 
     def load_metadata(self) -> ClusterMetadata | None:
         """Returns the saved copy of the cluster metadata, or None if there is none. Raises: `Corruption` if it is
@@ -92,7 +96,8 @@ class NodeFiles(Protocol):
         ...
 
     def require_level(self, level: int) -> None:
-        """Durably records that no release without support for this feature level may start on this data directory.
+        """Durably records in the data directory that it needs the feature level (version of formats and features)
+        `level`, so that an older release refuses to start on it.
 
         Raises: `StorageFull`.
         """
@@ -123,8 +128,11 @@ class Node:
         findings: Callable[[], ProcessFindings] = ProcessFindings,
         siblings: Sequence[str] = (),
     ) -> None:
-        """`entry` is this node as the cluster metadata should list it. `findings` returns the problems and notices of
-        the process for `raftcache status`. `siblings` are the peer addresses of the other nodes on this host.
+        """Creates a server node on the data directory `files`, and registers the RPCs by which others query it and make
+        it a member of a cluster. Its replicas do not run before `open`.
+
+        `entry` is this node as the cluster metadata should list it. `findings` returns the problems and notices of the
+        process for `raftcache status`. `siblings` are the peer addresses of the other nodes on this host.
         """
         self.node = entry.node
         self.cluster = files.cluster
@@ -159,7 +167,7 @@ class Node:
     # --- Life cycle ---------------------------------------------------------------------------------------------------
 
     def open(self) -> None:
-        """Opens the log and the replicas and starts the engine, if this node belongs to a cluster.
+        """Opens the write-ahead log and starts all replicas of this node, if it belongs to a cluster.
 
         Raises: `RaftCacheError` if the data directory cannot be used; the message says what to do.
         """
@@ -179,7 +187,9 @@ class Node:
             continue
 
     def _start(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
-        """Builds and starts the engine. It is a generator that opens one replica per step."""
+        """Builds and starts the `Engine`, which runs this node's replicas. It is a generator that yields after opening
+        each replica, so that the event loop can run in between.
+        """
         listed = metadata.nodes.get(self.node)
         self.address_changed = listed is not None and listed.peer_address != self.entry.peer_address
         self.network.enable_membership(
@@ -199,7 +209,9 @@ class Node:
         self.engine = engine
 
     def tick(self) -> None:
-        """Advances the engine by one tick of Raft time. An exception that no single replica caused ends the process."""
+        """Advances all replicas and the periodic work of this node by one Raft tick. An exception that no single
+        replica caused ends the process.
+        """
         if self.engine is None:
             return
         try:
@@ -273,11 +285,14 @@ class Node:
         )
 
     def _transfer(self, request: TransferLeaderRequest) -> ReplicaId:
-        """Begins the leader transfer that another node has requested for an operator."""
+        """Handles the RPC by which an operator's command asks this node to give up the leadership of a shard. It begins
+        the leader transfer, and returns the replica that is to take over.
+        """
         return self.require_engine().leader_transfers.on_transfer_request(request)
 
     def _require_level(self, level: int) -> None:
-        """Durably records that no release below the requested feature level may start on this node's data again.
+        """Durably records that this node's data needs the feature level (version of formats and features) `level`, so
+        that no older release starts on it again. It is a step in finishing an upgrade.
 
         Raises: `UnsupportedVersion` if this release does not support that level.
         """
@@ -302,7 +317,9 @@ class Node:
         )
 
     def _encoded_plan(self) -> bytes:
-        """Returns the encoded initial metadata of this node's cluster, or no bytes if it is not a first member of one."""
+        """Returns the encoded metadata with which this node's cluster was created, so that another node can finish an
+        interrupted `raftcache init`. Returns no bytes if this node was not one of the cluster's first members.
+        """
         plan = self.load_plan() if self.cluster is not None else None
         return plan.encode() if plan is not None and plan.cluster == self.cluster else b""
 
@@ -320,7 +337,8 @@ class Node:
         self.finish_init(self.init_steps(plan), respond)
 
     def finish_init(self, steps: Iterator[None], respond: OnResponse[None]) -> None:
-        """Runs the remaining steps of `init_steps`, and then responds.
+        """Finishes making this node a member of a new cluster: it runs the generator `steps` from `init_steps` to its
+        end, and then calls `respond` with None or the error.
 
         It takes one step per event-loop iteration, because many steps take seconds in all, and peers must be served
         meanwhile.
@@ -397,8 +415,8 @@ class Node:
             continue
 
     def _enter_cluster(self, metadata: ClusterMetadata, wal: Wal) -> Iterator[None]:
-        """Saves the cluster metadata, durably records the membership, and starts the engine. It is a generator that
-        opens one replica per step.
+        """Makes this node a member of the cluster that `metadata` describes: saves the metadata, durably records the
+        membership, and starts the node's replicas. It is a generator that opens one replica per step.
 
         Raises: `StorageFull`, in which case the node has not become a member.
         """

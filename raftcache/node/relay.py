@@ -20,7 +20,9 @@ RelayCallback = Callable[[bytes | RaftCacheError], None]
 
 
 class RelayMessage(Struct, array_like=True):
-    """An opaque message from a gateway to its counterpart on another node. `topic` selects the handler."""
+    """An opaque message from a protocol server, such as the Redis server, to its counterpart on another node. `topic`
+    selects the handler.
+    """
 
     topic: bytes
     body: bytes
@@ -110,9 +112,15 @@ class Relay:
             self.send(leader, topic, message, answered, deadline_ns)
 
     def _on_request(self, from_node: NodeId, message: RelayMessage, respond: RelayCallback) -> None:
+        """Handles the RPC that carries a message from another node's protocol server: it passes the message to the
+        local handler of its topic, which answers through `respond`.
+        """
         self._handle(message.topic, message.body, respond)
 
     def _handle(self, topic: bytes, message: bytes, done: RelayCallback) -> None:
+        """Passes a message to the handler that is registered on this node for `topic`, which calls `done` with its
+        response. Without a handler, `done` gets `Unavailable`.
+        """
         handler = self.handlers.get(topic)
         if handler is None:
             done(Unavailable(f"node {self.node} does not serve {topic!r} yet"))

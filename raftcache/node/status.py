@@ -130,7 +130,11 @@ delay `raftcache status` for longer than this timeout.
 def node_status(
     env: Env, engine: Engine, *, version: str, build: str, started_ms: int, findings: ProcessFindings
 ) -> NodeStatus:
-    """Returns the status of this node. It adds the engine's notices to the `findings` of the process."""
+    """Returns this node's report for `raftcache status`: its release, resources, connections and replicas.
+
+    `findings` are the problems that the process has found in itself. The notices about backups, damaged files and
+    balancing are added to them.
+    """
     network, latency, metadata = env.network, engine.log.latency, engine.metadata
     notices = dict.fromkeys(engine.backups.notices(), "node_notice")
     notices |= dict.fromkeys(engine.scrub.notices(), "damage_found")
@@ -162,6 +166,9 @@ def node_status(
 
 
 def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
+    """Returns one replica's report for `raftcache status`: its Raft role, term, log positions and members, its size,
+    and its problems.
+    """
     raft, configuration = replica.raft, replica.raft.configuration
     log_incomplete = engine.log_refill.problem(replica)
     return ReplicaStatus(
@@ -186,6 +193,9 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
 
 
 def _leader_status(engine: Engine, replica: Replica) -> LeaderStatus:
+    """Returns what only a shard's leader can report for `raftcache status`: how far the followers are, whether writes
+    are refused, and what a membership change waits for.
+    """
     raft = replica.raft
     return LeaderStatus(
         write_refusal=replica.space.local_refusal or replica.space.quorum_refusal,

@@ -23,7 +23,9 @@ STATE_COPIES: Final = 3
 
 @dataclass(slots=True, frozen=True)
 class SpaceUsage:
-    """The free disk space of nodes and the sizes of shards, as far as they were reported."""
+    """The free disk space of each node and the size of each shard, as far as they were reported. It is used to decide
+    whether a new replica fits on a node.
+    """
 
     free_bytes: dict[NodeId, int] = field(default_factory=dict)
     """The bytes that each node can store before it refuses writes; 0 if it refuses them now, for lack of disk space or
@@ -32,15 +34,17 @@ class SpaceUsage:
     """The size of each shard's live state."""
 
     def needed_bytes(self, shard: ShardId) -> int:
-        """Returns the bytes of disk space that one replica of the shard takes with its checkpoints, or 0 if its size is
-        unknown.
+        """Returns the bytes of disk space that one replica of the shard takes, or 0 if its size is unknown. That
+        includes its checkpoints (the copies of its state that it keeps on disk for recovery).
         """
         return STATE_COPIES * self.state_bytes.get(shard, 0)
 
 
 class DiskBudget:
-    """Tracks the free disk space of each node, minus the space for replicas that are being copied there or were added
-    with `reserve`.
+    """Tracks how much disk space each node has left for new replicas, so that several replica moves do not count on the
+    same free space.
+
+    It subtracts the replicas that are being copied to the node's machine, and those that were planned with `reserve`.
     """
 
     def __init__(self, metadata: ClusterMetadata, space: SpaceUsage) -> None:
@@ -53,14 +57,16 @@ class DiskBudget:
                 self.reserve(shard.shard, receiver)
 
     def fits(self, shard: ShardId, node: NodeId) -> bool:
-        """Returns whether the node would still take writes with one more replica of the shard."""
+        """Returns whether the node has enough disk space left for a new replica of the shard. A node that has not
+        reported its free space is assumed to have enough.
+        """
         if node not in self._space.free_bytes:
             return True
         return self._space.needed_bytes(shard) < self.left_bytes(node)
 
     def left_bytes(self, node: NodeId) -> int:
-        """Returns the node's free bytes minus those reserved on its host. The node must have reported its free
-        space.
+        """Returns the node's free disk space in bytes, minus what is set aside for new replicas on its machine. The
+        node must have reported its free space.
         """
         return self._space.free_bytes[node] - self._reserved_bytes.get(self._metadata.nodes[node].host_key, 0)
 
@@ -71,9 +77,10 @@ class DiskBudget:
 
 
 def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: SpaceUsage) -> None:
-    """Checks that there is enough disk space for the jobs that the metadata `after` has and `before` has not. Older
-    jobs reserve their space first.
+    """Checks that the nodes have enough disk space for newly submitted jobs, such as replica moves and decommissions.
 
+    `before` and `after` are the cluster metadata without and with the new jobs. The replicas of older jobs are counted
+    first.
     Raises: `PreconditionFailed` if a new job's replicas do not fit, or if a new drain would leave a shard with only
     full nodes to lead it.
     """
@@ -93,8 +100,10 @@ def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: 
 
 
 def _reserve_for_job(metadata: ClusterMetadata, job: Job, budget: DiskBudget, space: SpaceUsage) -> str:
-    """Reserves space in `budget` for the replicas that the job has yet to create. Returns a message about those that do
-    not fit, or "" if all do.
+    """Sets aside disk space in `budget` for the replicas that a job, such as a decommission, has yet to create on other
+    nodes.
+
+    Returns an error message about the replicas that do not fit, or "" if all do.
     """
     localities = {node: listed.locality for node, listed in metadata.nodes.items()}
     active = [node for node in metadata.nodes if metadata.is_active(node)]
@@ -129,9 +138,11 @@ def _reserve_for_job(metadata: ClusterMetadata, job: Job, budget: DiskBudget, sp
 
 
 def _pending_copies(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMetadata, NodeId | None, NodeId | None]]:
-    """Returns `(shard, source node, receiving node)` for each replica that the job has yet to create.
+    """Returns `(shard, node that gives up a replica, node that gets one)` for each replica that the job has yet to
+    create, so that their disk space can be checked.
 
-    The source is None if the job is for a single replica. The receiver is None if it will be chosen later.
+    The first node is given only for a decommission or a node replacement. The second is None if it will be chosen
+    later.
     """
     spec = job.spec
     if isinstance(spec, ReplicaChangeSpec):
@@ -151,8 +162,10 @@ def _pending_copies(metadata: ClusterMetadata, job: Job) -> list[tuple[ShardMeta
 
 
 def _drain_refusal(metadata: ClusterMetadata, spec: DrainSpec, space: SpaceUsage) -> str:
-    """Returns a message that names the shards that only full nodes could lead after the drain, or "" if there are none.
-    A full node refuses leadership.
+    """Returns the reason why the nodes of `spec` must not be drained (give up their leaderships), or "" if they may be.
+
+    The reason names the shards whose other voters are all out of disk space or memory, because such a node refuses to
+    lead.
     """
     stuck = [
         shard.shard

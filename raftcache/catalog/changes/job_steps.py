@@ -52,8 +52,8 @@ WAITS_FOR_MOVE_SLOT: Final = "its turn (jobs.moves-max)"
 
 @dataclass(slots=True, frozen=True)
 class NodeConditions:
-    """The current conditions of the nodes, which jobs depend on and the cluster metadata does not hold: who is up, full
-    or unreachable.
+    """Which nodes are up, out of space or unreachable at this moment. The cluster metadata does not hold this, and it
+    is needed to decide the next step of jobs such as replica moves.
     """
 
     now_ms: int
@@ -93,8 +93,10 @@ class NodeConditions:
 
 
 def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> ClusterMetadata:
-    """Returns the cluster metadata after every open job has taken its next step, or `metadata` itself if all of them
-    must wait.
+    """Advances every unfinished job (a recorded change of the cluster, such as a replica move or a decommission) by one
+    step, given which nodes are up.
+
+    Returns the new cluster metadata, or `metadata` itself if all jobs must wait.
     """
     for shard in metadata.shards.values():
         if isinstance(shard.change, ReplicaChange) and shard.change.action != "cancel":
@@ -107,10 +109,10 @@ def advance_jobs(metadata: ClusterMetadata, conditions: NodeConditions) -> Clust
 
 
 def _priority(job: Job, conditions: NodeConditions) -> int:
-    """Returns a job's priority for free move slots, lowest first: single replicas, then leaving nodes that are down,
-    then live ones.
+    """Returns the sort key that decides which job may begin a replica move first, since only so many moves run at once.
 
-    Leaving nodes that are down are urgent, because the balancer leaves their healing to their job.
+    Jobs for a single replica get 0, the removal of nodes that are down 1, and the removal of live nodes 2. Nodes that
+    are down are urgent, because the balancer leaves the rebuilding of their replicas to the job that removes them.
     """
     if isinstance(job.spec, (DecommissionSpec, ReplaceSpec)):
         return 2 if conditions.live.issuperset(job.spec.nodes) else 1
@@ -120,10 +122,11 @@ def _priority(job: Job, conditions: NodeConditions) -> int:
 def _with_job_for_change(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with a job added for the shard's `change`, so that operators can see and cancel it.
+    """Returns the cluster metadata with a job record added for the shard's running membership `change`, so that
+    operators can see and cancel it.
 
-    A repair that a shard's leader began by itself has no job at first. Nothing changes if the change has a job already,
-    has no id, or names no listed replica.
+    A change has no job at first if the shard's leader began it by itself, to replace a missing replica. Nothing changes
+    if the change has a job already, has no id, or names no listed replica.
     """
     ends = [placed.node for placed in (shard.replica(change.outgoing), shard.replica(change.incoming)) if placed]
     if not change.id or change.id in metadata.jobs or not ends:
@@ -136,10 +139,11 @@ def _with_job_for_change(
 def _cancel_if_hopeless(
     metadata: ClusterMetadata, shard: ShardMetadata, change: ReplicaChange, conditions: NodeConditions
 ) -> ClusterMetadata:
-    """Returns the metadata with the shard's `change` cancelled if its receiving node is leaving, or has long been
-    unable to take the replica.
+    """Returns the cluster metadata with the shard's membership `change` cancelled if it cannot finish, because it would
+    block the shard for ever.
 
-    Such a change would block its shard for ever. A job for a whole node then chooses another target.
+    That is so if the node that should get the new replica is leaving the cluster, or has long been down, full or
+    unreachable. A job that empties a whole node then chooses another target.
     """
     coming = shard.replica(change.incoming)
     if coming is None or change.action == "rebuild":
@@ -166,8 +170,10 @@ def has_majority(shard: ShardMetadata, live: set[NodeId], *, without: NodeId | N
 
 
 class JobStepper:
-    """Advances open jobs by one step each. The jobs share the limit on concurrent replica moves and the free disk
-    space.
+    """Advances unfinished jobs, such as replica moves, drains and decommissions, by one step each, and collects the
+    result in a new version of the cluster metadata.
+
+    The jobs share the limit on concurrent replica moves and the free disk space.
     """
 
     def __init__(self, metadata: ClusterMetadata, conditions: NodeConditions) -> None:
@@ -196,12 +202,16 @@ class JobStepper:
                 self._count_move(receiver if outgoing is None else outgoing.node)
 
     def advance(self, job: Job) -> None:
-        """Takes the job's next step, and stores the updated job in `self.metadata`."""
+        """Takes the next step of a job, such as beginning one of its replica moves, and stores the updated job in
+        `self.metadata`.
+        """
         stepped = self._step(job)
         self.metadata = self.metadata.with_job(stepped)
 
     def _step(self, job: Job) -> Job:
-        """Takes the job's next step, and returns the job with its new state and note."""
+        """Takes the next step of a job according to its kind (replica change, drain, decommission or replacement), and
+        returns the job with its new state and progress. Jobs of other kinds are returned unchanged.
+        """
         match spec := job.spec:
             case ReplicaChangeSpec():
                 return (
@@ -255,8 +265,8 @@ class JobStepper:
     # --- One replica ----------------------------------------------------------------------------------------------------
 
     def _begin_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
-        """Begins the membership change of a queued job if it can, and returns the job as running, still queued, done or
-        failed.
+        """Begins the Raft membership change that a queued job asks for, such as moving a replica, unless it must wait.
+        Returns the job as running, still queued, done or failed.
 
         The cluster may have changed while the job was queued, so everything is validated again.
         """
@@ -290,10 +300,10 @@ class JobStepper:
         return self._follow_replica_change(job, spec)
 
     def _follow_replica_change(self, job: Job, spec: ReplicaChangeSpec) -> Job:
-        """Returns a running single-replica job with its note updated. A rebuild that cannot succeed on its node is
-        moved to another one.
+        """Returns a running job that changes one replica, updated with what it is now waiting for. A replica that
+        cannot be rebuilt on its own node is queued for another node instead.
 
-        The job is not ended here: the shard's leader ends it together with the membership change.
+        A successful job is not ended here: the shard's leader ends it together with the membership change.
         """
         if job.state is JobState.CANCELLING:
             return job
@@ -324,7 +334,9 @@ class JobStepper:
     # --- Whole nodes ----------------------------------------------------------------------------------------------------
 
     def _drain(self, job: Job, spec: DrainSpec) -> Job:
-        """Returns a drain job with its progress updated. It is done once its nodes lead no shard."""
+        """Returns a drain job, which moves all leaderships off some nodes, with its progress updated. It is done once
+        its nodes lead no shard.
+        """
         conditions, nodes = self._conditions, still_drained(self.metadata, spec)
         if not nodes:
             return job.with_end(JobState.CANCELLED, conditions.now_ms, "its nodes were undrained, or leave the cluster")
@@ -369,8 +381,10 @@ class JobStepper:
         )
 
     def _move_off(self, job: Job, shard: ShardMetadata, nodes: tuple[NodeId, ...], successor: NodeId | None) -> str:
-        """Makes sure that one replica of the shard is moving off `nodes` for the job. Returns "" if so, or else what
-        the move waits for.
+        """Begins to move one of the shard's replicas off `nodes`, which the job removes from the cluster, unless the
+        job is moving one already. The replica goes to `successor` if possible.
+
+        Returns "" if the move is under way, and otherwise what it waits for, as text for operators.
         """
         if shard.change is not None:
             if shard.change.id != job.id:

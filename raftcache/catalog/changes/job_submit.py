@@ -43,12 +43,11 @@ REASON_CHARACTERS_MAX: Final = 300
 
 
 def submit_job(metadata: ClusterMetadata, spec: JobSpec, origin: JobOrigin, now_ms: int) -> ClusterMetadata:
-    """Returns the metadata with a new job for `spec`, and with the changes that take effect at once, such as a node's
-    state.
+    """Validates a requested change of the cluster, such as a replica move or a drain, and returns the cluster metadata
+    with a new job that records it. Effects that need no waiting, such as marking a node as drained, are applied too.
 
     Returns `metadata` itself if there is nothing to do, or if the job exists already with the same idempotency key or
-    as an open job.
-
+    as an unfinished job.
     Raises: `InvalidRequest` for an invalid spec or key; `PreconditionFailed` if the cluster cannot do the job now.
     """
     if origin.key and (origin.key.isdigit() or not is_valid_label(origin.key)):
@@ -68,8 +67,8 @@ def submit_job(metadata: ClusterMetadata, spec: JobSpec, origin: JobOrigin, now_
 
 
 def find_job(metadata: ClusterMetadata, spec: JobSpec, key: str = "") -> Job | None:
-    """Returns the job with the idempotency key `key`, or else an open job with this spec that is not being cancelled,
-    or else None.
+    """Looks for an existing job that a request would duplicate. Returns the job with the idempotency key `key`, or else
+    an unfinished job with the same `spec` that is not being cancelled, or else None.
     """
     keyed = [job for job in metadata.jobs.values() if key and job.origin.key == key]
     found = keyed or [job for job in metadata.open_jobs() if job.spec == spec and job.state is not JobState.CANCELLING]
@@ -162,7 +161,8 @@ def _admit_replicas(metadata: ClusterMetadata, job: Job, spec: ReplicaChangeSpec
 
 
 def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> ClusterMetadata:
-    """Returns the metadata with the nodes marked as drained and the job queued.
+    """Accepts a job that drains nodes (moves all leaderships off them): returns the cluster metadata with the nodes
+    marked as drained and the job queued.
 
     Raises: `PreconditionFailed` if a shard would have no voter on an active node to lead it.
     """
@@ -179,7 +179,9 @@ def _admit_drain(metadata: ClusterMetadata, job: Job, spec: DrainSpec) -> Cluste
 
 
 def _admit_undrain(metadata: ClusterMetadata, job: Job, spec: UndrainSpec) -> ClusterMetadata:
-    """Returns the metadata with the nodes active again, and with the job recorded as done."""
+    """Accepts a job that undoes a drain: returns the cluster metadata in which the nodes may lead shards and get
+    replicas again, with the job recorded as done.
+    """
     _check_not_leaving(metadata, spec.nodes)
     if all(metadata.is_active(node) for node in spec.nodes):
         return metadata
@@ -189,8 +191,10 @@ def _admit_undrain(metadata: ClusterMetadata, job: Job, spec: UndrainSpec) -> Cl
 
 
 def _admit_label(metadata: ClusterMetadata, job: Job, spec: LabelSpec) -> ClusterMetadata:
-    """Returns the metadata with the nodes' labels set, and with the job recorded as done. Raises: `InvalidRequest` for
-    an invalid label.
+    """Accepts a job that sets the zone, rack or host labels of nodes: returns the cluster metadata with the labels set
+    and the job recorded as done.
+
+    Raises: `InvalidRequest` for an invalid label.
     """
     _check_members(metadata, spec.nodes)
     for name, value in spec.labels.items():
@@ -306,6 +310,8 @@ def cancel_job(
 
 
 def still_drained(metadata: ClusterMetadata, spec: DrainSpec) -> tuple[NodeId, ...]:
-    """Returns the nodes of a drain job that are still drained. A later job may have undrained or removed the others."""
+    """Returns the nodes of a drain job that are still marked as drained (barred from leading and from getting
+    replicas). A later job may have undrained or removed the others.
+    """
     listed = metadata.nodes
     return tuple(node for node in spec.nodes if node in listed and listed[node].state is NodeState.DRAINED)

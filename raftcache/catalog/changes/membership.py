@@ -177,14 +177,14 @@ def with_change_finished(
     now_ms: int = 0,
     failure: str = "",
 ) -> ClusterMetadata:
-    """Returns the metadata with the shard's `change` ended, and with the Raft configuration `members` recorded as its
-    replicas.
+    """Records the outcome of a shard's finished membership `change`: returns the cluster metadata without the change,
+    and with the Raft configuration `members` as the shard's replicas.
 
-    Nothing changes if `change` is no longer the shard's change. The new replica takes the old one's position in the
-    list. The first position is the preferred leader, so leaders stay spread over the nodes. Replicas of a new shard
-    that have yet to join stay listed.
+    The new replica takes the old one's position in the list. The first position is the preferred leader, so leaders
+    stay spread over the nodes. Replicas of a new shard that have yet to join stay listed.
 
     A job that consists of only this change ends with it. A non-empty `failure` ends it as failed, with that reason.
+    Nothing changes if `change` is no longer the shard's change.
     """
     shard = metadata.shards.get(shard_id)
     if shard is None or shard.change != change:

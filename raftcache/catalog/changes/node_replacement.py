@@ -25,12 +25,11 @@ from raftcache.ids import NodeId
 def replace_host(
     metadata: ClusterMetadata, *, old: list[NodeId], new: list[NodeIdentity], origin: JobOrigin, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with one replace job for each of the `old` nodes, whose successors are among the `new` nodes
-    of one host.
+    """Returns the cluster metadata with one job for each of the `old` nodes, which moves its replicas to one of the
+    `new` nodes (its successor) and then removes it. The `new` nodes are the server processes of one machine.
 
     All of `new` join the cluster, however many they are. A repeated call changes nothing, although by then some of
     `old` may have left, and their names may refer to their successors.
-
     Raises: `InvalidRequest` if `old` is empty or has a node that is no member; `PreconditionFailed` if a new node
     cannot be a successor.
     """
@@ -74,8 +73,8 @@ def _check_fresh(metadata: ClusterMetadata, found: NodeIdentity) -> None:
 
 
 def replacements_by(metadata: ClusterMetadata, new: list[NodeIdentity]) -> list[tuple[Job, ReplaceSpec]]:
-    """Returns `(job, spec)` for each replace job, open or ended, whose successor is one of the `new` nodes, oldest
-    first.
+    """Returns `(job, spec)` for each job, finished or not, in which one of the `new` nodes replaces an old node of the
+    cluster, oldest first.
     """
     successors = {found.entry.node for found in new}
     jobs = [metadata.jobs[number] for number in sorted(metadata.jobs)]
@@ -138,7 +137,9 @@ def _check_successor(metadata: ClusterMetadata, spec: ReplaceSpec) -> None:
 
 
 def _open_replacements(metadata: ClusterMetadata) -> list[tuple[Job, ReplaceSpec]]:
-    """Returns `(job, spec)` for each open replace job that is not being cancelled."""
+    """Returns `(job, spec)` for each unfinished job that replaces one node by another, except those that are being
+    cancelled.
+    """
     return [
         (job, job.spec)
         for job in metadata.open_jobs()
@@ -174,10 +175,11 @@ def is_replacing_in_place(metadata: ClusterMetadata, node: NodeId) -> bool:
 
 
 def is_automatic_successor(metadata: ClusterMetadata, listed: NodeMetadata, found: NodeIdentity, realm: str) -> bool:
-    """Returns whether the node `found`, which answered at the address of the member `listed`, replaces that member
-    without an operator.
+    """Returns whether the node `found`, which answered at the address of the member `listed`, may replace that member
+    without an operator, as after a restart with an empty disk.
 
-    It must have the member's name and address, be in the cluster's `realm`, and not be another working member.
+    It must have the member's name and address, and not be another working member. It must also have the cluster's
+    `realm` (a configured name that keeps copies of a cluster, such as staging, apart).
     """
     entry = found.entry
     same_place = (entry.name, entry.peer_address, found.realm) == (listed.name, listed.peer_address, realm)

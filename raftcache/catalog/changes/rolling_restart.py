@@ -21,11 +21,11 @@ from raftcache.errors import PreconditionFailed
 def record_rolling_restart(
     metadata: ClusterMetadata, restart: RollingRestartSpec, *, note: str, finished: bool, now_ms: int
 ) -> ClusterMetadata:
-    """Returns the metadata with the progress of a rolling restart recorded. The first call of a command creates the
-    job, or takes over a paused one.
+    """Returns the cluster metadata with the progress of a rolling restart recorded in its job. The CLI command that
+    restarts the nodes reports this progress.
 
-    `note` says what the command waits for, and `finished` ends the job.
-
+    The command's first report creates the job, or takes over a paused one. `note` says what the command waits for, and
+    `finished` ends the job.
     Raises: `PreconditionFailed` if the command must stop, because its job was cancelled or another command drives a
     rolling restart.
     """
@@ -60,10 +60,10 @@ def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
 
 
 def _with_runner(metadata: ClusterMetadata, restart: RollingRestartSpec, now_ms: int) -> ClusterMetadata:
-    """Returns the metadata with a rolling restart job that the command `restart.runner` drives: a paused one for the
-    same release, or a new one.
+    """Returns the cluster metadata with a rolling restart job assigned to the CLI command whose id is `restart.runner`.
+    It continues a paused job for the same release, or else creates a new one.
 
-    Raises: `PreconditionFailed` if another command is driving one.
+    Raises: `PreconditionFailed` if another command is driving a rolling restart.
     """
     for job in metadata.open_jobs():
         spec = job.spec

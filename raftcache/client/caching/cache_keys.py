@@ -44,10 +44,10 @@ class CallKey:
 
 
 def canonical_text(value: Any, *, sort_dicts: bool = False) -> str:
-    """Returns text that is the same for this value in every process, and different for every other value.
+    """Converts an argument of a `@cached` function to text for its cache key. The text is the same for this value in
+    every process, and different for every other value.
 
     With `sort_dicts`, dicts that differ only in their order get the same text.
-
     Raises: `TypeError` if the value, or a part of it, has a type whose whole state is not known.
     """
     kind = type(value)
@@ -95,8 +95,10 @@ class KeyTemplate:
         self._parts = list(_FORMATTER.parse(text))
 
     def check_lossless(self) -> None:
-        """Checks that the template can serve as a key. Raises: `TypeError` if a field has a format specification, which
-        may round or cut its value.
+        """Checks that the template does not print different arguments alike, which would make them share a cache key.
+
+        Raises: `TypeError` if a field has a format specification such as `{price:.2f}`, which may round or cut its
+        value.
         """
         for _, field, specification, _ in self._parts:
             if specification:
@@ -160,7 +162,11 @@ def custom_key(name: object, arguments: Mapping[str, Any]) -> CallKey:
 
 
 def _field(field: str, arguments: Mapping[str, Any]) -> Any:
-    """Returns the value of a field such as `user.id` or `user[id]`."""
+    """Returns the value that a field of a key template, such as `user.id` or `user[id]`, has among the `arguments` of a
+    cached function's call.
+
+    Raises: `TypeError` if the field names no parameter.
+    """
     if field.partition(".")[0].partition("[")[0] not in arguments:
         raise TypeError(f"{{{field}}} in a key or tag names none of the function's parameters ({', '.join(arguments)})")
     return _FORMATTER.get_field(field, (), arguments)[0]

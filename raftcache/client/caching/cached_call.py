@@ -79,7 +79,9 @@ since.
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CachePolicy:
-    """The validated parameters of `cached` for one function. Times are in seconds."""
+    """The validated parameters of the `@cached` decorator for one function: how long its results live, how long their
+    computation may take, and how they are encoded. Times are in seconds.
+    """
 
     ttl: float
     negative_ttl: float
@@ -101,7 +103,9 @@ class CacheHit:
 
 @dataclass(frozen=True, slots=True)
 class ComputeClaim:
-    """One caller's right to compute a cached result and store it under `key`."""
+    """One caller's right to compute a missing result of a `@cached` function and store it under `key`. Other callers
+    wait meanwhile, which prevents a cache stampede.
+    """
 
     key: bytes
     token: bytes
@@ -114,7 +118,9 @@ class ComputeClaim:
 
 @dataclass(frozen=True, slots=True)
 class _Lookup:
-    """The entries of a cached result and of its tags, as one lookup has read them from the cluster."""
+    """What one cache lookup of a `@cached` function has read from the cluster, not yet validated: the stored result,
+    and the entry of each of its invalidation tags.
+    """
 
     key: bytes
     """The key under which the result for this call's arguments is stored."""
@@ -125,7 +131,9 @@ class _Lookup:
 
 
 class CachedCall:
-    """One call of a `@cached` function. The caller runs `lookup`, after a miss `store`, and always `release`."""
+    """Performs the cache operations for one call of a `@cached` function. Its user calls `lookup` first, `store` with
+    the computed result after a miss, and `release` in any case.
+    """
 
     def __init__(self, core: ClientCore, policy: CachePolicy, key: CallKey, tags: list[str]) -> None:
         self._core = core
@@ -148,10 +156,10 @@ class CachedCall:
         """The revisions of other callers' claims that this call has waited for, to count their computations."""
 
     def lookup(self) -> Flow[CacheHit | None]:
-        """Returns the cached result, and waits for it if another caller is computing it. Returns None if this caller
-        must compute it.
+        """Returns the cached result of this function call, and waits for it if another caller is computing it. Returns
+        None if this caller must compute it.
 
-        Raises: `CircuitOpen` during an outage.
+        Raises: `CircuitOpen` if the cluster has timed out a moment ago, so that no request is sent.
         """
         if any(outer._claims_key_of(self) for outer in _CLAIMANTS.get()):
             return None
@@ -175,8 +183,10 @@ class CachedCall:
             pause = min(2 * pause, POLL_SECONDS_MAX)
 
     def store(self, data: bytes | None) -> Flow[None]:
-        """Stores the encoded result (None for a result of None), unless this caller has no claim or the key was
-        invalidated since `lookup`.
+        """Writes the function's encoded result to the cache; `data` is None for a result of None.
+
+        Nothing is stored unless `lookup` gave this caller the right to compute the result, or if the key was
+        invalidated since.
         """
         policy, claim = self._policy, self._claim
         if claim is None:
@@ -188,8 +198,8 @@ class CachedCall:
         yield from self._run(store)
 
     def release(self) -> Flow[None]:
-        """Revokes this caller's leases, so that the next caller may compute the result. Errors are ignored, because the
-        claim expires by itself.
+        """Gives up this caller's exclusive right to compute the cached result, by revoking its leases, so that the next
+        caller may compute it. Errors are ignored, because that right expires by itself.
         """
         self._claim = None
         with suppress(RaftCacheError):
@@ -217,7 +227,9 @@ class CachedCall:
         )
 
     def _read(self) -> Flow[_Lookup]:
-        """Reads the stored result for this call's arguments, and the entries of its tags, from the cluster."""
+        """Reads from the cluster the cached result for this call's arguments, and the entries of its invalidation tags,
+        which show whether that result is still valid.
+        """
         entry, *tags = yield from self._send(get_many, [self._key, *self._tag_keys], consistency="linearizable")
         self._core.breaker.on_response(self._shards())
         if entry is None or len(entry.value) < _HEADER.size or entry.value.startswith(self._variant):
@@ -243,9 +255,10 @@ class CachedCall:
         return CacheHit(value, fresh=entry.ttl > stale_seconds)
 
     def _try_claim(self, found: _Lookup) -> Flow[bool]:
-        """Tries to claim the right to compute the result, and returns whether that succeeded.
+        """Tries to become the only caller that computes the missing result, by writing a marker key in a transaction,
+        and returns whether that succeeded.
 
-        It returns False if another caller is computing, or has stored a result since the lookup `found`.
+        It returns False if another caller is computing, or has stored a result since the cache lookup `found`.
         """
         held = yield from self._run(ops.get(self._claim_key))
         if held is not None and held.ttl > OVERDUE_SECONDS:
@@ -269,7 +282,8 @@ class CachedCall:
         return taken.succeeded
 
     def _tag_tokens(self, entries: list[Entry | None]) -> Flow[list[bytes]]:
-        """Returns the random value (token) that is stored for each tag, given the tags' entries as last read.
+        """Returns the token of each invalidation tag of this call, given the tags' entries as last read. A token is a
+        random value whose deletion invalidates all results that were cached with it.
 
         It creates missing tokens, and extends the TTLs so that every token outlives the result.
         """
@@ -288,7 +302,11 @@ class CachedCall:
         return tokens
 
     def _grant_lease(self, key: bytes) -> Flow[int]:
-        """Grants a lease for `key` that outlasts the longest wait for other callers and an overdue computation after it."""
+        """Grants a lease for `key` and returns its id. The lease keeps that bookkeeping key from being evicted while
+        this caller computes a result.
+
+        It outlasts the longest wait for other callers and an overdue computation after it.
+        """
         ttl = (COMPUTATIONS_AWAITED_MAX + 1) * self._policy.compute_timeout + OVERDUE_SECONDS
         return self._send(grant_lease, key, min(ttl, TTL_SECONDS_MAX))
 
@@ -307,12 +325,18 @@ class CachedCall:
             raise
 
     def _shards(self) -> list[int]:
-        """Returns the shards of the result and of its tags, as far as the client knows them."""
+        """Returns the shards that hold the cached result and its invalidation tags, for the circuit breaker. An unknown
+        shard is -1.
+        """
         return [self._core.routes.shard_of(slot) for slot in self._slots]
 
     def _fingerprint(self, found: _Lookup, tokens: list[bytes]) -> bytes:
-        """Returns a hash of everything that must be unchanged for a stored result to be valid: the format, the codec,
-        the generation of its key, and the `tokens` of its tags.
+        """Returns the hash that is stored with a cached result and compared on every read, to detect that the result
+        was invalidated.
+
+        It covers the storage format, the codec's name and the current random `tokens` of the result's tags. For a
+        result that is stored beside another one with the same cache key, it also covers the revision that created that
+        key.
         """
         parts = [_FORMAT, self._policy.codec.name.encode(), b"%d" % found.generation, *tokens]
         return hashlib.sha256(b"\0".join(parts)).digest()[:16]

@@ -31,12 +31,16 @@ _LOG = logging.getLogger("raftcache.cached")
 class CachedFunction(Protocol[P, T_co]):
     """The type of a function that `cached` has decorated: it is called as before, and has an `invalidate` method."""
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co: ...
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co:
+        """Returns the cached result for these arguments, or calls the original function and caches its result."""
 
     def invalidate(self, *args: P.args, **kwargs: P.kwargs) -> Any:
         """Deletes the cached result for these arguments. Await it if the function is a coroutine function."""
 
-    def __get__(self, instance: object, owner: type | None = None) -> "CachedFunction[..., T_co]": ...
+    def __get__(self, instance: object, owner: type | None = None) -> "CachedFunction[..., T_co]":
+        """Tells type checkers that a cached function can be used as a method, which binds `self` as any function
+        does.
+        """
 
 
 def cached(
@@ -204,8 +208,8 @@ class _FunctionCache:
         return result
 
     def _with_fail_open(self, flow: Flow[T]) -> Flow[T | None]:
-        """Runs a cache flow and returns its result. With `fail_open`, an error of the cluster is logged and gives
-        None.
+        """Runs the cache requests of `flow` and returns their result. If the cluster fails and the decorator has
+        `fail_open` set, it logs the error and returns None, so that the function runs without its cache.
         """
         try:
             return (yield from flow)

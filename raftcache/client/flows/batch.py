@@ -50,8 +50,8 @@ class _BatchItem:
 
 
 class BatchRun:
-    """The state of one call of `batch` or `get_many`. `run` is the flow that sends its operations in rounds until each
-    has an outcome.
+    """Executes one call of the client's `batch` or `get_many`: it groups the operations by the node that serves them,
+    and sends and retries them in rounds until each has a result or an error.
     """
 
     def __init__(
@@ -120,12 +120,14 @@ class BatchRun:
         return candidates
 
     def _is_ready(self, item: _BatchItem) -> bool:
-        """Returns whether an operation can be sent: it has its session ticket, or needs none."""
+        """Returns whether an operation of the batch can be sent. A write first needs its session sequence number
+        (ticket), by which the shard deduplicates retries, unless the client uses no sessions.
+        """
         return item.ticket is not None or self._core.sessions is None or not item.operation.kind.writes
 
     def _take_tickets(self, candidates: list[_BatchItem]) -> Flow[CallFailure | None]:
-        """Reserves session sequence numbers for as many of these writes as possible, and returns the last failure, if
-        any.
+        """Reserves session sequence numbers (tickets), by which shards deduplicate retries, for as many writes among
+        `candidates` as possible. Returns the last failure, if any.
 
         Afterwards at least one operation can be sent, or a failure is returned.
         """
@@ -200,7 +202,9 @@ class BatchRun:
         return chunks
 
     def _fill(self, message: kv_pb2.Operation, item: _BatchItem) -> None:
-        """Copies an operation into `message`, with its session stamp or its read consistency."""
+        """Copies an operation into the protobuf `message` of a batch request. It adds the session id and sequence
+        number to a write, and marks a read that may be stale.
+        """
         copy = fill_operation(message, item.operation)
         if item.ticket is not None:
             stamp(copy, item.ticket)
@@ -242,13 +246,16 @@ class BatchRun:
         return failure
 
     def _settle(self, item: _BatchItem, outcome: Outcome) -> None:
-        """Records the final result or error of an operation, and releases its session ticket."""
+        """Records the final result or error of one operation of the batch, and releases its session sequence number."""
         assert not item.settled, f"operation {item.index} of a batch has two outcomes"
         self._outcomes[item.index] = outcome
         item.settled = True
         self._release_ticket(item)
 
     def _release_ticket(self, item: _BatchItem) -> None:
+        """Gives the operation's session sequence number (ticket) back, if it has one, so that the shard may forget the
+        write and further writes can be sent.
+        """
         ticket, item.ticket = item.ticket, None
         if ticket is not None:
             assert self._core.sessions is not None

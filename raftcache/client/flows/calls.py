@@ -49,7 +49,13 @@ def batch(
     *,
     consistency: Consistency | None = None,
     timeout: float | None = None,
-) -> Flow[list[Value | RaftCacheError]]: ...
+) -> Flow[list[Value | RaftCacheError]]:
+    """Runs many independent operations, not atomically, and returns a result or an error for each, in their order.
+
+    This overload is for operations that all have the same type of result.
+    """
+
+
 @overload
 def batch(
     core: ClientCore,
@@ -57,7 +63,13 @@ def batch(
     *,
     consistency: Consistency | None = None,
     timeout: float | None = None,
-) -> Flow[list[Outcome]]: ...
+) -> Flow[list[Outcome]]:
+    """Runs many independent operations, not atomically, and returns a result or an error for each, in their order.
+
+    This overload is for operations with different types of results.
+    """
+
+
 def batch(
     core: ClientCore,
     operations: Sequence[Operation[Any]],

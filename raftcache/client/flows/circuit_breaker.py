@@ -59,18 +59,22 @@ class CircuitBreaker:
             self._open(circuit)
 
     def timeout(self, shards: Collection[int], usual: float) -> float:
-        """Returns the timeout in seconds of a request to these shards: `usual`, or less while one of their circuits is open."""
+        """Returns the timeout in seconds of a request to these shards: `usual`, or a short one if the request only
+        probes whether they have recovered from a timeout.
+        """
         is_open = any(circuit in self._probe_at_ns for circuit in (_CLUSTER, *shards))
         return min(usual, PROBE_SECONDS) if is_open else usual
 
     def on_response(self, shards: Collection[int]) -> None:
-        """Closes the circuits of shards that have responded, and that of the cluster."""
+        """Records that these shards have responded, which closes their circuits and that of the whole cluster, so that
+        calls are let through again.
+        """
         for circuit in (_CLUSTER, *shards):
             self._probe_at_ns.pop(circuit, None)
 
     def on_timeout(self, shards: Collection[int]) -> None:
-        """Opens the circuits of shards whose request timed out. It also opens the cluster's circuit, unless all of
-        theirs were open already.
+        """Records that a request to these shards has timed out, which opens their circuits, so that further calls fail
+        fast. It also opens the circuit of the whole cluster, unless all of theirs were open already.
         """
         if _CLUSTER in self._probe_at_ns or any(shard not in self._probe_at_ns for shard in shards):
             self._open(_CLUSTER)

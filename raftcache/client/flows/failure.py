@@ -73,7 +73,9 @@ _DEFINITE_STATUSES: dict[int, type[RaftCacheError]] = {
 
 @dataclass(slots=True)
 class CallFailure:
-    """A failed attempt of a request: its error, and the facts that decide whether and where to retry."""
+    """A failed attempt of a request: its error, whether it certainly had no effect (`definite`), whether a retry may
+    help, and whether the node was unreachable or timed out.
+    """
 
     error: RaftCacheError
     definite: bool
@@ -116,10 +118,11 @@ def failure_from_status(endpoint: str, code: int, message: str, details: bytes) 
 
 
 def never_sent(endpoint: str, why: str) -> CallFailure:
-    """Returns the definite failure of a call that had no connection, or whose connection broke before any byte of the
-    request was sent.
+    """Returns the failure of a request that certainly had no effect, because it had no connection, or its connection
+    broke before any byte of it was sent.
 
-    The error is `Unauthenticated` if one side has refused the other's certificate. Another endpoint may still accept it.
+    The error is `Unauthenticated` if one side has refused the other's certificate. Another endpoint may still accept
+    it.
     """
     kind = Unauthenticated if _CERTIFICATE_REFUSED in why else Unavailable
     error = kind(f"cannot connect: {endpoint}: {why}")
@@ -127,8 +130,8 @@ def never_sent(endpoint: str, why: str) -> CallFailure:
 
 
 def stream_refused(endpoint: str) -> CallFailure:
-    """Returns the definite, retryable failure of a call whose HTTP/2 stream the node refused without processing it (RFC
-    9113 §8.7).
+    """Returns the failure of a request whose HTTP/2 stream the node refused without processing it (RFC 9113 §8.7). The
+    request certainly had no effect, and may be retried.
     """
     return CallFailure(
         Unavailable(f"{endpoint} accepts no more requests on this connection"), definite=True, retryable=True
@@ -145,7 +148,9 @@ def response_lost(endpoint: str, why: str) -> CallFailure:
 
 
 def attempt_timed_out(endpoint: str, *, sent: bool) -> CallFailure:
-    """Returns the failure of an attempt whose timeout has passed. It is definite only if the request was not `sent`."""
+    """Returns the failure of a request that got no response within its timeout. If the request was `sent`, its outcome
+    is unknown; otherwise it certainly had no effect.
+    """
     if sent:
         error: RaftCacheError = OutcomeUnknown(f"no response in time: {endpoint}")
     else:
@@ -154,8 +159,8 @@ def attempt_timed_out(endpoint: str, *, sent: bool) -> CallFailure:
 
 
 def client_closed(*, sent: bool) -> CallFailure:
-    """Returns the failure of a call whose client was closed meanwhile. It is definite only if the request was not
-    `sent`.
+    """Returns the failure of a request whose client was closed meanwhile. If the request was `sent`, its outcome is
+    unknown; otherwise it certainly had no effect.
     """
     if sent:
         return CallFailure(OutcomeUnknown("no response: the client was closed"), definite=False, retryable=True)

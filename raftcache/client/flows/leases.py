@@ -82,7 +82,11 @@ def wait_for_new_holder(core: ClientCore, name: bytes, known: Holder | None) -> 
 
 
 def lease_factory(key: str | bytes, ttl: Duration) -> "Callable[[ClientCore, Signal], Lease[Signal]]":
-    """Returns a function that makes a new `Lease` for each use. Raises: `InvalidRequest` or `TypeError` for a wrong argument."""
+    """Validates the arguments of `Client.lease`, and returns a function that makes a new, not yet granted `Lease` from
+    them for each `with` block.
+
+    Raises: `InvalidRequest` or `TypeError` for a wrong argument.
+    """
     data, ttl_ms = encode_key(key), to_milliseconds("ttl", ttl)
     return lambda core, lost: Lease(core, lost, data, ttl_ms)
 
@@ -90,7 +94,11 @@ def lease_factory(key: str | bytes, ttl: Duration) -> "Callable[[ClientCore, Sig
 def lock_factory(
     name: str | bytes, ttl: Duration, wait: float | None, value: str | bytes
 ) -> "Callable[[ClientCore, Signal], Lock[Signal]]":
-    """Returns a function that makes a new `Lock` for each use. Raises: `InvalidRequest` or `TypeError` for a wrong argument."""
+    """Validates the arguments of `Client.lock`, and returns a function that makes a new, not yet acquired `Lock` from
+    them for each `with` block.
+
+    Raises: `InvalidRequest` or `TypeError` for a wrong argument.
+    """
     key, ttl_ms = encode_key(name), to_milliseconds("ttl", ttl)
     wait_seconds = math.inf if wait is None or wait == math.inf else check_seconds("wait", wait)
     data = value.encode() if isinstance(value, str) else value
@@ -116,6 +124,9 @@ class Lease(Generic[Signal]):
         """The monotonic time in seconds at which the last successful grant or renewal was first sent."""
 
     def __index__(self) -> int:
+        """Returns the lease's id, so that the object can be passed wherever an id is expected, as in `put(...,
+        lease=lease)`.
+        """
         return self.id
 
     @property
@@ -133,8 +144,8 @@ class Lease(Generic[Signal]):
             raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended")
 
     def grant_flow(self) -> Flow[None]:
-        """Requests the lease from the cluster and stores its id. If this flow is abandoned, a granted lease cannot be
-        revoked and must expire.
+        """Requests the lease from the cluster and stores its id. If the caller stops before the response arrives, a
+        granted lease cannot be revoked and must expire.
         """
         self._renewed_at = self._now()
         request = lease_pb2.GrantLeaseRequest(key=self._key, ttl_ms=self._ttl_ms)
@@ -169,8 +180,8 @@ class Lease(Generic[Signal]):
             self._lost.set()
 
     def release_flow(self) -> Flow[None]:
-        """Sets `lost` and revokes the lease, at the end of its `with` block. Errors are ignored, because the lease
-        expires by itself.
+        """Signals through the event `lost` that the lease has ended, and revokes it in the cluster, at the end of its
+        `with` block. Errors are ignored, because the lease expires by itself.
         """
         self._lost.set()
         if self.id:
@@ -178,11 +189,17 @@ class Lease(Generic[Signal]):
                 yield from self._send(lease_pb2.RevokeLeaseRequest(lease=self.id))
 
     def _renew(self, timeout: float | None) -> Flow[None]:
+        """Sends one keep-alive request, which restarts the lease's TTL. On success the client counts the new TTL from
+        before the request was sent, so that it never relies on the lease for longer than the cluster keeps it.
+        """
         sent_at = self._now()
         yield from self._send(lease_pb2.KeepAliveRequest(lease=self.id), timeout)
         self._renewed_at = sent_at
 
     def _send(self, request: Any, timeout: float | None = None, *, exactly_once: bool = False) -> Flow[Any]:
+        """Sends a lease or lock request to the shard of this lease, with retries, and returns the response. With
+        `exactly_once` a retry is not applied twice.
+        """
         return send_lease_request(self._core, request, slot_of(self._key), timeout, exactly_once=exactly_once)
 
     def _seconds_left(self) -> float:
@@ -194,6 +211,7 @@ class Lease(Generic[Signal]):
         return round(self._renewed_at + self._period - self._now(), 4)
 
     def _now(self) -> float:
+        """Returns the client's monotonic time in seconds."""
         return self._core.clock.monotonic_ns() / NS_PER_SECOND
 
 

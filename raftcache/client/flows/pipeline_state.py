@@ -37,11 +37,14 @@ and that response needs time to arrive.
 class FutureLike(Protocol):
     """The methods that `concurrent.futures.Future` and `asyncio.Future` have in common."""
 
-    def set_result(self, result: Any, /) -> None: ...
+    def set_result(self, result: Any, /) -> None:
+        """Completes the future with the result of its operation."""
 
-    def set_exception(self, exception: BaseException, /) -> None: ...
+    def set_exception(self, exception: BaseException, /) -> None:
+        """Completes the future with the error of its operation."""
 
-    def done(self) -> bool: ...
+    def done(self) -> bool:
+        """Returns whether the future is completed or cancelled."""
 
 
 F = TypeVar("F", bound=FutureLike)
@@ -103,8 +106,8 @@ class PipelineState(Generic[F]):
         """Whether the latest operation has failed in a way that another node might avoid."""
 
     def can_enqueue(self) -> bool:
-        """Returns whether a caller may call `enqueue` without waiting: the window is not full, or the pipeline has
-        ended and `enqueue` will raise.
+        """Returns whether a caller may call `enqueue` without waiting: the limit on unfinished operations is not
+        reached, or the pipeline has ended and `enqueue` will raise.
         """
         return self._unfinished < self._window or self.broken is not None or self.closing
 
@@ -164,11 +167,11 @@ class PipelineState(Generic[F]):
         ]
 
     def on_end(self, failure: CallFailure | None) -> list[OperationOutcome[F]]:
-        """Marks the pipeline as broken because its stream has ended, and returns an error for each unfinished
+        """Marks the pipeline as broken because its gRPC stream has ended, and returns an error for each unfinished
         operation.
 
-        `failure` is the stream's status, or None if that is OK. A definite failure from a node means that the requests
-        in flight had no effect. Otherwise their writes are ambiguous.
+        `failure` is the stream's status, or None if that is OK. Writes in flight get `AmbiguousResult`, unless the
+        failure proves that they had no effect.
         """
         if failure is None:
             failure = CallFailure(
@@ -189,8 +192,8 @@ class PipelineState(Generic[F]):
         return settled
 
     def on_delivered(self, settled: list[OperationOutcome[F]]) -> None:
-        """Frees the window for operations whose futures were completed. Slow callbacks of futures therefore slow the
-        pipeline down.
+        """Stops counting these operations against the pipeline's limit on unfinished operations, now that their futures
+        are completed. Slow callbacks of futures therefore slow the pipeline down.
         """
         self._unfinished -= len(settled)
 

@@ -55,8 +55,8 @@ node's error instead of `DeadlineExceeded`.
 
 
 class ClientCore:
-    """The state that all calls of one client in one process share: options, routes, write sessions and circuit
-    breaker.
+    """The state that all calls of one client in one process share: its options, what it knows about shards and leaders,
+    its sessions for exactly-once writes, and its circuit breaker.
     """
 
     __slots__ = ("breaker", "clock", "closed", "options", "random", "routes", "sessions")
@@ -136,8 +136,10 @@ class RetryState:
     )
 
     def __init__(self, core: ClientCore, timeout: float | None) -> None:
-        """Starts the call's deadline; a `timeout` of None means the client's default. Raises: `ClientClosed`;
-        `DeadlineExceeded` if the timeout is not positive.
+        """Creates the retry state of one client call, whose deadline is `timeout` seconds from now. None means the
+        client's default timeout.
+
+        Raises: `ClientClosed`; `DeadlineExceeded` if the timeout is not positive.
         """
         if core.closed:
             raise ClientClosed("the client is closed")

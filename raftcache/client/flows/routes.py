@@ -55,8 +55,8 @@ class SlotTable:
 
 @dataclass(slots=True)
 class LeaderReport:
-    """The shard map that a slow write fetched from its endpoint to see whether the leaders have changed, and when it
-    was requested.
+    """One node's recent answer to the question of who leads each shard, and when it was asked. Writes that wait long
+    for that node share it, to see whether their leader has changed.
     """
 
     requested_ns: int
@@ -66,8 +66,8 @@ class LeaderReport:
     """
 
     def is_recent(self, now_ns: int) -> bool:
-        """Returns whether the report was requested recently enough to be newer than every write that counts as slow by
-        now.
+        """Returns whether this list of shard leaders is fresh enough to judge slow writes by: it was requested after
+        every write that has by now waited long enough to be checked.
         """
         return now_ns - self.requested_ns < RECHECK_AFTER_SECONDS * NS_PER_SECOND / 2
 

@@ -53,12 +53,16 @@ class WriteSession:
         """
 
     def free_tickets(self) -> int:
-        """Returns how many more writes can get a sequence number before the session's window is full."""
+        """Returns how many more writes can get a sequence number in this session now. A shard accepts only `WINDOW`
+        numbers, counted from the oldest unfinished write.
+        """
         return self.first_unacked + WINDOW - self.next_sequence
 
 
 class Ticket(NamedTuple):
-    """A session and a sequence number in it, reserved for one write and all its retries."""
+    """A session id and a sequence number, reserved for one write and sent with all its retries, so that the shard
+    applies the write only once.
+    """
 
     session: WriteSession
     sequence: int
@@ -181,10 +185,10 @@ class WriteSessions:
                 state.wake(len(state.waiters))
 
     def on_interrupt(self) -> None:
-        """Recovers from an exception such as `KeyboardInterrupt`, after which a call may never release its ticket or
-        finish opening a session.
+        """Recovers from an exception such as `KeyboardInterrupt`, after which a write may never release its sequence
+        number or finish opening a session, and would block later writes for ever.
 
-        It marks all sessions for replacement once their windows are full, and wakes all waiting callers.
+        It marks all sessions to be replaced once they run out of sequence numbers, and wakes all waiting callers.
         """
         with self._lock:
             for state in list(self._by_shard.values()):

@@ -29,17 +29,21 @@ RECHECK_EVERY_SECONDS = 0.5
 
 
 class Waiter(Protocol):
-    """An event that a flow can wait for: a `threading.Event` or an `asyncio.Event`, depending on the driver."""
+    """An event that the client's logic can wait for: a `threading.Event` in the blocking client, an `asyncio.Event` in
+    the asyncio client.
+    """
 
-    def set(self) -> None: ...
+    def set(self) -> None:
+        """Sets the event, which wakes all threads or tasks that wait for it."""
 
-    def is_set(self) -> bool: ...
+    def is_set(self) -> bool:
+        """Returns whether the event has been set."""
 
 
 @dataclass(slots=True)
 class ClientCall:
-    """A step that tells the driver to send one request to one endpoint, and to return the response or a
-    `CallFailure`.
+    """An instruction from the client's I/O-free logic to the code that does the I/O: send this request to this node,
+    and return the response or a `CallFailure`.
     """
 
     endpoint: str
@@ -69,8 +73,8 @@ class ClientCall:
 
 @dataclass(slots=True)
 class ParallelCalls:
-    """A step that tells the driver to send several requests concurrently, and to return their outcomes in the same
-    order.
+    """An instruction from the client's I/O-free logic to the code that does the I/O: send these requests concurrently,
+    and return their responses or failures in the same order.
     """
 
     calls: list[ClientCall]
@@ -78,14 +82,18 @@ class ParallelCalls:
 
 @dataclass(slots=True)
 class Pause:
-    """A step that tells the driver to wait for `seconds`."""
+    """An instruction from the client's I/O-free logic to the code that does the I/O: sleep for `seconds`, for example
+    before a retry.
+    """
 
     seconds: float
 
 
 @dataclass(slots=True)
 class WaitFor:
-    """A step that tells the driver to wait until the event `waiter` is set, for at most `seconds`."""
+    """An instruction from the client's I/O-free logic to the code that does the I/O: wait until the event `waiter` is
+    set, for at most `seconds`.
+    """
 
     waiter: Waiter
     seconds: float

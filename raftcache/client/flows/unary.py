@@ -73,11 +73,11 @@ def allows_stale(core: ClientCore, consistency: str | None) -> bool:
 def send_with_retries(
     core: ClientCore, retry: RetryState, method: UnaryMethod, message: Any, slot: int, *, writes: bool, stale: bool
 ) -> Flow[Any]:
-    """Sends one request to the node that should serve `slot`, retries it until the deadline, and returns the response
-    message.
+    """Sends one request to the node that should serve the hash slot `slot`, retries it until the deadline, and returns
+    the response message.
 
-    A write gets a session stamp if the client uses sessions. A `stale` read may go to any replica.
-
+    If the client uses sessions, a write gets a sequence number so that it is applied only once. A `stale` read may go
+    to any replica.
     Raises: `AmbiguousResult` if a write may have been applied; `DeadlineExceeded`; the node's error if no retry can
     help.
     """
@@ -150,8 +150,8 @@ def route_attempt(
     writes: bool,
     stale: bool = False,
 ) -> ClientCall:
-    """Picks the endpoint that should serve `shard`, records it in `retry`, and returns the step that sends the call's
-    next attempt.
+    """Picks the node that should serve `shard`, records it in `retry`, and returns the `ClientCall` that sends
+    `message` there as the request's next attempt.
     """
     retry.endpoint = core.routes.endpoint_for(shard, stale=stale, now_ns=core.clock.monotonic_ns())
     return make_attempt(core, retry, retry.endpoint, method, message, (shard,) if writes else ())
@@ -195,10 +195,11 @@ def _raise_if_closed(core: ClientCore, retry: RetryState, failure: CallFailure, 
 
 
 def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure | None]:
-    """Fetches the shard map and stores it in the client's routes. Returns None, or a definite failure if the call
-    cannot go on.
+    """Fetches the shard map (which shard owns each slot, and who leads it) from a node, and stores it for routing
+    requests.
 
-    A failed request is ignored if the client has an older map.
+    Returns None, or the failure that keeps the caller's request from being sent. A failed fetch is ignored if the
+    client has an older map.
     """
     routes = core.routes
     # Other calls use the old map meanwhile, if there is one.
@@ -218,8 +219,9 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
 def apply_shard_map(
     core: ClientCore, retry: RetryState, response: shard_map_pb2.ShardMapResponse
 ) -> Flow[CallFailure | None]:
-    """Checks a received shard map and stores it in the client's routes. Returns a definite failure if the cluster has
-    no shards yet or is the wrong one, and otherwise None.
+    """Checks a received shard map (which shard owns each slot, and who leads it), and stores it for routing requests.
+
+    Returns a failure if the cluster has no shards yet or is the wrong one, and otherwise None.
     """
     routes = core.routes
     if not response.shards:
@@ -268,10 +270,11 @@ def _check_same_cluster(
 def take_ticket(
     core: ClientCore, retry: RetryState, sessions: WriteSessions, shard: int, slot: int
 ) -> Generator[Step, Any, Ticket | CallFailure]:
-    """Reserves a sequence number for a write in the client's session with `shard`. It opens the session if there is
-    none, and waits while its window is full.
+    """Reserves a sequence number for a write in the client's session with `shard`, by which the shard deduplicates
+    retries.
 
-    Returns a definite failure if that does not succeed.
+    It opens the session if there is none, and waits while too many of its writes are in flight. Returns a failure if
+    that does not succeed; the write has then not been sent.
     """
     if shard == NO_SHARD:
         core.routes.needs_refresh = True
@@ -298,7 +301,9 @@ def take_ticket(
 
 
 def _open_session(core: ClientCore, retry: RetryState, sessions: WriteSessions, shard: int) -> Flow[CallFailure | None]:
-    """Opens a write session with `shard` and registers it in `sessions`. Returns None, or a definite failure."""
+    """Asks `shard` for a new session, in which retried writes are applied only once, and registers it in `sessions`.
+    Returns None, or the failure of the request.
+    """
     session_id = 0
     try:
         request = kv_pb2.OpenSessionRequest(shard=shard)
@@ -321,7 +326,9 @@ def _open_session(core: ClientCore, retry: RetryState, sessions: WriteSessions, 
 
 
 def close_sessions(core: ClientCore, idle: list[WriteSession]) -> Flow[None]:
-    """Tells the shards to close the client's `idle` write sessions. It stops at the first failure."""
+    """Tells the shards to forget the `idle` sessions that deduplicated this client's writes, when the client is closed.
+    It stops at the first failure, because shards eventually drop such sessions anyway.
+    """
     retry = RetryState(core, CLOSE_SECONDS)
     for session in idle:
         request = kv_pb2.CloseSessionRequest(shard=session.shard, session=session.id)

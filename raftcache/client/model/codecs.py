@@ -74,6 +74,9 @@ def signed_pickle(secret: bytes, *older: bytes) -> Codec:
 
 
 def _signature(secret: bytes, data: bytes) -> bytes:
+    """Returns the HMAC-SHA256 of the pickled `data` under `secret`, by which a reader verifies the value before it
+    unpickles it.
+    """
     return hmac.digest(secret, _PURPOSE + data, "sha256")
 
 

@@ -57,8 +57,8 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def shorten_name(name: str) -> bytes:
-    """Encodes a name for use in a key. A name of `NAME_BYTES_MAX` or more is cut to that length, and ends in its
-    SHA-256 hash.
+    """Encodes the name of a cached result or tag as UTF-8 for use inside a key. A name of `NAME_BYTES_MAX` or more is
+    cut to that length, and ends in its SHA-256 hash so that it stays unique.
 
     Raises: `InvalidRequest` for the empty name.
     """
@@ -72,9 +72,12 @@ def shorten_name(name: str) -> bytes:
 
 
 def tag_key(tag: str) -> bytes:
-    """Returns the key under which `cached` stores the random token of an invalidation tag."""
+    """Returns the key that represents an invalidation tag of `@cached` functions. It holds a random value, and deleting
+    it invalidates all results with that tag.
+    """
     return b"cached-tag:" + shorten_name(tag)
 
 
 def _encode_bound(key: str | bytes | None) -> bytes:
+    """Returns a bound or prefix of a key range as bytes. None and the empty key give `b""`, which means unbounded."""
     return b"" if key is None or not key else encode_key(key)

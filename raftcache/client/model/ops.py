@@ -112,6 +112,7 @@ class Operation(Generic[T_co]):
         return result
 
     def __repr__(self) -> str:
+        """Returns the operation's type and its first three keys. Values are never shown."""
         shown = ", ".join(repr(key) for key in self.keys[:3])
         return f"<{self.kind.field} {shown}{', ...' if len(self.keys) > 3 else ''}>"
 
@@ -133,6 +134,7 @@ def get(key: str | bytes, *, max_age: Duration | None = None) -> Operation[Entry
 
 
 def _parse_get(response: kv_pb2.GetResponse, _: bytes) -> Entry | None:
+    """Converts the protobuf response of a get to the key's `Entry`, or to None if the key does not exist."""
     if not response.HasField("entry"):
         return None
     age_ms = response.header.age_ms
@@ -185,6 +187,9 @@ def put(
 
 
 def _parse_put(response: kv_pb2.PutResponse, key: bytes) -> PutResult:
+    """Converts the protobuf response of a put to a `PutResult`. Raises: `ConditionFailed` if a condition of the put did
+    not hold.
+    """
     if not response.succeeded:
         raise _condition_failed(response, key)
     header = response.header
@@ -221,6 +226,9 @@ def delete(
 
 
 def _parse_delete(response: kv_pb2.DeleteResponse, key: bytes) -> DeleteResult:
+    """Converts the protobuf response of a delete to a `DeleteResult`. Raises: `ConditionFailed` if a condition of the
+    delete did not hold.
+    """
     if not response.succeeded:
         raise _condition_failed(response, key)
     header = response.header
@@ -308,6 +316,9 @@ def cas(
 
 
 def _parse_cas(response: kv_pb2.CompareAndSwapResponse, _: bytes) -> CasResult:
+    """Converts the protobuf response of a compare-and-swap to a `CasResult`, which says whether the value was
+    written.
+    """
     current = parse_entry(response.current) if response.HasField("current") else None
     return CasResult(response.succeeded, current, response.header.revision, response.header.shard)
 
@@ -356,6 +367,9 @@ def incr(
 
 
 def _parse_incr(response: kv_pb2.IncrementResponse, key: bytes) -> int:
+    """Returns the counter's new value from the protobuf response of an increment. Raises: `ConditionFailed` if the sum
+    would have passed the minimum or maximum.
+    """
     if response.out_of_bounds:
         raise _condition_failed(response, key, "the bound")
     return response.value
@@ -421,6 +435,9 @@ def ttl(key: str | bytes) -> Operation[float | None]:
 
 
 def _parse_ttl(response: kv_pb2.TimeToLiveResponse, _: bytes) -> float | None:
+    """Returns the key's remaining seconds from the protobuf response of a TTL query: `math.inf` if it has no TTL, and
+    None if it does not exist.
+    """
     return parse_entry(response.entry).ttl if response.HasField("entry") else None
 
 
@@ -458,6 +475,9 @@ def _return_previous(kind: OperationKind, write: Operation[Any]) -> Operation[En
 
 
 def _parse_previous(response: Any, _: bytes) -> Entry | None:
+    """Returns the entry that the key had before a write, from the write's protobuf response, or None if the key did not
+    exist.
+    """
     return parse_entry(response.previous) if response.HasField("previous") else None
 
 
@@ -476,7 +496,13 @@ def txn(
     otherwise: Sequence[Operation[Value]] = (),
     *,
     guard: Guard | None = None,
-) -> Operation[TxnResult[Value]]: ...
+) -> Operation[TxnResult[Value]]:
+    """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction on keys of one slot.
+
+    This overload is for operations that all have the same type of result.
+    """
+
+
 @overload
 def txn(
     conditions: Sequence[Condition] = (),
@@ -484,7 +510,13 @@ def txn(
     otherwise: Sequence[Operation[Any]] = (),
     *,
     guard: Guard | None = None,
-) -> Operation[TxnResult]: ...
+) -> Operation[TxnResult]:
+    """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction on keys of one slot.
+
+    This overload is for operations with different types of results.
+    """
+
+
 def txn(
     conditions: Sequence[Condition] = (),
     then: Sequence[Operation[Any]] = (),
@@ -552,7 +584,7 @@ TXN = OperationKind(
 
 def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
     """Copies an operation's request into `message`, an element of a batch, pipeline or transaction. Returns the copy,
-    so that the caller can add a session stamp.
+    so that the caller can add a session id and sequence number to it.
     """
     copy = getattr(message, operation.kind.field)
     copy.CopyFrom(operation.message)

@@ -74,10 +74,12 @@ class Tls:
     """The private key of the client's certificate."""
 
     def __post_init__(self) -> None:
+        """Raises `ConfigError` if only one of the client's certificate and its private key is given."""
         if (self.cert is None) != (self.key is None):
             raise ConfigError("a client certificate and its key are needed together: give both cert and key")
 
     def __repr__(self) -> str:
+        """Returns the paths of the certificates. That of the private key is left out."""
         return f"Tls(ca={self.ca!r}, cert={self.cert!r})"
 
 
@@ -100,6 +102,7 @@ class ClientOptions:
     """The namespace of all keys that the client uses. Empty means the default namespace."""
 
     def __post_init__(self) -> None:
+        """Raises `ConfigError` if the namespace, transport, routing, consistency, timeout or TLS option is invalid."""
         if str(self.namespace) != self.namespace or not self.namespace.isascii():
             raise ConfigError(f"namespace must be a name such as 'sessions', not {self.namespace!r}")
         if self.transport not in TRANSPORTS:
@@ -205,7 +208,7 @@ class ConfiguredClient:
         tls: Tls | None = None,
         transport: Transport = "http2",
     ) -> None:
-        """Checks the parameters. The client connects at its first call.
+        """Creates a client of the cluster at `endpoints`. It checks the parameters, and connects at its first call.
 
         - `endpoints`: `"host:port,host:port"`, `"raftcache://host:port,host:port"`, or a list
         - `namespace`: the namespace of the client's keys; without it, the default namespace
@@ -239,6 +242,7 @@ class ConfiguredClient:
         return cls(**from_environment(os.environ if environ is None else environ))
 
     def __repr__(self) -> str:
+        """Returns the client's class, endpoints and routing mode, and whether it uses TLS."""
         options = self._options
         secure = ", tls" if options.tls is not None else ""
         return f"<{type(self).__name__} {','.join(options.endpoints)}, {options.routing}{secure}>"

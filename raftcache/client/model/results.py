@@ -65,6 +65,7 @@ class DeleteResult:
     """The deleted entry, if `return_previous` was set and the key existed."""
 
     def __bool__(self) -> bool:
+        """Returns whether the key existed and was deleted."""
         return self.deleted
 
 
@@ -81,6 +82,7 @@ class CasResult:
     shard: int
 
     def __bool__(self) -> bool:
+        """Returns whether the comparison held, so that the value was written."""
         return self.succeeded
 
 
@@ -100,6 +102,7 @@ class TxnResult(Generic[V_co]):
     shard: int
 
     def __bool__(self) -> bool:
+        """Returns whether all conditions of the transaction held, so that its `then` branch ran."""
         return self.succeeded
 
 

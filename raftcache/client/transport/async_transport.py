@@ -23,6 +23,9 @@ class TaskCall(PendingCall):
         self.future = future
 
     def settle(self, outcome: CallOutcome) -> None:
+        """Completes the future that the calling task awaits with the response bytes or the failure, unless it was
+        cancelled.
+        """
         # The task may have been cancelled in this same event-loop iteration, and will abandon the call.
         if not self.future.done():
             self.future.set_result(outcome)

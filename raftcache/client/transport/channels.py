@@ -25,12 +25,16 @@ class AsyncChannels(Protocol):
     """The connections of one client to all nodes, on one event loop."""
 
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
-        """Creates the channels without connecting. Raises: `ConfigError` if the TLS files cannot be used."""
+        """Creates a client's empty set of connections for the event loop `loop`. Nodes are dialled when a call needs
+        them.
+
+        Raises: `ConfigError` if the TLS files cannot be used.
+        """
         ...
 
     def start(self, call: PendingCall) -> None:
-        """Sends a unary call. Its `settle` method gets the outcome within its timeout, whatever happens, unless the
-        caller abandons it.
+        """Sends a unary gRPC call without waiting. `call.settle` is later called with the response or the failure,
+        within the call's timeout whatever happens, unless the caller abandons the call.
         """
         ...
 
@@ -56,7 +60,7 @@ class AsyncByteStream(Protocol):
         ...
 
     def end(self) -> None:
-        """Tells the node that there is no more to send."""
+        """Half-closes the stream: tells the node that no more messages will be sent. Responses can still be read."""
         ...
 
     async def read(self) -> bytes | None:

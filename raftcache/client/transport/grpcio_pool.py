@@ -145,6 +145,9 @@ class ChannelPool:
         self._retired += [self._entries.pop(key) for key in keys]
 
     def _new_channel(self, endpoint: str, library: Any) -> Any:
+        """Creates a grpcio channel to `endpoint`, with TLS if the client is configured for it. `library` is the module
+        `grpc` or `grpc.aio`.
+        """
         if self._tls is None:
             return library.insecure_channel(endpoint, OPTIONS)
         if self._files is None:
@@ -175,9 +178,13 @@ class ChannelReservation:
         return self._failure
 
     def __enter__(self) -> Self:
+        """Returns the reservation itself, whose `channel` the block may use."""
         return self
 
     def __exit__(self, *_: object) -> None:
+        """Gives the channel back to its pool, and reports whether the call failed, so that the pool can replace a dead
+        channel.
+        """
         self._pool.release(self._entry, self._failure, self._began_ns)
 
 

@@ -39,6 +39,11 @@ class GrpcioTransport:
         self._pool = ChannelPool(options.tls)
 
     def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
+        """Sends one gRPC request through grpcio, blocks, and returns the response message or a `CallFailure`.
+
+        While a write is slow, `run` is used to execute `call.recheck`, which ends the wait if the shard's leader has
+        changed.
+        """
         if call.recheck is not None:
             return self.call_all([call], run)[0]
         self._close_retired()
@@ -54,6 +59,9 @@ class GrpcioTransport:
             return client_closed(sent=False)
 
     def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
+        """Sends several gRPC requests concurrently through grpcio, blocks, and returns the response message or
+        `CallFailure` of each, in order.
+        """
         self._close_retired()
         with ExitStack() as stack:
             started = [self._start(call, stack) for call in calls]
@@ -63,9 +71,13 @@ class GrpcioTransport:
             ]
 
     def open_stream(self, endpoint: str, path: str, cluster: str) -> _SyncGrpcioStream:
+        """Opens a bidirectional stream of the gRPC method `path` to `endpoint`, without blocking. `cluster` is the id
+        of the cluster that the node must belong to.
+        """
         return _SyncGrpcioStream(self._pool.reserve(endpoint), path, cluster)
 
     def close(self) -> None:
+        """Closes all grpcio channels, which ends the calls in flight."""
         for channel in self._pool.close():
             channel.close()
 
@@ -88,13 +100,18 @@ class GrpcioTransport:
         return use, future
 
     def _close_retired(self) -> None:
+        """Closes the grpcio channels that the pool has replaced, because they were dead or had old certificates, and
+        that no call uses any more.
+        """
         for channel in self._pool.take_retired():
             channel.close()
 
 
 def _wait_for_outcome(call: ClientCall, use: ChannelReservation, future: Any, run: RunFlow | None) -> CallOutcome:
-    """Waits for a call's future, and returns the response bytes or a `CallFailure`. While the call is slow, its
-    `recheck` may cancel it.
+    """Blocks on the grpcio `future` of a request, and returns the response bytes or a `CallFailure`.
+
+    While a write is slow, `run` executes `call.recheck` periodically. If that finds that the shard's leader has
+    changed, the request is cancelled and counts as timed out.
     """
     seconds = RECHECK_AFTER_SECONDS
     while True:
@@ -111,7 +128,7 @@ def _wait_for_outcome(call: ClientCall, use: ChannelReservation, future: Any, ru
 
 
 class GrpcioChannels:
-    """The implementation of `Channels` that makes the calls and streams of one `AsyncClient` through grpcio."""
+    """The implementation of `AsyncChannels` that makes the calls and streams of one `AsyncClient` through grpcio."""
 
     def __init__(self, tls: Tls | None, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -119,6 +136,9 @@ class GrpcioChannels:
         self._in_flight: dict[PendingCall, tuple[ChannelReservation, Any]] = {}
 
     def start(self, call: PendingCall) -> None:
+        """Sends a unary call through grpcio without waiting. `call.settle` is later called on the event loop with the
+        response or the failure.
+        """
         if self.pool.closed:
             call.fail(client_closed(sent=False))
             return
@@ -138,9 +158,13 @@ class GrpcioChannels:
             future.cancel()
 
     def open_stream(self, endpoint: str, path: str, cluster: str) -> _AsyncGrpcioStream:
+        """Opens a bidirectional stream of the gRPC method `path` to `endpoint`. `cluster` is the id of the cluster that
+        the node must belong to.
+        """
         return _AsyncGrpcioStream(self.pool.reserve(endpoint), path, cluster)
 
     async def close(self) -> None:
+        """Closes all grpcio channels, and fails the calls in flight with an unknown outcome."""
         await _close_all(self.pool.close())
         # gRPC's threads would report these calls, but perhaps after the loop has ended.
         for call in list(self._in_flight):
@@ -170,6 +194,7 @@ class GrpcioAsyncTransport(AsyncTransport):
     channels_class = GrpcioChannels
 
     async def call(self, call: ClientCall) -> Any:
+        """Sends one gRPC request through grpc.aio, and returns the response message or a `CallFailure`."""
         channels: Any = self._channels or await self._open_channels()
         pool: ChannelPool = channels.pool
         await _close_all(pool.take_retired())
@@ -222,9 +247,13 @@ class _GrpcioStream:
         Thread(target=self._read_all, args=(use, deliver), name="raftcache-grpcio-reader", daemon=True).start()
 
     def end(self) -> None:
+        """Half-closes the stream: after the queued messages, it tells the node that no more will be sent."""
         self._requests.put(None)
 
     def cancel(self, why: str) -> None:
+        """Aborts the gRPC stream, unless it has ended or this process is a forked child. grpcio takes no reason, so
+        `why` is unused.
+        """
         if not self._done and self._process_id == os.getpid():
             self._call.cancel()
 
@@ -245,19 +274,28 @@ class _GrpcioStream:
 
 
 class _SyncGrpcioStream(_GrpcioStream):
-    """A `SyncByteStream` over grpcio, for threads."""
+    """A bidirectional gRPC stream of messages as bytes over grpcio, whose reads block the calling thread. It implements
+    `SyncByteStream`.
+    """
 
     def __init__(self, use: ChannelReservation, path: str, cluster: str) -> None:
         self._responses: SimpleQueue[bytes | None] = SimpleQueue()
         super().__init__(use, path, cluster, self._responses.put)
 
     def write(self, message: bytes) -> None:
+        """Queues a message for grpcio's thread to send, without blocking."""
         self._requests.put(message)
 
     def drain(self) -> bool:
+        """Returns whether the stream is still open for writing. It never waits, because this stream's send queue has no
+        limit.
+        """
         return not self._done
 
     def read(self, seconds: float) -> bytes | None:
+        """Waits for the next message and returns it, or None if the stream has ended. Raises: `TimeoutError` after
+        `seconds`.
+        """
         try:
             message = self._responses.get(timeout=seconds)
         except Empty:
@@ -269,7 +307,9 @@ class _SyncGrpcioStream(_GrpcioStream):
 
 
 class _AsyncGrpcioStream(_GrpcioStream):
-    """A `AsyncByteStream` over grpcio, for asyncio."""
+    """A bidirectional gRPC stream of messages as bytes over grpcio, whose reads are awaited on an event loop. It
+    implements `AsyncByteStream`.
+    """
 
     def __init__(self, use: ChannelReservation, path: str, cluster: str) -> None:
         self._responses: asyncio.Queue[bytes | None] = asyncio.Queue()
@@ -278,10 +318,12 @@ class _AsyncGrpcioStream(_GrpcioStream):
         )
 
     async def write(self, message: bytes) -> bool:
+        """Queues a message for grpcio's thread to send, without waiting. Returns False if the stream has ended."""
         self._requests.put(message)
         return not self._done
 
     async def read(self) -> bytes | None:
+        """Waits for the next message and returns it, or None if the stream has ended."""
         message = await self._responses.get()
         if message is None:
             self._responses.put_nowait(None)  # for the next read

@@ -80,10 +80,11 @@ class _Plan:
 
 
 class Balancer:
-    """Periodically collects load reports from all nodes, plans replica moves and leader changes, and writes them to the
-    cluster metadata.
+    """Keeps replicas and leaders spread evenly over the nodes, and replaces the replicas of dead nodes. It periodically
+    collects load reports from all nodes, plans replica moves and leader changes, and writes them to the cluster
+    metadata.
 
-    An instance lives for at most one term in which this node leads the catalog (shard 0).
+    An instance lives for at most one term in which this node leads the catalog (shard 0, which stores that metadata).
     """
 
     def __init__(
@@ -93,7 +94,12 @@ class Balancer:
         metadata: ReplicatedDocument[ClusterMetadata],
         away_ms: dict[NodeId, int],
     ) -> None:
-        """`away_ms` says how long each disconnected node has been unreachable already."""
+        """Creates the balancer, which spreads replicas and leaders over the nodes by writing its decisions to
+        `metadata`.
+
+        `away_ms` says how long each disconnected node has been unreachable already, so that the wait before it counts
+        as dead does not start over.
+        """
         self.notices: list[str] = []
         """The last round's messages for `raftcache status` about what the balancer should do and cannot."""
         self.receivers = ReceiverInfo()
@@ -141,7 +147,11 @@ class Balancer:
         self._env.scheduler.call_soon(partial(self._begin_planning, passed_ms))
 
     def _begin_planning(self, passed_ms: int) -> None:
-        """Builds the planner's view of the cluster from the statistics, and schedules the first slice of planning."""
+        """Starts to plan the replica moves and leader changes of one balancing round. It builds the planner's view of
+        the cluster from the collected load reports, and schedules the planner, which runs a few milliseconds at a time.
+
+        `passed_ms` is the time since the previous round.
+        """
         metadata, stats = self._registry.metadata, self._stats
         jobs = [job for _, job in sorted(metadata.jobs.items()) if job.origin.by != BY_PLANNER]
         before, self._operator_activity = self._operator_activity, (sorted(metadata.nodes), jobs)
@@ -172,7 +182,9 @@ class Balancer:
             self._apply_plan(planned)
 
     def _apply_plan(self, planned: _Plan) -> None:
-        """Logs what the planner could not do, and writes its decisions to the cluster metadata."""
+        """Writes the replica moves and leader changes that a balancing round has planned to the cluster metadata, and
+        logs what the planner should have done and could not.
+        """
         for reason in planned.notices:
             if reason not in self.notices:
                 self._env.observer.event("balancer_blocked", reason=reason)
@@ -184,8 +196,8 @@ class Balancer:
             self._metadata.update(transform, partial(self._on_written, planned))
 
     def _on_written(self, planned: _Plan, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Ends the round once its decisions are written, and logs each change of a preferred leader. Moves and cancels
-        are logged as jobs.
+        """Ends a balancing round once the write of its decisions to the cluster metadata has finished, and logs each
+        shard that was assigned another leader. Replica moves and their cancels are logged elsewhere, as jobs.
         """
         self._in_round = False
         if isinstance(outcome, RaftCacheError):

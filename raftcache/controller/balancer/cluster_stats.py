@@ -68,14 +68,18 @@ class NodeStats:
     """For each live node that this node cannot reach, the number of consecutive rounds in which that was so."""
 
     def stopped_for(self, duration_ms: int) -> set[ReplicaId]:
-        """Returns the replicas that the node reported in the last round as stopped for at least this long."""
+        """Returns the node's replicas that have not been running, because they failed or cannot be opened, for at least
+        `duration_ms`. It is empty if the node did not respond to the latest request for a load report.
+        """
         if self.report is None or self.silent_rounds:
             return set()
         return {replica for replica, stopped_ms in self.report.stopped_ms.items() if stopped_ms >= duration_ms}
 
     def health(self, settings: ClusterSettings) -> NodeHealth:
-        """Returns whether the node is steady, unproven, lagging, silent or dead, by the cluster's `heal.after` and
-        `balance.after`.
+        """Classifies the node for the balancer by its recent load reports.
+
+        It is dead (no response for `heal.after`), silent (no response for a shorter time), lagging (its event loop runs
+        late), steady (healthy for at least `balance.after`), or else unproven.
         """
         if self.silent_rounds >= ROUNDS_TO_FAIL:
             return NodeHealth.DEAD if self.silent_ms >= settings.heal_after_ms else NodeHealth.SILENT
@@ -94,10 +98,11 @@ class NodeStats:
     def record_round(
         self, report: LoadReport | None, passed_ms: int, settings: ClusterSettings, *, usual_percent: int
     ) -> None:
-        """Updates the statistics with the node's `report` of one round, which is None if it did not respond.
+        """Updates the node's health statistics with its load `report` of one balancing round, which is None if it did
+        not respond.
 
-        `passed_ms` is the time since the last round. `usual_percent` is the percentage of its time that the median
-        node's event loop lost.
+        `passed_ms` is the time since the last round. `usual_percent` is the percentage of its time for which the median
+        node's event loop was stalled; the node counts as lagging only if it is well above that.
         """
         well = False
         if report is None:
@@ -135,12 +140,16 @@ class ShardStats:
 
 
 class ClusterStats:
-    """The health of all nodes and the load of all shards, accumulated from rounds of load reports during one term of
-    the catalog's leader.
+    """The balancer's record of the health of all nodes and the load of all shards, accumulated from their periodic load
+    reports. It starts afresh when another node takes over the balancing.
     """
 
     def __init__(self, away_ms: dict[NodeId, int] | None = None) -> None:
-        """`away_ms` says how long each disconnected node has been unreachable before the first round."""
+        """Creates the balancer's statistics of nodes and shards, without any load report yet.
+
+        `away_ms` says how long each disconnected node has been unreachable already, which counts towards declaring it
+        dead.
+        """
         self.nodes = {node: NodeStats(silent_ms=silent_ms) for node, silent_ms in (away_ms or {}).items()}
         self.shards: dict[ShardId, ShardStats] = {}
         self.round = 0

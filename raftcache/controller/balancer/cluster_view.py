@@ -62,7 +62,7 @@ class MoveReplica:
 
 @dataclass(slots=True, frozen=True)
 class PreferLeader:
-    """The planner's decision to make the voter on `target` the shard's preferred leader, in place of the one on
+    """The balancer's decision that the voter on the node `target` should lead the shard, in place of the one on
     `source`.
     """
 
@@ -84,8 +84,8 @@ class CancelMove:
 
 @dataclass(slots=True, frozen=True)
 class CannotAct:
-    """The planner's notice that it should heal or balance something and cannot. The reason tells operators what would
-    help.
+    """The balancer's notice that it should replace lost replicas or even out the load, and cannot. The reason tells
+    operators what would help.
     """
 
     reason: str

@@ -45,7 +45,9 @@ def build_cluster_view(
 
 
 def last_resorts(stats: ClusterStats) -> set[NodeId]:
-    """Returns the nodes that are too full for the planner to move the largest shard there, and those on which a replica failed lately."""
+    """Returns the nodes that should get a new replica only if no other node can take it: those with too little disk
+    space for the largest shard, and those on which a replica failed lately.
+    """
     needed = STATE_COPIES * max([each.report.state_bytes for each in stats.shards.values()], default=0) + SPARE_BYTES
     return {
         node
@@ -66,7 +68,8 @@ def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[Sh
     """Returns `{shard: {node: reason}}` for the nodes that are up, but to which the shard's leader cannot copy a
     replica.
 
-    The reason is text for operators. It says that the node has no connection to the leader, or is still starting.
+    The reason is text for operators. It says that the node has no connection to the leader, or that the new replica on
+    it is not running.
     """
     name = metadata.short_name
     by_leader = {
@@ -87,10 +90,10 @@ def blocked_receivers(metadata: ClusterMetadata, stats: ClusterStats) -> dict[Sh
 
 
 def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, NodeView]:
-    """Returns the planner's view of each node.
+    """Returns what the balancer's planner needs to know about each node: its labels, health and disk space.
 
-    A node that is being replaced does not count as leaving if its successor is dead or takes no replicas, so that the
-    balancer heals it.
+    A node that is being replaced does not count as leaving if its replacement is dead or takes no replicas, so that the
+    balancer rebuilds its replicas elsewhere.
     """
     views = {}
     for node, listed in metadata.nodes.items():
@@ -114,8 +117,11 @@ def _node_views(metadata: ClusterMetadata, stats: ClusterStats) -> dict[NodeId, 
 
 
 def _shard_views(metadata: ClusterMetadata, stats: ClusterStats, now_ms: int) -> list[ShardView]:
-    """Returns the planner's view of each shard, in the order of their ids. The job history determines which are pinned,
-    busy or moving.
+    """Returns what the balancer's planner needs to know about each shard, in the order of their ids: its voters, size
+    and load.
+
+    The recorded jobs show which shards are being changed already, and which an operator has placed recently, so that
+    they are left alone.
     """
     settings, busy = metadata.settings, busy_shards(metadata)
     pinned: set[ShardId] = set()

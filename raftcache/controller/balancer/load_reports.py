@@ -92,8 +92,8 @@ class LoadReporter:
         self._stopped_ms: dict[ReplicaId, int] = {}
 
     def tick(self) -> None:
-        """Measures the time by which this tick is late without the process having used the CPU, and how long each
-        replica has been stopped.
+        """Updates the measurements for this node's load report: how long the process was stalled (this timer tick is
+        late although no CPU was used), and how long each failed replica has not been running.
 
         CPU time is left out, because a leader that keeps this event loop busy would do so on any other node too.
         """

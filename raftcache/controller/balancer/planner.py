@@ -75,9 +75,11 @@ loop run.
 
 
 def plan(cluster: ClusterView) -> Decisions:
-    """Yields the next replica moves, leader changes and cancels that heal and balance the cluster, most urgent first.
+    """Yields the next replica moves, leader changes and cancels of moves that replace lost replicas and even out the
+    load of the cluster, most urgent first.
 
-    It also yields a `CannotAct` for what it should do and cannot, and None wherever the caller may pause.
+    It also yields a `CannotAct` for what it should do and cannot, and None wherever the caller may pause to let the
+    event loop run.
     """
     planner, settings = _Planner(cluster), cluster.settings
     yield from planner.cancel_failed_moves()
@@ -103,10 +105,11 @@ def dead_node_reason(name: str) -> str:
 
 
 def _wide_outage(cluster: ClusterView) -> str:
-    """Returns a message for operators if more than `heal.limit` of the nodes are unreachable, so that nothing may move;
-    otherwise "".
+    """Returns a message for operators if so many nodes are unreachable that the balancer must move nothing, because the
+    network is the likelier cause; otherwise "".
 
-    The loss of a single host never exceeds the limit, and unreachable nodes without replicas are not counted.
+    The threshold is the setting `heal.limit`, a percentage of the nodes. The loss of a single host never exceeds it,
+    and unreachable nodes without replicas are not counted.
     """
     holders = {node for shard in cluster.shards for node in shard.voters}
     counted = [view for node, view in cluster.nodes.items() if view.responsive or node in holders]
@@ -121,8 +124,8 @@ def _wide_outage(cluster: ClusterView) -> str:
 
 
 class _Planner:
-    """Makes one plan. It tracks the replicas, leaders and disk space of each node as they will be after the decisions
-    so far.
+    """Decides the replica moves and leader changes of one balancing round. It tracks the replicas, leaders and disk
+    space of each node as they will be after the decisions so far.
     """
 
     def __init__(self, cluster: ClusterView) -> None:
@@ -222,9 +225,7 @@ class _Planner:
             yield CannotAct(f"{which} node {self._name(node)} are not rebuilt, because {obstacle}")
 
     def relieve_lagging_nodes(self) -> Decisions:
-        """Yields a new preferred leader for each shard whose preferred leader is on a node with a lagging event
-        loop.
-        """
+        """Yields decisions that move the leadership of shards away from nodes whose event loop keeps running late."""
         for shard in self._shards:
             if self._leads >= LEADER_CHANGES_MAX:
                 return
@@ -335,8 +336,8 @@ class _Planner:
         return whole and shard.shard not in self._busy_shards
 
     def _may_move(self, number: ShardId) -> bool:
-        """Returns whether a replica of the shard may move for the sake of balance: the shard is healthy and not pinned,
-        and the limit on moves is not reached.
+        """Returns whether a replica of the shard `number` may be moved merely to even out the load. The shard must be
+        healthy and not recently placed by an operator, and the limit on concurrent moves must not be reached.
         """
         shard = self._by_id[number]
         return self.moves < MOVES_MAX and not shard.pinned and self._is_healthy_and_idle(shard)
@@ -354,8 +355,8 @@ class _Planner:
         )
 
     def _overlap(self, shard: ShardView, source: NodeId, at: NodeId) -> DomainOverlap:
-        """Returns how many failure domains the shard's replica on `source` would share with its other voters if it were
-        on the node `at`.
+        """Rates the node `at` as a place for the shard's replica that is now on `source`: returns with how many of the
+        other voters it would share a host, a zone and a rack there. Fewer is safer.
         """
         return domain_overlap(self._localities[at], [self._localities[node] for node in shard.voters if node != source])
 
@@ -372,9 +373,10 @@ class _Planner:
     def _choose_target(
         self, shard: ShardView, source: NodeId, among: set[NodeId], *, spare_bytes: int = SPARE_BYTES
     ) -> NodeId | None:
-        """Returns the best node of `among` for the shard's replica on `source`, or None if none fits.
+        """Returns the best node of `among` to which to move the shard's replica from `source`, or None if it fits on
+        none with `spare_bytes` left free.
 
-        Separate failure domains count most, then whether the node is steady, then the lowest load score.
+        Separate failure domains count most, then whether the node has been healthy for a while, then the lowest load.
         """
         fitting = {node for node in among if self._fits(shard, node, spare_bytes)}
         ranked = self._replicas.ascending(fitting & self._steady) + self._replicas.ascending(fitting - self._steady)
@@ -414,8 +416,8 @@ class _Planner:
         return None
 
     def _next_leader(self, shard: ShardView) -> NodeId | None:
-        """Returns the node, among the shard's other live voters, that has the lowest leader load and may lead, or
-        None.
+        """Returns the best node to take over the shard's leadership: among its other live voters that may lead, the one
+        that leads the fewest and least busy shards. Returns None if there is none.
         """
         able = {node for node in shard.voters[1:] if node in self._eligible_nodes and node in shard.live_voters}
         return self._leaders.ascending(able)[0] if able else None
@@ -423,7 +425,9 @@ class _Planner:
     # --- Steps --------------------------------------------------------------------------------------------------------
 
     def _move(self, shard: ShardView, source: NodeId, target: NodeId, reason: str) -> MoveReplica:
-        """Accounts for a replica move in the plan's scores and disk space, and returns it as a decision."""
+        """Returns the decision to move the shard's replica from `source` to `target`. It also updates the nodes'
+        planned load and disk space, so that later decisions take the move into account.
+        """
         self.moves += 1
         self._busy_shards.add(shard.shard)
         self._replicas.move(shard.shard, source, target)
@@ -434,7 +438,9 @@ class _Planner:
         return MoveReplica(shard.shard, source, target, reason)
 
     def _prefer_leader(self, shard: ShardView, target: NodeId, reason: str) -> PreferLeader:
-        """Accounts for a change of the shard's preferred leader in the plan's scores, and returns it as a decision."""
+        """Returns the decision that the voter on `target` should lead the shard. It also updates the nodes' planned
+        leader load, so that later decisions take the change into account.
+        """
         self._leads += 1
         self._busy_shards.add(shard.shard)
         if shard.shard != CATALOG_SHARD:
@@ -447,20 +453,25 @@ class _Planner:
         return [other for other, locality in self._localities.items() if locality.host == host] if host else [node]
 
     def _name(self, node: NodeId) -> str:
+        """Returns the node's name, for messages to operators."""
         return self._nodes[node].name
 
     def _describe_replicas(self, node: NodeId) -> str:
+        """Returns a phrase such as `node n1 has 12 replicas with 300 MiB`, to tell operators why a replica is moved."""
         count, state_bytes = self._replicas.totals(node)
         return f"node {self._name(node)} has {count} replicas with {state_bytes // MIB} MiB"
 
     def _describe_leaderships(self, node: NodeId) -> str:
+        """Returns a phrase such as `node n1 leads 4 shards with 900 requests/s`, to tell operators why a leader is
+        changed.
+        """
         count, load = self._leaders.totals(node)
         return f"node {self._name(node)} leads {count} shards with {load} requests/s"
 
 
 def _urgency(shard: ShardView) -> tuple[bool, int, ShardId]:
-    """Returns the sort key for healing: the catalog first, because nothing heals without it, then the shards closest to
-    losing their majority.
+    """Returns the sort key that decides whose lost replicas are rebuilt first. The shard that stores the cluster
+    metadata comes first, because no replica can move without it, then the shards closest to losing their majority.
     """
     return shard.shard != CATALOG_SHARD, 2 * len(shard.live_voters) - len(shard.voters), shard.shard
 

@@ -26,7 +26,9 @@ class LoadScore:
     """
 
     def __init__(self, measures: dict[ShardId, int], *, small: int, noise: float) -> None:
-        """`measures` has each shard's size or request rate. `small` is the smallest amount of it that weighs as much as
+        """Creates the load scores by which the balancer compares nodes, with no shard on any node yet.
+
+        `measures` has each shard's size or request rate. `small` is the smallest amount of it that weighs as much as
         one more shard. `noise` is the fraction by which a node's total varies by chance.
         """
         self._measures = measures
@@ -36,10 +38,14 @@ class LoadScore:
         self._sums: defaultdict[NodeId, int] = defaultdict(int)
 
     def add(self, shard: ShardId, node: NodeId) -> None:
+        """Counts the shard, with its size or request rate, towards the load score of `node`."""
         self._shards[node].add(shard)
         self._sums[node] += self._measures[shard]
 
     def move(self, shard: ShardId, source: NodeId, target: NodeId) -> None:
+        """Counts the shard towards the load score of the node `target` instead of `source`, after a move has been
+        planned.
+        """
         self._shards[source].remove(shard)
         self._sums[source] -= self._measures[shard]
         self.add(shard, target)

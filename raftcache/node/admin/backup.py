@@ -161,8 +161,8 @@ class BackupAdmin:
                 raise PreconditionFailed(f"shard {shard} takes no more keys of a backup: its restore has ended")
 
     async def finish_restore(self, backup: int) -> None:
-        """Ends the restore after all keys are written: the shards accept no more restored keys, and the cluster opens
-        to clients.
+        """Ends the restore of a backup after all its keys are written: the shards accept no more restored keys, and the
+        cluster opens to clients.
 
         Raises: `PreconditionFailed` if the restore of this backup has not begun or was cancelled; any error of a write.
         """
@@ -177,8 +177,9 @@ class BackupAdmin:
         )
 
     async def _check_empty(self, metadata: ClusterMetadata) -> None:
-        """Checks that no shard holds data. Raises: `PreconditionFailed` if one has keys or leases; `Unavailable` while
-        namespaces are changing.
+        """Checks that no shard holds data, before a backup is restored into the cluster.
+
+        Raises: `PreconditionFailed` if one has keys or leases; `Unavailable` while namespaces are changing.
         """
         contents = {each.number: f"keys in the namespace {name}" for name, each in metadata.namespaces.by_name.items()}
         for number, what in (contents | {LEASES: "leases or locks"}).items():
@@ -221,6 +222,7 @@ _NEW_CLUSTER_ADVICE: Final = (
 
 
 def _check_backup(backup: int) -> None:
+    """Raises `InvalidRequest` if the id of a backup is 0, which means that the request did not give one."""
     if not backup:
         raise InvalidRequest("the number of the backup is missing", metadata={"field": "backup"})
 
@@ -243,8 +245,8 @@ def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:
 
 
 def _with_restore_begun(spec: RestoreSpec, now_ms: int, metadata: ClusterMetadata) -> ClusterMetadata:
-    """Returns the metadata with a running restore job for `spec`: a new job, the one that `init --for-restore` made, or
-    a cancelled one resumed.
+    """Returns the cluster metadata with the job that restores the backup `spec` marked as running. It creates the job,
+    uses the one that `init --for-restore` made, or resumes a cancelled one.
     """
     job = metadata.restore_job
     if job is None:

@@ -57,14 +57,13 @@ class ClusterBootstrap:
         self._peers = peers
 
     async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
-        """Creates a cluster of the nodes at `peer_addresses`, which must include this node, and returns its id.
+        """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
 
         `shards` is the number of shards; 0 chooses one from the numbers of nodes and CPU cores. With `for_restore` the
         cluster refuses clients until a backup is restored into it.
 
-        The call is safe to repeat on any of the nodes, because each stores the plan durably. A repeated call continues
-        an interrupted one, or returns the id of the finished cluster.
-
+        The call is safe to repeat on any of the nodes, because each stores the initial cluster metadata durably. A
+        repeated call continues an interrupted one, or returns the id of the finished cluster.
         Raises: `PreconditionFailed` if a node belongs to another cluster; `InvalidRequest` for invalid arguments;
         `Unavailable` or `OutcomeUnknown` if the call should be repeated.
         """

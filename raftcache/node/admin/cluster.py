@@ -75,10 +75,10 @@ class ClusterAdmin:
         self.backups = BackupAdmin(node)
 
     async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
-        """Creates a cluster of the nodes at `peer_addresses`, which must include this node, and returns its id.
+        """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
 
-        With `shards` 0 it chooses the number of shards. With `for_restore` the cluster refuses clients until a backup is
-        restored into it. A repeated call continues an interrupted one. `ClusterBootstrap.init` lists the errors.
+        With `shards` 0 it chooses the number of shards. With `for_restore` the cluster refuses clients until a backup
+        is restored into it. A repeated call continues an interrupted one. `ClusterBootstrap.init` lists the errors.
         """
         return await ClusterBootstrap(self._node, self._peers).init(peer_addresses, shards, for_restore=for_restore)
 
@@ -196,11 +196,10 @@ class ClusterAdmin:
         return f"node {name} ({node}) was removed"
 
     async def raise_feature_level(self, *, dry_run: bool = False) -> str:
-        """Finishes an upgrade by raising the cluster's feature level to the newest that this release supports. Returns
-        a message for the operator.
+        """Finishes an upgrade by raising the cluster's feature level (the version of the formats and features that all
+        nodes may use) to the newest that this release supports. Returns a message for the operator.
 
         Afterwards no node can go back to an older release.
-
         Raises: `PreconditionFailed`, naming the nodes that are down or run an older release; `Unavailable` if a node
         fails meanwhile.
         """
@@ -353,10 +352,11 @@ def _check_nodes_are_lost(info: ClusterInfo, replaced: list[NodeId]) -> None:
 
 
 def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metadata: ClusterMetadata) -> ClusterMetadata:
-    """Returns the metadata with the removal `spec` applied, which the caller has `checked` to be the cancel of an
-    unfinished change.
+    """Cancels the addition of a replica: returns the cluster metadata with the request `spec` applied, which removes a
+    replica that is still being added. `checked` is the change that the caller found this to be, on its own copy of the
+    metadata.
 
-    Raises: `PreconditionFailed` if the shard has changed meanwhile, so that it would now remove a voter.
+    Raises: `PreconditionFailed` if the shard has changed meanwhile, so that the request would now remove a voter.
     """
     changed = begin_replica_change(metadata, spec)
     change = changed.shards[spec.shard].change
@@ -368,8 +368,11 @@ def _with_checked_cancel(spec: ReplicaChangeSpec, checked: ReplicaChange, metada
 def _submit_and_begin(
     spec: ReplicaChangeSpec, origin: JobOrigin, conditions: NodeConditions, metadata: ClusterMetadata
 ) -> ClusterMetadata:
-    """Returns the metadata with a job for `spec` submitted, and with all single-replica jobs advanced by one step,
-    oldest first.
+    """Returns the cluster metadata with a new job for the replica change `spec`, begun in the same write if nothing
+    holds it back.
+
+    All jobs that change a single replica are advanced by one step, oldest first, so that the new one does not overtake
+    them.
     """
     steps = JobStepper(submit_job(metadata, spec, origin, conditions.now_ms), conditions)
     for job in steps.metadata.open_jobs():

@@ -60,7 +60,9 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
 
 
 def feature_level_blockers(info: ClusterInfo, level: int) -> list[str]:
-    """Returns a message for each node that keeps the cluster below a feature level, because it is down or too old."""
+    """Returns a message for each node that keeps an upgrade from being finished, because it is down or its release does
+    not support the feature level (version of formats and features) `level`.
+    """
     refusals = []
     for node in info.nodes:
         if not node.alive:

@@ -21,8 +21,8 @@ class DiagnosticsAdmin:
         self._peers = PeerClient(node)
 
     async def events(self, wanted: EventFilter) -> tuple[list[JournalEvent], list[str]]:
-        """Returns the cluster's newest events that match `wanted`, oldest first, and the names of the nodes that did
-        not respond.
+        """Collects the cluster's logged events, such as elections and failures, from the nodes. Returns the newest that
+        match `wanted`, oldest first, and the names of the nodes that did not respond.
         """
         metadata = self._node.require_engine().metadata
         sources = self._sources(metadata)
@@ -42,7 +42,8 @@ class DiagnosticsAdmin:
         return set(metadata.nodes) | here
 
     async def examine(self, node: NodeId, *, metrics: bool) -> NodeExamination:
-        """Asks a node for the facts about its settings and machine, and with `metrics` also for its metrics.
+        """Asks a node for a diagnostic report on its settings and its machine, for `raftcache doctor`. With `metrics`
+        it includes the node's Prometheus metrics.
 
         Raises: `InvalidRequest` for an unknown node; another `RaftCacheError` if it does not respond.
         """

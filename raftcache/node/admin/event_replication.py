@@ -35,10 +35,10 @@ STORE_EVENTS = Rpc(77, list[str], str, timeout_ms=2000)
 
 
 def keeper_nodes(metadata: ClusterMetadata) -> list[NodeId]:
-    """Returns the nodes that keep copies of all events: those with a replica of the catalog, and further nodes if these
-    are fewer than three.
+    """Returns the nodes that keep copies of every node's logged events, so that these survive the loss of a node.
 
-    The catalog's replicas are spread over failure domains already.
+    They are those with a replica of the catalog (the shard that stores the cluster metadata), which are spread over
+    failure domains already, and further nodes if these are fewer than three.
     """
     catalog = metadata.shards.get(CATALOG_SHARD)
     found = [placed.node for placed in catalog.replicas] if catalog is not None else []
@@ -49,7 +49,9 @@ def keeper_nodes(metadata: ClusterMetadata) -> list[NodeId]:
 
 @dataclass(slots=True)
 class _KeeperProgress:
-    """Which of this node's events another node, which keeps copies of them, has confirmed."""
+    """Tracks which of this node's logged events one other node has stored as a backup copy, so that only the missing
+    ones are sent to it.
+    """
 
     run: str = ""
     """The id of the keeper's process that confirmed `stored`. After a restart the keeper may have lost some events."""
@@ -61,8 +63,8 @@ class _KeeperProgress:
 
 
 class EventReplicator:
-    """Sends this node's events to the nodes that keep copies of them, stores the events of other nodes, and serves
-    queries for events.
+    """Copies this node's logged events, such as elections and failures, to a few other nodes, so that they survive the
+    loss of this one. It also stores the events of other nodes, and serves queries for events.
     """
 
     def __init__(self, node: Node, journal: EventJournal) -> None:
@@ -73,7 +75,9 @@ class EventReplicator:
         node.env.rpc.serve(STORE_EVENTS, self._on_page)
 
     def tick(self) -> None:
-        """Sends one page of events to each keeper node that lacks some. It must be called once a second."""
+        """Sends one batch of logged events to each of the nodes that keep backup copies of them, if it lacks some. It
+        must be called once a second.
+        """
         self._journal.end_round()
         engine = self._node.engine
         if engine is None:
@@ -85,7 +89,9 @@ class EventReplicator:
                 self._send_page(node, keeper)
 
     def _send_page(self, node: NodeId, keeper: _KeeperProgress) -> None:
-        """Sends the keeper `node` one page of the newest events that it has not confirmed."""
+        """Sends `node`, which keeps backup copies of logged events, one batch of the newest events that it has not
+        confirmed. `keeper` tracks what it has confirmed.
+        """
         version, lines = self._journal.version, self._journal.lines()
         keeper.stored &= lines
         page = newest_lines(lines - keeper.stored, PAGE_BYTES)
@@ -96,8 +102,11 @@ class EventReplicator:
         self._node.env.rpc.call(node, STORE_EVENTS, page, partial(self._on_page_stored, keeper, page))
 
     def _on_page_stored(self, keeper: _KeeperProgress, page: list[str], run: str | RaftCacheError) -> None:
-        """Records that the keeper has stored `page`. If the keeper has restarted, its earlier confirmations are
-        forgotten.
+        """Records that another node has stored the batch of logged events `page` as a backup copy, unless `run` is an
+        error.
+
+        `run` is the id of that node's process. If it has changed, the node has restarted and may have lost events, so
+        its earlier confirmations are forgotten.
         """
         keeper.in_flight = False
         if isinstance(run, RaftCacheError):
@@ -107,6 +116,8 @@ class EventReplicator:
         keeper.stored.update(page)
 
     def _on_page(self, page: list[str]) -> str:
-        """Merges a page of another node's events into this node's journal, and returns the id of this process."""
+        """Stores a batch of logged events from another node in this node's event journal, as a backup copy. Returns the
+        id of this process, by which the sender notices a restart.
+        """
         self._journal.merge(page)
         return self._journal.run

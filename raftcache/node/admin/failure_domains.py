@@ -12,12 +12,14 @@ from raftcache.node.admin.findings import Finding
 
 
 def remaining_localities(metadata: ClusterMetadata) -> dict[NodeId, Locality]:
-    """Returns the labels of the nodes that are not leaving the cluster."""
+    """Returns the zone, rack and host labels of each node that is not being removed from the cluster."""
     return {node: listed.locality for node, listed in metadata.nodes.items() if listed.state is not NodeState.LEAVING}
 
 
 def label_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields a notice if only some nodes have a zone or a rack."""
+    """Yields a notice for `raftcache status` if only some nodes have a zone or a rack label, because replicas are then
+    not spread over zones or racks.
+    """
     label, lacking = missing_label(remaining_localities(metadata))
     if lacking:
         text = (
@@ -28,9 +30,11 @@ def label_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
 
 
 def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
-    """Yields a notice for each zone, rack or host whose failure would take the majority of a shard with several voters.
+    """Yields a notice for `raftcache status` for each zone, rack or host whose failure would cost a shard with several
+    voters its quorum.
 
-    A cluster with one zone, rack or host has no spread over these to lose. A shard is named only for its widest such domain.
+    Zones are not checked if the cluster has only one, and likewise racks and hosts. A shard is named only for its
+    widest such domain.
     """
     exposed: dict[str, list[ShardId]] = {}
     localities = {node: listed.locality for node, listed in metadata.nodes.items()}
@@ -56,4 +60,7 @@ def spread_findings(metadata: ClusterMetadata) -> Iterator[Finding]:
 
 
 def _rack_name(locality: Locality) -> str:
+    """Returns the name of a node's rack for messages, such as `rack r1 in zone a`. The zone is included because racks
+    in different zones may have the same label.
+    """
     return f"rack {locality.rack} in zone {locality.zone}" if locality.zone else f"rack {locality.rack}"

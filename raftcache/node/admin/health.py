@@ -60,7 +60,8 @@ def uneven_timeouts(info: ClusterInfo) -> list[str]:
 
 
 def _earliest_onset(witnesses: list[NodeStatus], *keys: str) -> int:
-    """Returns the earliest time at which any of these nodes first saw one of the conditions `keys`, or 0 if none has.
+    """Returns since when a problem has existed, in milliseconds since 1970: the earliest time at which one of the nodes
+    `witnesses` first saw it, or 0 if none has. `keys` name the problem, as in `no_leader/3`.
 
     The earliest counts, because a node that has restarted saw only the end.
     """
@@ -83,8 +84,8 @@ def _absent_node_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> 
 
 
 def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, displaced: bool) -> tuple[str, str]:
-    """Returns `(code, text)` of the status finding for a node that does not answer. The text says what the cluster does
-    or did about it.
+    """Returns the problem code and the message that `raftcache status` shows for a node that does not answer. The
+    message says what the cluster does or did about it.
 
     `displaced` says that a different node answers at this member's address.
     """
@@ -214,7 +215,9 @@ def _statuses_of_shard_nodes(shard: ShardInfo, statuses: NodeStatuses) -> list[N
 
 
 def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:
-    """Yields a notice for each job that makes no progress, and for each drained node."""
+    """Yields a notice for `raftcache status` for each job, such as a replica move, that makes no progress, and for each
+    node that is drained of its leaderships.
+    """
     stalled = {job_id for status in statuses.values() for job_id in status.stalled_jobs}
     for job in metadata.open_jobs():
         if job.id in stalled:

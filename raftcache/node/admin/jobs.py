@@ -42,8 +42,8 @@ class JobAdmin:
         return [jobs[number] for number in sorted(jobs) if jobs[number].is_open is not ended]
 
     async def find(self, name: str) -> Job | None:
-        """Returns the job whose id or idempotency key is `name`, or None. It reads the catalog if this node's copy of
-        the metadata has no such job.
+        """Returns the job (a recorded change of the cluster) whose id or idempotency key is `name`, or None. If this
+        node's copy of the cluster metadata has no such job, it reads the current metadata.
         """
         # A node that was removed can still report that its own decommission is done.
         engine = self._node.engine or self._node.require_engine()
@@ -65,8 +65,8 @@ class JobAdmin:
         return [f"shard {each.shard}: {each.change}" for each in info.shards if each.shard in shards and each.change]
 
     async def submit(self, spec: JobSpec, origin: JobOrigin = OPERATOR, *, dry_run: bool = False) -> SubmitResult:
-        """Submits a job for `spec`, and returns it with a description. With `dry_run` it only checks and describes the
-        job.
+        """Submits a change of the cluster, such as a drain or a decommission, as a job that runs in the background.
+        Returns the job with a description. With `dry_run` it only checks and describes the job.
 
         Raises: `InvalidRequest` or `PreconditionFailed` if the job is refused, for example because its replicas would
         not fit.
@@ -128,8 +128,10 @@ class JobAdmin:
         return after.jobs[job_id]
 
     async def _check_settings(self, spec: LabelSpec) -> None:
-        """Raises `PreconditionFailed` if a running node has another value for one of the labels in its own settings. It
-        would undo the change at once.
+        """Checks that a request to change nodes' zone, rack or host labels does not contradict their configuration,
+        because a running node would undo the change at once.
+
+        Raises: `PreconditionFailed` if a running node has another value for one of the labels in its own settings.
         """
         for node in sorted(self._node.require_engine().metadata.nodes.keys() & spec.nodes):
             try:

@@ -21,7 +21,7 @@ class ReplicaInfo:
     replica: ReplicaId
     node: NodeId
     membership: str
-    """`voter`, `learner`, `join` (allocated, not yet a learner) or `leaving`."""
+    """`voter`, `learner`, `joining` (allocated, not yet a learner) or `leaving`."""
     role: str = "unknown"
     """The Raft role: `leader`, `follower`, `candidate` or `pre-candidate`. It is `unknown` if the replica is stopped or
     its node did not respond.
@@ -163,7 +163,9 @@ class NamespaceInfo:
 
 @dataclass(slots=True)
 class NodeExamination:
-    """The facts about one node and its host, for `raftcache doctor` and support bundles."""
+    """One node's diagnostic report on its settings and its machine, optionally with its metrics, for `raftcache doctor`
+    and support bundles.
+    """
 
     facts: NodeFacts
     metrics: str

@@ -80,7 +80,7 @@ class NamespaceAdmin:
         return [self._info(namespace, reports) for namespace in namespaces]
 
     async def _update(self, change: Callable[[NamespaceList], NamespaceList]) -> NamespaceList:
-        """Applies `change` to the list of namespaces in the catalog, and returns the new list."""
+        """Applies `change` to the list of namespaces in the replicated cluster metadata, and returns the new list."""
 
         def transform(metadata: ClusterMetadata) -> ClusterMetadata:
             changed = change(metadata.namespaces)
@@ -89,8 +89,10 @@ class NamespaceAdmin:
         return (await self._peers.update_metadata(transform)).namespaces
 
     async def _wait_until_propagated(self, listed: NamespaceList, response: str) -> str:
-        """Waits until all shards and all responding nodes have the list `listed`, and returns `response`. After a
-        timeout it appends a warning.
+        """Waits until all shards and all responding nodes have learned the changed list of namespaces `listed`, so that
+        the change is in effect when the admin call returns.
+
+        Returns `response`, the message for the operator. After a timeout it appends a warning to it.
         """
         give_up_ns = self._node.clock.monotonic_ns() + PROPAGATION_TIMEOUT_NS
         while True:
@@ -113,6 +115,7 @@ class NamespaceAdmin:
         return epoch, [report for response in responses for report in read_reports(response)]
 
     def _shards(self) -> set[ShardId]:
+        """Returns the shards that own hash slots, and so hold keys of namespaces."""
         return {shard.shard for shard in self._node.require_engine().metadata.shards.values() if shard.ranges}
 
     def _info(self, namespace: Namespace, reports: list[ReplicaUsageReport]) -> NamespaceInfo:

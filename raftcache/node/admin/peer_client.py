@@ -105,7 +105,9 @@ class PeerClient:
         return await wait_for_callback(partial(self._node.require_engine().replicated_metadata.update, transform))
 
     async def read_metadata(self) -> ClusterMetadata:
-        """Returns the current cluster metadata by a linearizable read of the catalog, which also refreshes this node's copy."""
+        """Returns the current cluster metadata by a linearizable read of the shard that stores it, which also refreshes
+        this node's copy.
+        """
         return await self.update_metadata(lambda metadata: metadata)
 
     async def identify(self, address: str) -> NodeIdentity:

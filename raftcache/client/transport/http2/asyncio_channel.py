@@ -55,7 +55,11 @@ class Http2Channel:
         tls: ReloadableTls[ssl.SSLContext] | None,
         on_silent: Callable[[], None],
     ) -> None:
-        """Creates the channel without connecting. `on_silent` is called when one of its connections misses a PING."""
+        """Creates the set of HTTP/2 connections to the node at `endpoint`, which is empty until a call needs one.
+
+        `deadlines` enforces the calls' timeouts. `on_silent` is called when the node does not acknowledge a PING in
+        time.
+        """
         self._report_silence = on_silent
         self.authority = endpoint
         self.scheme = "http" if tls is None else "https"
@@ -257,6 +261,9 @@ class Http2Channels:
         self._closed = False
 
     def start(self, call: Exchange) -> None:
+        """Sends a gRPC call or opens a stream on a connection to `call.endpoint`, which is made if necessary. It does
+        not wait: `call.settle` gets the outcome.
+        """
         channel = self._channels.get(call.endpoint)
         if channel is None:
             if self._closed:
@@ -268,11 +275,15 @@ class Http2Channels:
         channel.start(call)
 
     def open_stream(self, endpoint: str, path: str, cluster: str) -> Http2ByteStream:
+        """Opens a bidirectional stream of the gRPC method `path` to `endpoint`. `cluster` is the id of the cluster that
+        the node must belong to.
+        """
         stream = Http2ByteStream(endpoint, path, cluster)
         self.start(stream)
         return stream
 
     async def close(self) -> None:
+        """Closes the connections to all nodes. Calls in flight and later calls fail."""
         self._closed = True
         channels = list(self._channels.values())
         self._channels.clear()
@@ -282,5 +293,8 @@ class Http2Channels:
         self._deadlines.stop()
 
     def _close_idle(self) -> None:
+        """Closes the connections without calls to all nodes, after one connection has missed a PING: a firewall that
+        dropped one has probably dropped them all.
+        """
         for channel in self._channels.values():
             channel.close_idle()

@@ -33,7 +33,9 @@ through hundreds of calls. At 64 outstanding reads that cost more than a third o
 
 
 class OwningChannel(Protocol):
-    """The channel that created a connection: it has the endpoint's settings, and is told of the connection's state."""
+    """The interface of the object that manages all HTTP/2 connections to one node. A connection reads its settings from
+    it, and tells it when it opens, can take more calls, stops responding or closes.
+    """
 
     scheme: str
     authority: str
@@ -108,16 +110,23 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
             self._loop.call_soon(self.flush)
 
     def detach(self, call: Exchange) -> None:
+        """Marks a call as ended, detaches it from its closed HTTP/2 stream, and cancels its timeout."""
         ConnectionState.detach(self, call)
         self.channel.deadlines.discard(call)
 
     def abandon(self, call: Exchange) -> None:
+        """Resets the HTTP/2 stream of a call for which nobody waits any more, and lets a waiting call use the freed
+        stream.
+        """
         super().abandon(call)
         self.channel.dispatch_waiting(self)
 
     # --- The transport ------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Starts HTTP/2 on the newly connected socket: sends the preface and starts the keepalive timer. It aborts a
+        TLS connection that has not negotiated HTTP/2.
+        """
         assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write"), transport
         self._transport = transport  # type: ignore[assignment] # uvloop's transports are no subclass of asyncio's
         tls: ssl.SSLObject | None = transport.get_extra_info("ssl_object")
@@ -132,6 +141,9 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self.flush()
 
     def data_received(self, data: bytes) -> None:
+        """Processes bytes from the node: completes the calls whose responses they hold, starts waiting calls on freed
+        streams, and sends any queued frames.
+        """
         if self.ended:
             return
         self.receive(data)
@@ -142,13 +154,20 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
             self.flush()
 
     def pause_writing(self) -> None:
+        """Holds back further request data, because asyncio reports that the socket's write buffer is full."""
         self.http2.sender.set_writable(False)
 
     def resume_writing(self) -> None:
+        """Sends the request data that was held back, because asyncio reports that the socket's write buffer has
+        drained.
+        """
         self.http2.sender.set_writable(True)
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Fails all calls on the connection after its socket has closed, stops its timer, and tells its owner to forget
+        it.
+        """
         self._transport = None
         if self._timer is not None:
             self._timer.cancel()
@@ -177,6 +196,7 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
             self._close_transport(transport)
 
     def _is_usable(self) -> bool:
+        """Returns whether the socket is open and not closing, so that queued bytes can still reach the node."""
         # A transport that is closing drops what is written to it: such calls were never sent.
         return self._transport is not None and not self._transport.is_closing()
 
@@ -200,11 +220,15 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
             self._transport.abort()
 
     def _on_draining(self) -> None:
+        """Tells the connection's owner to give it no more calls, because it has received a GOAWAY or has ended."""
         self.channel.on_draining(self)
 
     # --- Silence ------------------------------------------------------------------------------------------------------
 
     def _on_silent(self) -> None:
+        """Tells the connection's owner that the node has not acknowledged a PING in time, and schedules a write, which
+        closes the socket if no call is left on it.
+        """
         self.channel.on_silent(self)
         self.schedule_write()
 
@@ -218,6 +242,9 @@ class AsyncioConnection(ConnectionState, asyncio.Protocol):
         self._timer = self._loop.call_later(seconds, self._on_timer)
 
     def _on_timer(self) -> None:
+        """Schedules the check of the node's liveness after a short delay. The event loop reads the socket meanwhile,
+        where the acknowledgement of a PING may be waiting.
+        """
         self._timer = self._loop.call_later(CHECK_DELAY_SECONDS, self._check)
 
     def _check(self) -> None:

@@ -8,7 +8,9 @@ from raftcache.client.transport.http2.stream_state import StreamState
 
 
 class Http2ByteStream(StreamState):
-    """A `AsyncByteStream` over HTTP/2. One task may write and one may read, both on the event loop of its connection."""
+    """A bidirectional gRPC stream of messages as bytes over the client's own HTTP/2, for asyncio. One task may write
+    and one may read, both on the event loop of its connection.
+    """
 
     __slots__ = ("_reading", "_writing")
 
@@ -18,6 +20,7 @@ class Http2ByteStream(StreamState):
         self._writing: asyncio.Future[None] | None = None
 
     async def write(self, message: bytes) -> bool:
+        """Queues a message, and waits until it has been handed to the socket. Returns False if the stream has ended."""
         self.queue(message)
         while not self.is_drained():
             self._writing = asyncio.get_running_loop().create_future()
@@ -25,6 +28,7 @@ class Http2ByteStream(StreamState):
         return not self.done
 
     async def read(self) -> bytes | None:
+        """Waits for the next message and returns it, or None if the stream has ended."""
         while not self.is_readable():
             self._reading = asyncio.get_running_loop().create_future()
             await self._reading
@@ -33,12 +37,15 @@ class Http2ByteStream(StreamState):
         return message
 
     def on_sent(self) -> None:
+        """Wakes the task that waits in `write`, because the queued messages were sent or the stream has ended."""
         _wake(self._writing)
 
     def on_readable(self) -> None:
+        """Wakes the task that waits in `read`, because a message may have arrived or the stream has ended."""
         _wake(self._reading)
 
 
 def _wake(waiting: asyncio.Future[None] | None) -> None:
+    """Wakes the task that awaits the future `waiting`, if there is one and it is not done yet."""
     if waiting is not None and not waiting.done():
         waiting.set_result(None)

@@ -126,9 +126,13 @@ class BlockingConnection(ConnectionState):
         self.close(describe_connection_error(error) or "the connection was closed")
 
     def _is_usable(self) -> bool:
+        """Returns whether the socket may be used: the connection is not closed, and was not inherited through a
+        fork.
+        """
         return not self.closed and self._process_id == os.getpid()
 
     def _on_silent(self) -> None:
+        """Tells the connection pool that the node has not acknowledged a PING on this connection in time."""
         self._report_silence(self)
 
 
@@ -189,7 +193,11 @@ def connected_socket(
 
 
 def await_settings(connection: BlockingConnection, seconds_left: Callable[[], float]) -> None:
-    """Sends the client's preface and waits for the node's first SETTINGS. Raises: `OSError`."""
+    """Does the HTTP/2 handshake on a new connection: sends the client's preface, and blocks until the node's first
+    SETTINGS frame arrives.
+
+    Raises: `OSError` if the connection closes, or if the time that `seconds_left()` reports runs out.
+    """
     connection.write()
     while not (connection.http2.settings_received or connection.closed):
         poll_sockets([connection.socket], (), seconds_left())
@@ -243,6 +251,9 @@ def _first_to_connect(waiting: deque[tuple[int, object]], seconds_left: Callable
 
 
 def _start_connecting(family: int, address: object) -> socket.socket:
+    """Returns a new non-blocking socket that has begun a TCP connection to `address`. Raises: `OSError` if that fails
+    at once.
+    """
     started = socket.socket(family, socket.SOCK_STREAM)
     started.setblocking(False)
     code = started.connect_ex(address)  # type: ignore[arg-type] # as `getaddrinfo` gave it

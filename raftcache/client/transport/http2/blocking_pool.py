@@ -60,7 +60,9 @@ _CLIENT_CLOSED: Final = "the client was closed"
 
 @dataclass(slots=True)
 class PoolContext:
-    """The state that all connection pools of one client share."""
+    """The state that a blocking client's connection pools, one for each node, share: the clock, the TLS context, when a
+    PING was last missed, and whether the client is closed.
+    """
 
     clock: Clock
     tls: ReloadableTls[ssl.SSLContext] | None
@@ -143,8 +145,8 @@ class BlockingPool:
             self._dispatch()
 
     def update_call(self, call: Exchange, change: Callable[[], None]) -> None:
-        """Calls `update_call`, which modifies the submitted `call`, under the pool's lock. Any HTTP/2 frames that it queues
-        are then sent.
+        """Calls `change`, a function that modifies the gRPC call `call` (for example by cancelling it), under the
+        pool's lock. Any HTTP/2 frames that it queues are then sent.
         """
         with self.lock:
             connection = call.connection
@@ -190,10 +192,10 @@ class BlockingPool:
             self._fail_waiting(reconnect.UNRESPONSIVE, failover_only=True)
 
     def _update_shared(self, connection: BlockingConnection, change: Callable[[], None]) -> None:
-        """Calls `update_call`, which modifies a shared connection, and wakes the connection's thread to send the queued
-        frames.
+        """Calls `change`, a function that modifies a connection which several threads share, and wakes that
+        connection's I/O thread to send the queued frames.
 
-        The calls of many threads thus leave in one write. If `update_call` raises, the connection is closed.
+        The calls of many threads thus leave in one write. If `change` raises, the connection is closed.
         """
         try:
             change()
@@ -267,7 +269,9 @@ class BlockingPool:
             raise
 
     def _unshare(self, connection: BlockingConnection, woken: socket.socket) -> None:
-        """Removes a connection from the shared ones, and closes the socket pair that woke its thread."""
+        """Stops treating a connection as one that several threads share, because its background I/O thread ends or
+        could not start. It closes the socket pair that woke that thread, of which `woken` is the reading end.
+        """
         woken.close()
         self._woken.discard(connection)
         if (wake := self._shared.pop(connection, None)) is not None:

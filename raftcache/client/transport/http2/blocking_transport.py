@@ -46,9 +46,17 @@ class BlockingTransport:
         weakref.finalize(self, _disconnect, self._pools, self._process_id)
 
     def call(self, call: ClientCall, run: RunFlow | None = None) -> Any:
+        """Sends one gRPC request, blocks, and returns the response message or a `CallFailure`.
+
+        While a write is slow, `run` is used to execute `call.recheck`, which ends the wait if the shard's leader has
+        changed.
+        """
         return self.call_all([call], run)[0]
 
     def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
+        """Sends several gRPC requests concurrently, blocks until all have ended, and returns the response message or
+        `CallFailure` of each, in order.
+        """
         now_ns = self._clock.monotonic_ns()
         started = [_BlockingCall(call, self._pool(call.endpoint), now_ns) for call in calls]
         checked_out: dict[BlockingPool, BlockingConnection] = {}
@@ -71,12 +79,16 @@ class BlockingTransport:
         return [parse_response(one.call, one.outcome) for one in started if one.outcome is not None]
 
     def open_stream(self, endpoint: str, path: str, cluster: str) -> BlockingStream:
+        """Opens a bidirectional stream of the gRPC method `path` to `endpoint`, without blocking. `cluster` is the id
+        of the cluster that the node must belong to.
+        """
         pool = self._pool(endpoint)
         stream = BlockingStream(pool, endpoint, path, cluster)
         pool.submit(stream)
         return stream
 
     def close(self) -> None:
+        """Closes the connections to all nodes. Calls in flight and later calls fail."""
         self._context.closed = True
         _disconnect(self._pools, self._process_id)
 
@@ -141,8 +153,8 @@ class BlockingTransport:
                 connection.check_silence(now_ns)
 
     def _check_timeout(self, one: _BlockingCall, run: RunFlow | None) -> None:
-        """Fails an unfinished call as timed out if its deadline has passed, or if its `recheck` is due and returns
-        False.
+        """Fails the unfinished call `one` as timed out if its deadline has passed. A slow write also fails if its
+        periodic check, which `run` executes, finds that the shard's leader has changed.
         """
         if one.connection is None:
             one.pool.check_waiting()
@@ -157,8 +169,8 @@ class BlockingTransport:
 
 
 def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnection]) -> None:
-    """Starts a call on a connection that this thread checks out and records in `checked_out`, or else on a shared
-    connection.
+    """Sends the call `one` on a pooled connection that this thread takes for its exclusive use and records in
+    `checked_out`. If none is free, the call goes to a connection that threads share.
     """
     if one.call.timeout <= 0:
         one.expire()
@@ -201,6 +213,7 @@ class _BlockingCall(PendingCall):
         self.settled.acquire()
 
     def settle(self, outcome: CallOutcome) -> None:
+        """Stores the response bytes or the failure of the call, and wakes the thread that waits for it."""
         self.outcome = outcome
         self.settled.release()
 
@@ -211,7 +224,9 @@ class _BlockingCall(PendingCall):
 
 
 class BlockingStream(StreamState):
-    """A `SyncByteStream` that runs on a pooled HTTP/2 connection, which it shares with other calls."""
+    """A bidirectional gRPC stream of messages as bytes, for threads. It runs on a pooled HTTP/2 connection, which it
+    shares with other calls.
+    """
 
     __slots__ = ("_changed", "_clock", "_pool", "_process_id")
 
@@ -223,17 +238,24 @@ class BlockingStream(StreamState):
         self._process_id = os.getpid()
 
     def write(self, message: bytes) -> None:
+        """Queues a message for sending, without blocking."""
         self._change(lambda: self.queue(message))
 
     def drain(self) -> bool:
+        """Blocks until all queued messages have been handed to the socket. Returns False if the stream has ended."""
         with self._changed:
             self._wait_until(self.is_drained, None)
         return not self.done
 
     def end(self) -> None:
+        """Half-closes the stream: tells the node that no more messages will be sent. Responses can still be read."""
         self._change(super().end)
 
     def read(self, seconds: float) -> bytes | None:
+        """Waits for the next message and returns it, or None if the stream has ended.
+
+        Raises: `TimeoutError` after `seconds`; `ClientClosed` in a forked child.
+        """
         if self._process_id != os.getpid():
             raise ClientClosed("this was opened before a fork, and belongs to the parent process")
         with self._changed:
@@ -243,12 +265,15 @@ class BlockingStream(StreamState):
             return message
 
     def cancel(self, why: str) -> None:
+        """Aborts the stream with the reason `why`, unless it has ended."""
         self._change(lambda: StreamState.cancel(self, why))
 
     def on_sent(self) -> None:
+        """Wakes the thread that waits in `drain`, because the queued messages were sent or the stream has ended."""
         self._changed.notify_all()
 
     def on_readable(self) -> None:
+        """Wakes the thread that waits in `read`, because a message may have arrived or the stream has ended."""
         self._changed.notify_all()
 
     def _change(self, change: Callable[[], None]) -> None:

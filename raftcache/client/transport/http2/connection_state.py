@@ -88,7 +88,9 @@ class ConnectionState:
         raise NotImplementedError
 
     def _on_draining(self) -> None:
-        """Tells the subclass that the connection takes no more calls."""
+        """A hook for subclasses, called when the HTTP/2 connection takes no more calls because it has received a GOAWAY
+        or has ended.
+        """
 
     def _on_silent(self) -> None:
         """Tells the subclass, once, that the node has not acknowledged a PING in time."""
@@ -133,7 +135,9 @@ class ConnectionState:
         self.schedule_write()
 
     def end(self, why: str) -> None:
-        """Queues a GOAWAY and fails all calls. `why` is their reason, unless the connection had ended before."""
+        """Ends the HTTP/2 connection: queues a GOAWAY frame and fails all calls on it. `why` is the reason in their
+        errors, unless the connection had ended before.
+        """
         self.ended = self.ended or why
         self._on_events(self.http2.end(NO_ERROR, ""))
 
@@ -241,8 +245,8 @@ class ConnectionState:
                     assert_never(event)
 
     def _lose(self, call: Exchange, why: str) -> None:
-        """Fails a call whose stream was reset. The failure is definite only if no byte of the request was sent or can
-        still be sent.
+        """Fails a call whose HTTP/2 stream was reset, with the reason `why`. Its outcome is reported as unknown, unless
+        no byte of the request was sent or can still be sent.
         """
         assert call.stream is not None, "it was opened on this connection"
         # A request that still waits to be written leaves with the next write, even after its stream has ended.

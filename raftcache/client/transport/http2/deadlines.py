@@ -54,7 +54,9 @@ class DeadlineTimer:
             self._timer = None
 
     def _set_timer(self, index: int, now_ns: int) -> None:
-        """Sets the event-loop timer to fire at the deadline of the given bucket."""
+        """Sets the one event-loop timer to fire when the calls in bucket `index` time out. A bucket holds the calls
+        whose deadlines fall into the same `BUCKET_NS` nanoseconds.
+        """
         if self._timer is not None:
             self._timer.cancel()
         self._first = index

@@ -119,7 +119,9 @@ class Exchange:
         raise NotImplementedError
 
     def settle(self, outcome: CallOutcome) -> None:
-        """Delivers the call's outcome to its caller."""
+        """Delivers the call's outcome, which is the response bytes or a failure, to the thread or task that waits for
+        it. Subclasses implement it.
+        """
         raise NotImplementedError
 
     def fail(self, failure: CallFailure) -> None:
@@ -210,6 +212,9 @@ class PendingCall(Exchange):
         self.request: bytes = call.message.SerializeToString()
 
     def send(self, connection: CallConnection, stream: Http2Stream) -> None:
+        """Queues the headers and the one request message of this unary call on the HTTP/2 stream that was opened for
+        it.
+        """
         shape = connection.request_headers(self.path, self.timeout, self.cluster)
         if self.traceparent:
             shape = RequestTemplate((*shape.head, (TRACEPARENT_FIELD, self.traceparent.encode())))
@@ -217,6 +222,9 @@ class PendingCall(Exchange):
         self.request = b""
 
     def on_head(self, event: HeadersReceived) -> None:
+        """Handles the response's HTTP/2 headers. The event usually holds the body and the trailers too, and then the
+        call is completed at once.
+        """
         head: ResponseHead | None = event.headers.parsed
         if head is None:
             head = self.parse_head(event.headers)
@@ -233,9 +241,15 @@ class PendingCall(Exchange):
             self._on_body(data, event.ended, trailers or (event.headers if event.ended else None))
 
     def on_data(self, data: bytes, ended: bool) -> None:
+        """Buffers more bytes of the response's body. If the stream has `ended` with them, the call fails, because its
+        gRPC status is missing.
+        """
         self._on_body(data, ended, None)
 
     def on_trailers(self, trailers: HeaderList) -> None:
+        """Completes the call when the response's trailers arrive: with the buffered message, or with the error of their
+        gRPC status.
+        """
         self._on_body(b"", True, trailers)
 
     def _on_body(self, data: bytes, ended: bool, last: HeaderList | None) -> None:

@@ -69,7 +69,7 @@ class StreamState(Exchange):
         return self.done or (self.stream is not None and not self.stream.queue)
 
     def end(self) -> None:
-        """Tells the node that there is no more to send."""
+        """Half-closes the stream: tells the node that no more messages will be sent. Responses can still be read."""
         if self.done or self._ending:
             return
         self._ending = True
@@ -108,6 +108,9 @@ class StreamState(Exchange):
     # --- Called by the connection -------------------------------------------------------------------------------------
 
     def send(self, connection: CallConnection, stream: Http2Stream) -> None:
+        """Queues the request headers on the newly opened HTTP/2 stream, followed by the messages that were written
+        before there was a connection.
+        """
         sender = connection.http2.sender
         sender.send_headers(stream, connection.request_headers(self.path, self.timeout, self.cluster).head)
         early, self._queued_before_connect = self._queued_before_connect, []
@@ -118,12 +121,18 @@ class StreamState(Exchange):
         self.on_sent()
 
     def settle(self, outcome: CallOutcome) -> None:
+        """Marks the stream as ended, stores `outcome` as its `failure` if it is one, and wakes its reader and
+        writer.
+        """
         self.failure = outcome if isinstance(outcome, CallFailure) else None
         self._ended = True
         self.on_readable()
         self.on_sent()
 
     def on_head(self, event: HeadersReceived) -> None:
+        """Handles the response's HTTP/2 headers, and any data and trailers that came with them. An error status in them
+        ends the stream.
+        """
         head = self.parse_head(event.headers)
         if head.error_status is not None and not event.ended:
             self.give_up(failure_from_refusal(self.endpoint, head.error_status))
@@ -134,6 +143,9 @@ class StreamState(Exchange):
             self.on_trailers(event.trailers or event.headers)
 
     def on_data(self, data: bytes, ended: bool) -> None:
+        """Splits received bytes into gRPC messages, buffers these, and wakes the reader. The stream fails if the bytes
+        are malformed, or if it has `ended` without trailers.
+        """
         try:
             reader = self.feed(data)
             while (message := reader.next()) is not None:
@@ -149,6 +161,9 @@ class StreamState(Exchange):
         self.on_readable()
 
     def on_trailers(self, trailers: HeaderList) -> None:
+        """Ends the stream when the node's trailers arrive: normally, or with a failure if their gRPC status is an error
+        or the last message is incomplete.
+        """
         refusal = self.status(trailers)
         if refusal is not None:
             self.finish(failure_from_refusal(self.endpoint, refusal))

@@ -22,7 +22,11 @@ class ReloadableTls(Generic[T]):
     """
 
     def __init__(self, tls: Tls, make: Callable[[Tls], T]) -> None:
-        """Builds the first context or credentials with `make`. Raises: `ConfigError` if the files cannot be used."""
+        """Loads the certificate files that `tls` names, by calling `make`, which builds an SSL context or grpcio
+        credentials from them. `make` is called again when the files change.
+
+        Raises: `ConfigError` if the files cannot be used.
+        """
         self._tls = tls
         self._make = make
         self._loaded_versions = self._file_versions()
@@ -96,6 +100,7 @@ def _file_version(path: str) -> tuple[int, int, int] | None:
 
 
 def _check_readable(path: str) -> None:
+    """Raises a `ConfigError` that names the certificate or key file at `path` if it cannot be opened for reading."""
     try:
         with Path(path).expanduser().open("rb"):
             pass
