@@ -35,6 +35,7 @@ class AllowAll:
     __slots__ = ()
 
     def authorize(self, peer: Peer, method: str, accesses: Sequence[KeyAccess]) -> None:
+        """Permits the operation, whoever the client is and whichever keys it uses."""
         return
 
 

@@ -27,8 +27,11 @@ and returns bytes.
 
 
 def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
-    """Finds a random key among `shards`, as a generator that yields operations per shard. Each shard picks a key, and
-    one shard is drawn, weighted by its number of keys. It returns empty bytes if there is no key.
+    """Picks a random key from all of `shards`, for RANDOMKEY and the gRPC method `RandomKey`. It returns empty bytes if
+    there is no key.
+
+    It is a generator that yields one operation per shard and is sent their replies. Each shard answers `pick` with a
+    candidate key and its number of keys, and one shard is drawn, weighted by that number.
     """
     replies = yield dict.fromkeys(shards, pick)
     picks = {shard: page_of(reply) for shard, reply in replies.items() if page_of(reply).count}

@@ -83,7 +83,9 @@ class InFlightBytes:
 
 
 def _unlimited_budget() -> SharedBudget:
-    """Returns a time budget that is never spent, and therefore needs no event loop."""
+    """Returns a limit on the work per event-loop iteration that is so high that it is never reached. It is the default
+    of `Gateway.budget`, and needs no event loop because it never defers work.
+    """
     return SharedBudget(SystemClock(), lambda _: None, budget_ns=1 << 60)
 
 
@@ -136,8 +138,10 @@ class Gateway:
             )
 
     def build_request(self, peer: Peer, method: str, decoded: Decoded, deadline_ns: int) -> Request:
-        """Validates and authorizes one decoded operation, and returns the `Request` to submit to the node. The caller
-        sets the request's `token`.
+        """Checks one decoded client operation against the size limits and the client's permissions, and returns it as a
+        `Request` that the node can route to its shard.
+
+        The caller sets the request's `token`, the value by which it will recognise the reply.
 
         Raises: `InvalidRequest`, `Unauthenticated`, `PermissionDenied`.
         """

@@ -92,7 +92,10 @@ class OnCallEnded(Protocol):
     status `code` after `took_ns` nanoseconds each.
     """
 
-    def __call__(self, method: str, code: str, took_ns: int, count: int = 1, /) -> None: ...
+    def __call__(self, method: str, code: str, took_ns: int, count: int = 1, /) -> None:
+        """Records in the metrics that `count` calls of `method` have ended with the gRPC status `code`, after `took_ns`
+        nanoseconds each.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -284,6 +287,7 @@ class ClientListener:
         return host, bound
 
     def _make_connection(self) -> asyncio.Protocol:
+        """Creates the asyncio protocol for a client that has just connected to this port."""
         return self._connect(self)
 
     def _with_tls(self, bound: Any, context: ssl.SSLContext) -> TlsServer:

@@ -66,7 +66,9 @@ class RoutingTable:
 
 
 class Routes(Protocol):
-    """The interface through which the gateway looks up shards, leaders and namespaces. The results may be stale."""
+    """The interface through which the gRPC and Redis servers look up which shard owns a slot, which node leads a shard,
+    and which number a namespace has. The results may be stale.
+    """
 
     def cluster(self) -> str:
         """Returns the id of this node's cluster as clients write it, or "" while the node belongs to none. It is cheap
@@ -108,7 +110,9 @@ class Routes(Protocol):
 
 
 class MetadataRoutes:
-    """Implements `Routes` from the node's copy of the cluster metadata and from the leaders that the node knows."""
+    """Tells the gRPC and Redis servers which shard owns a slot and which node leads a shard, from this node's copy of
+    the cluster metadata and the leaders that it knows. It implements `Routes`.
+    """
 
     def __init__(
         self,
@@ -144,6 +148,9 @@ class MetadataRoutes:
         return self._table[2]
 
     def _build_table(self, metadata: ClusterMetadata, leaders: dict[ShardId, NodeId | None]) -> RoutingTable:
+        """Builds the routing table for clients from the cluster metadata and the leader of each shard. It leaves out
+        shards without slots, and replicas that are still joining.
+        """
         shards = tuple(
             ShardRoute(
                 shard.shard,

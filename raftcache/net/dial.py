@@ -87,6 +87,7 @@ def _look_up(
 
 
 def _set_result(found: asyncio.Future[Sequence[AddressInfo]], result: Sequence[AddressInfo] | Exception) -> None:
+    """Completes the future `found` with the addresses or the error of a DNS lookup, unless its waiter has given up."""
     if found.done():
         return  # nobody waits any more
     if isinstance(result, Exception):

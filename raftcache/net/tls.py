@@ -90,6 +90,9 @@ class ClientPortTls:
         return context
 
     def _load_chain(self, context: ssl.SSLContext) -> None:
+        """Loads the private key and the certificate chain into `context`. Python's `ssl` reads them only from files, so
+        they pass through a file that exists only in memory.
+        """
         # OpenSSL's binding reads chains and keys from files only. This one exists in memory alone.
         file = os.memfd_create("client-port-certificate", os.MFD_CLOEXEC)
         try:
@@ -208,6 +211,9 @@ def check_peer_certificate(certificate: bytes | None) -> None:
 
 
 def _allows_server_auth(certificate: x509.Certificate) -> bool:
+    """Returns whether the certificate's extended key usage allows it for a TLS server, which tells a node's certificate
+    from a client's. A certificate without that extension allows everything.
+    """
     from cryptography import x509
 
     try:
@@ -256,6 +262,9 @@ def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certifi
 
 
 def _check_validity(certificate: x509.Certificate, path: Path, now: datetime) -> None:
+    """Raises `ConfigError`, which names the file `path` and the remedy, if the certificate has expired or is not yet
+    valid at `now`.
+    """
     name = certificate.subject.rfc4514_string()
     if now >= certificate.not_valid_after_utc:
         raise ConfigError(
@@ -270,6 +279,9 @@ def _check_validity(certificate: x509.Certificate, path: Path, now: datetime) ->
 
 
 def _load_certificates(path: Path, what: str) -> list[x509.Certificate]:
+    """Returns the certificates in a PEM file. Raises: `ConfigError`, in which `what` describes the file, if it cannot
+    be read or holds none.
+    """
     from cryptography import x509
 
     try:

@@ -70,6 +70,9 @@ class _ServerSslObject(AlertKeepingSslObject):
     certificate = b""
 
     def do_handshake(self) -> None:
+        """Continues the TLS handshake. If it fails, the raised `ssl.SSLError` carries the client's certificate for the
+        log. Once it succeeds, the slow callback that captures the certificate is turned off.
+        """
         try:
             super().do_handshake()
         except ssl.SSLError as error:
@@ -85,6 +88,9 @@ class ServerContext(AlertKeepingContext):
     sslobject_class = _ServerSslObject
 
     def __new__(cls) -> Self:
+        """Creates a server-side TLS context with a callback that captures each client's certificate, because OpenSSL
+        forgets one that it refuses.
+        """
         made = super().__new__(cls, ssl.PROTOCOL_TLS_SERVER)
         # OpenSSL forgets a certificate that it refuses. Python's hook for debugging is the one place where it can be seen.
         made._msg_callback = _on_message  # type: ignore[attr-defined] # its documentation is its name
@@ -135,7 +141,9 @@ class TlsServer:
         on_refused: OnRefused,
         sheds: bool = False,
     ) -> None:
-        """Starts accepting connections on `sockets`. Each handshake in progress holds two file descriptors.
+        """Starts accepting TLS connections on `sockets`. `make` creates the asyncio protocol of each, and `on_refused`
+        learns of failed handshakes. At most `handshakes_max` run at once, each for up to `handshake_seconds` and with
+        two file descriptors.
 
         `sheds` decides what happens when too many connections are ready for a handshake. If false, they stay in the
         kernel's queue, which suits bursts of clients. If true, the excess is closed, so that no host has to wait in
@@ -185,6 +193,9 @@ class TlsServer:
                 self._loop.remove_reader(listening)
 
     def _accept(self, listening: socket.socket) -> None:
+        """Accepts up to `ACCEPTS_PER_TURN` new connections from `listening`, and queues them for their TLS handshake.
+        It pauses accepting if too many wait and none may be dropped, or if the system is out of descriptors or memory.
+        """
         for _ in range(ACCEPTS_PER_TURN):
             if len(self._waiting) >= WAITING_MAX and not self._drop_one():
                 self._pause()
@@ -225,7 +236,9 @@ class TlsServer:
         self._begin_handshakes()
 
     def _drop_one(self) -> bool:
-        """Closes a waiting connection of the host that has the most. Returns False if none may be closed."""
+        """Makes space for a new connection by closing one that waits for its TLS handshake, from the remote host that
+        has the most. Returns False if none may be closed.
+        """
         silent = [pending for pending in self._waiting if pending.awaited_bytes]
         # A few are normal, because a first record may take two packets.
         candidates = silent if len(silent) >= WAITING_MAX // 2 else self._waiting if self._sheds else []
@@ -278,6 +291,9 @@ class TlsServer:
         self._begin_handshakes()
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
+        """Forgets the task of a TLS handshake that has ended, and starts the handshakes of waiting connections in its
+        place.
+        """
         del self._handshakes[task]
         self._begin_handshakes()
 

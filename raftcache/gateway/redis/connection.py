@@ -94,6 +94,9 @@ class RedisConnection(ClientSocket):
     # --- Called by the transport --------------------------------------------------------------------------------------
 
     def connection_made(self, transport: Any) -> None:
+        """Registers a newly accepted Redis connection with its listener and among the node's clients, and turns on TCP
+        keepalive. It aborts the connection if the listener refuses it.
+        """
         peer, tcp = transport.get_extra_info("peername"), transport.get_extra_info("socket")
         if isinstance(peer, tuple):  # a socket that is gone has none
             self.address = format_address(peer[:2])
@@ -113,6 +116,9 @@ class RedisConnection(ClientSocket):
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEPALIVE_PROBES)
 
     def data_received(self, data: bytes) -> None:
+        """Buffers bytes from the client, and schedules parsing them as commands. A connection that is closing discards
+        them.
+        """
         self._env.stats.input_bytes += len(data)
         if not self._quitting:
             self._parser.feed(data)
@@ -121,19 +127,27 @@ class RedisConnection(ClientSocket):
             self.active_ns = self._listener.limiter.clock.monotonic_ns()
 
     def eof_received(self) -> bool:
+        """Notes that the client has closed its sending side. Returns True to keep the socket open for the outstanding
+        replies, which TLS does not allow.
+        """
         self._eof_received = True
         self.request_turn()
         # TLS has no half-closed connections.
         return self.is_open() and not self._tls
 
     def pause_writing(self) -> None:
+        """Stops starting the client's commands, because the socket's write buffer is full of unread replies."""
         self._writable = False
 
     def resume_writing(self) -> None:
+        """Starts the client's commands again, because the socket's write buffer has space for replies."""
         self._writable = True
         self.request_turn()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Handles the end of the socket. Complete commands that have arrived are still run, unless the connection was
+        closing anyway; it is removed from its listener after that.
+        """
         transport, self._transport, self._writable = self._transport, None, True
         self.client.services.connected.pop(self.client.id, None)
         if transport is None or self._quitting:
@@ -165,7 +179,9 @@ class RedisConnection(ClientSocket):
     # --- The turn -----------------------------------------------------------------------------------------------------
 
     def request_turn(self) -> None:
-        """Schedules a call of `turn` in the next event-loop iteration, unless one is already scheduled."""
+        """Schedules this connection to start its received commands and write its ready replies (`turn`) in the next
+        event-loop iteration, unless that is already scheduled.
+        """
         if not self._turn_requested:
             self._turn_requested = True
             self._scheduler.add(self)
@@ -308,7 +324,9 @@ class RedisConnection(ClientSocket):
 
 
 class ConnectionScheduler:
-    """Runs the `turn` of each Redis connection that has work to do, within one time budget per event-loop iteration."""
+    """Lets each Redis connection that has work to do start its commands and write its replies. All connections share a
+    limited time per event-loop iteration, so that they do not stall the node.
+    """
 
     def __init__(self, env: RedisEnv) -> None:
         self.env = env
@@ -323,7 +341,9 @@ class ConnectionScheduler:
         self.env.schedule()
 
     def turn(self) -> None:
-        """Serves the ready connections until the time budget is spent. The rest are first in the next iteration."""
+        """Lets the waiting Redis connections start their commands and write their replies, until the time for this
+        event-loop iteration is spent. The rest are first in the next iteration.
+        """
         now_ns = self.env.gateway.clock.monotonic_ns()
         ready, self.ready = self.ready, []
         self.budget.restart()

@@ -25,7 +25,8 @@ from raftcache.node.relay import Relay
 
 
 class RedisServer:
-    """Serves the Redis protocol on one node, for both the standalone port and the cluster port.
+    """Serves the Redis protocol on one node, both on the port that imitates a standalone Redis and on the one that
+    imitates a Redis Cluster.
 
     A node without a Redis port has one too, because it runs the transactions and scripts that other nodes send to the
     shard leaders on it.
@@ -75,7 +76,7 @@ class RedisServer:
         relay.handlers[leader_call.TOPIC] = self._executor.on_call
 
     def connect(self, listener: ClientListener) -> RedisConnection:
-        """Creates the connection for a new client of the standalone port."""
+        """Creates the connection for a new client of the port that imitates a standalone Redis server."""
         return RedisConnection(self._connections, listener, self._new_client)
 
     def connect_cluster(self, listener: ClientListener) -> RedisConnection:
@@ -89,13 +90,14 @@ class RedisServer:
         return connection
 
     def _new_client(self, connection: ClientSocket) -> RedisClient:
+        """Creates the state of a newly connected Redis client, with the next client id."""
         stats = self.env.stats
         stats.connections_total += 1
         return RedisClient(self.services, self.dispatcher, self.table, connection, stats.connections_total)
 
     def _on_turn(self) -> None:
-        """Does the pending work of one event-loop iteration: first that of the connections, then that of the
-        dispatcher, the executor and the Lua interpreter.
+        """Does the Redis server's pending work of one event-loop iteration: it reads and answers connections, sends
+        their commands to the shards, runs the commands that have reached this node as a leader, and runs Lua scripts.
         """
         self._connections.turn()
         # Only now: the calls below serve what the connections have just scheduled, so that needs no further turn.

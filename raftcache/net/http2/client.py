@@ -102,6 +102,9 @@ class Http2ClientConnection(Http2Connection):
         return stream
 
     def _on_frames(self, data: bytes, position: int) -> int:
+        """Handles all complete frames in `data` from `position` on, and returns the position of the first unhandled
+        byte. Responses with the same headers and trailers as an earlier one take a fast path that skips parsing them.
+        """
         pattern = self._pattern
         if (
             pattern is not None
@@ -112,8 +115,8 @@ class Http2ClientConnection(Http2Connection):
         return super()._on_frames(data, position)
 
     def _on_matching_responses(self, data: bytes, position: int, pattern: _ResponsePattern) -> int:
-        """Handles the complete responses at `position` that match `pattern`, without parsing their headers. Returns the
-        position of the first byte that does not match.
+        """Handles the complete responses at `position` whose header and trailer bytes equal those of an earlier
+        response (`pattern`), without parsing them again. Returns the position of the first byte that does not match.
         """
         before, block, before_last, block_last = pattern.before, pattern.block, pattern.before_last, pattern.block_last
         head_bytes, last_bytes = FRAME_HEADER_BYTES + len(block), FRAME_HEADER_BYTES + len(block_last)
@@ -149,6 +152,9 @@ class Http2ClientConnection(Http2Connection):
         return position
 
     def _on_header_block(self, stream_id: int, block: bytes, ended: bool) -> None:
+        """Decodes and handles a complete header block. It also keeps the encoded bytes, by which later identical
+        responses can be recognised without parsing.
+        """
         self._blocks = (self._blocks[1], block)
         super()._on_header_block(stream_id, block, ended)
 
@@ -168,9 +174,15 @@ class Http2ClientConnection(Http2Connection):
             )
 
     def _last_peer_stream_id(self) -> int:
+        """Returns the last stream id for the client's GOAWAY, which is always 0 because a server opens no streams."""
         return 0
 
     def _on_header_list(self, stream_id: int, headers: HeaderList, ended: bool) -> None:
+        """Validates a decoded header block from the server, and reports it as the headers or the trailers of a
+        response. Interim (1xx) responses are skipped. `ended` is the block's END_STREAM flag.
+
+        Raises: `StreamViolation` or `ConnectionViolation` if it breaks the protocol.
+        """
         stream = self.streams.get(stream_id)
         if stream is None:
             if self._is_idle(stream_id):
@@ -201,6 +213,9 @@ class Http2ClientConnection(Http2Connection):
             self._on_remote_ended(stream)
 
     def _on_trailers(self, stream: Http2Stream, headers: HeaderList, ended: bool) -> None:
+        """Validates and reports the trailers that complete a response, and closes its stream. They are merged into the
+        event for the response's headers if that came directly before.
+        """
         accept_trailers(stream, headers, ended)
         events = self._events
         if events and type(head := events[-1]) is HeadersReceived and head.stream is stream:
@@ -224,6 +239,9 @@ class Http2ClientConnection(Http2Connection):
         """Does nothing: after the request is sent, the stream stays open for the response."""
 
     def _on_reset(self, stream: Http2Stream, code: int) -> None:
+        """Reports the server's RST_STREAM as an event: `StreamRefused` if the request was not processed and may be
+        retried, and otherwise `StreamReset`.
+        """
         if code == REFUSED_STREAM and not stream.headers_received:
             self._events.append(StreamRefused(stream))
         else:

@@ -96,8 +96,8 @@ class Http2Connection:
     """
 
     def __init__(self, limits: Http2Limits, now_ns: int, preface: list[bytes]) -> None:
-        """Creates the connection, and queues `preface`, the first bytes that this end sends, which include its
-        SETTINGS.
+        """Creates one end of an HTTP/2 connection, which holds its peer to `limits`. It queues `preface`, the first
+        bytes that this end sends, which include its SETTINGS.
         """
         self._limits = limits
         self._now_ns = now_ns
@@ -254,6 +254,9 @@ class Http2Connection:
         return position
 
     def _on_data(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handles a DATA frame: charges it to the flow-control windows, strips its padding, and reports its payload as
+        an event. Raises: `StreamViolation` or `ConnectionViolation` if it exceeds a window or is out of place.
+        """
         length = len(payload)
         self._window -= length
         if self._window < 0:
@@ -292,6 +295,9 @@ class Http2Connection:
             self._on_remote_ended(stream)
 
     def _on_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handles a HEADERS frame: strips padding and priority, and decodes its header block, or keeps it until
+        CONTINUATION frames complete it.
+        """
         if flags & (frames.PADDED | frames.PRIORITY_FIELDS):
             if flags & frames.PADDED:
                 payload = _unpadded(payload)
@@ -307,6 +313,9 @@ class Http2Connection:
             self._required_frame = frames.CONTINUATION
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Adds a CONTINUATION frame to the unfinished header block, and decodes the block once it is complete. Raises:
+        `ConnectionViolation` if there is no such block, or it grows too large.
+        """
         block = self._block
         if block is None or stream_id != block.stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "CONTINUATION without its HEADERS")
@@ -320,6 +329,9 @@ class Http2Connection:
             self._on_header_block(stream_id, block.data, block.ended)
 
     def _on_header_block(self, stream_id: int, block: bytes, ended: bool) -> None:
+        """Decodes a complete HPACK header block, and handles it as a stream's headers or trailers. `ended` is its
+        END_STREAM flag. Raises: `ConnectionViolation` if it cannot be decoded.
+        """
         try:
             headers = self._decoder.decode(block)
         except HpackError as error:
@@ -327,6 +339,9 @@ class Http2Connection:
         self._on_header_list(stream_id, headers, ended)
 
     def _on_priority(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Validates a PRIORITY frame and counts it against the flood limit, but otherwise ignores it, because RFC 9113
+        deprecates priorities.
+        """
         self._control.spend(self._now_ns, self.sender.finished)
         if not stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "PRIORITY on stream 0")
@@ -337,6 +352,9 @@ class Http2Connection:
             raise StreamViolation(stream_id, FRAME_SIZE_ERROR, "PRIORITY has five bytes")
 
     def _on_rst_stream(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handles the peer's RST_STREAM frame: closes the stream, discards its unsent data, and reports the reset.
+        Raises: `ConnectionViolation` for a malformed frame or a flood of resets.
+        """
         if len(payload) != 4:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "RST_STREAM has four bytes")
         if self._is_idle(stream_id):
@@ -349,6 +367,9 @@ class Http2Connection:
             self._on_reset(stream, int.from_bytes(payload, "big"))
 
     def _on_settings(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Applies the peer's SETTINGS frame (initial window, header table size and concurrent streams), and
+        acknowledges it. Raises: `ConnectionViolation` for a malformed frame or an invalid value.
+        """
         if stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "SETTINGS on a stream")
         if len(payload) % 6 or (flags & frames.ACK and payload):
@@ -383,10 +404,14 @@ class Http2Connection:
             self.sender.on_initial_window(initial_window, list(self.streams.values()))
 
     def _on_push_promise(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Rejects a PUSH_PROMISE frame with `ConnectionViolation`, because neither end uses server push."""
         # A client never pushes (§8.4), and a server was told not to.
         raise ConnectionViolation(PROTOCOL_ERROR, "nobody pushes here")
 
     def _on_ping(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Answers the peer's PING frame, or reports its acknowledgement of this end's PING as an event. Raises:
+        `ConnectionViolation` for a malformed frame or a flood.
+        """
         if stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "PING on a stream")
         if len(payload) != 8:
@@ -398,6 +423,9 @@ class Http2Connection:
             self.sender.out.append(frames.frame(frames.PING, frames.ACK, 0, payload))
 
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Parses the peer's GOAWAY frame, which announces a shutdown, and passes it to the client's or server's
+        handling. Raises: `ConnectionViolation` if it is malformed.
+        """
         if stream_id:
             raise ConnectionViolation(PROTOCOL_ERROR, "GOAWAY on a stream")
         if len(payload) < 8:
@@ -407,6 +435,9 @@ class Http2Connection:
         self._on_peer_goaway(last_stream_id, code, payload[8:])
 
     def _on_window_update(self, flags: int, stream_id: int, payload: bytes) -> None:
+        """Handles a WINDOW_UPDATE frame: widens the send window of the stream, or of the connection for stream 0, and
+        sends the data that now fits. Raises: `StreamViolation` or `ConnectionViolation` if it is invalid.
+        """
         if len(payload) != 4:
             raise ConnectionViolation(FRAME_SIZE_ERROR, "WINDOW_UPDATE has four bytes")
         # A stream may be endless and a message large, so each full DATA frame sent earns as much as a finished call.
@@ -479,6 +510,9 @@ class Http2Connection:
             raise StreamViolation(stream_id, STREAM_CLOSED, "DATA on a closed stream")
 
     def _on_stream_violation(self, violation: StreamViolation) -> None:
+        """Resets the one stream on which the peer broke the protocol, and reports that as an event. Raises:
+        `ConnectionViolation` if the peer causes too many resets.
+        """
         self._resets.spend(self._now_ns, self.sender.finished)
         stream = self.streams.pop(violation.stream_id, None)
         if stream is not None:

@@ -54,7 +54,9 @@ KiB sent earns as many tokens as a call.
 
 
 class TokenBucket:
-    """The tokens that one connection has left under one `FloodLimit`."""
+    """A token bucket that limits how often the peer of one HTTP/2 connection may send a group of cheap frames, such as
+    PING or RST_STREAM, to protect against floods.
+    """
 
     __slots__ = ("_finished", "_left", "_limit", "_since_ns")
 
@@ -65,8 +67,10 @@ class TokenBucket:
         self._finished = 0
 
     def spend(self, now_ns: int, finished: int) -> None:
-        """Refills the bucket and takes one token. `finished` is the connection's total of completed calls. Raises:
-        `ConnectionViolation` if the bucket is empty.
+        """Takes one token for a received frame, after refilling the bucket for the time passed and the calls completed.
+        `finished` is the connection's total of completed calls.
+
+        Raises: `ConnectionViolation` if the bucket is empty, which means that the peer floods the connection.
         """
         limit = self._limit
         earned = (now_ns - self._since_ns) * limit.per_second / NS_PER_SECOND

@@ -343,6 +343,9 @@ class MessageReader:
         self._next_bytes = PREFIX_BYTES + length
 
     def _decompressed(self, message: bytes) -> bytes:
+        """Returns a gzip-compressed gRPC message decompressed. Raises: `MessageTooLarge` as soon as it exceeds the size
+        limit; `WireError` if it is not exactly one valid gzip member.
+        """
         # One byte beyond the limit shows that there is more, and a bomb is not unpacked any further.
         unpacker = zlib.decompressobj(wbits=31)
         try:

@@ -101,6 +101,7 @@ class DynamicTable:
         self._evict()
 
     def _evict(self) -> None:
+        """Removes the oldest entries of the HPACK table until the rest fits its capacity."""
         gone = 0
         while self._bytes > self.bytes_max:
             name, value = self.entries[gone]
@@ -135,6 +136,9 @@ class HpackDecoder:
         return self._cache.get(block)
 
     def _decode(self, block: bytes) -> HeaderList:
+        """Decodes a header block that is not cached, and updates the dynamic table as it says. A small block that
+        leaves the table unchanged is then cached. Raises: `HpackError` if it is malformed.
+        """
         table, end = self._table, len(block)
         fields: list[Field] = []
         free_bytes = self._fields_bytes_max
@@ -235,6 +239,9 @@ class HpackEncoder:
         return b"".join(parts)
 
     def _encode_field(self, field: Field, parts: list[bytes]) -> None:
+        """Appends the HPACK encoding of one header to `parts`: an index if a table has the header, and otherwise a
+        literal. The literal enters the dynamic table unless it is secret, large or unlikely to repeat.
+        """
         name, value = field
         index = STATIC_INDEX.get(field, 0)
         if not index and field in self._table.entries:
@@ -310,6 +317,7 @@ def _encode_integer(value: int, prefix_bits: int, pattern: int) -> bytes:
 
 
 def _encode_string(data: bytes) -> bytes:
+    """Encodes an HPACK string literal (RFC 7541 §5.2): its length and its bytes, Huffman-coded if that is shorter."""
     short = huffman.encode(data)
     if len(short) < len(data):
         return _encode_integer(len(short), 7, 0x80) + short

@@ -68,6 +68,7 @@ www-authenticate
 
 
 def _fields() -> tuple[tuple[bytes, bytes], ...]:
+    """Returns the entries of HPACK's static table as `(name, value)` pairs, parsed from the text in this module."""
     pairs = [line.partition(" ") for line in _LINES.splitlines()]
     return tuple((name.encode(), value.encode()) for name, _, value in pairs)
 

@@ -68,7 +68,9 @@ class Http2Sender:
     """
 
     def __init__(self, on_end: Callable[[Http2Stream], None]) -> None:
-        """Creates the sender. It calls `on_end(stream)` after it has produced the last frame of a stream."""
+        """Creates the sending half of an HTTP/2 connection, with the protocol's default flow-control windows. It calls
+        `on_end(stream)` after it has produced the last frame of a stream.
+        """
         self._on_end = on_end
         self.out: list[bytes] = []
         """The encoded frames that wait to be written to the transport, in order."""
@@ -328,6 +330,9 @@ class Http2Sender:
         self.out.append(frames.frame(DATA, 0, stream.id, payload))
 
     def _send_end(self, stream: Http2Stream, trailers: Fields) -> None:
+        """Sends the frame that ends this side of a stream: `trailers` if there are any, and otherwise an empty DATA
+        frame with END_STREAM.
+        """
         if trailers:
             self.send_headers(stream, trailers, end=True)
         else:

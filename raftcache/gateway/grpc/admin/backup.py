@@ -18,11 +18,15 @@ class BackupService:
         self._admin = admin
 
     async def copy_shard(self, request: admin_pb2.CopyShardRequest) -> admin_pb2.CopyShardResponse:
+        """Tells a node to make a copy of a shard's data, which a backup then downloads. The response has the copy's id,
+        or 0 if the copy is not ready and the caller must repeat the call.
+        """
         of = request.of
         copy, age_ms = await self._admin.backups.copy(of.backup, ShardId(of.shard), NodeId(of.node))
         return admin_pb2.CopyShardResponse(copy=copy, age_ms=age_ms)
 
     async def read_copy(self, request: admin_pb2.ReadCopyRequest) -> admin_pb2.ReadCopyResponse:
+        """Returns the next bytes, with their CRC-32C, of the copy of a shard that a node has made for a backup."""
         of = request.of
         data = await self._admin.backups.read(
             of.backup, ShardId(of.shard), NodeId(of.node), copy=request.copy, offset=request.offset
@@ -30,21 +34,29 @@ class BackupService:
         return admin_pb2.ReadCopyResponse(data=data, crc32c=crc32c(data))
 
     async def release_copy(self, request: admin_pb2.ReleaseCopyRequest) -> admin_pb2.ReleaseCopyResponse:
+        """Deletes the copy of a shard that a node has made for a backup, because the backup no longer needs it."""
         of = request.of
         await self._admin.backups.release(of.backup, ShardId(of.shard), NodeId(of.node))
         return admin_pb2.ReleaseCopyResponse()
 
     async def begin_restore(self, request: admin_pb2.BeginRestoreRequest) -> admin_pb2.BeginRestoreResponse:
+        """Begins or resumes restoring a backup into an empty cluster, and closes the cluster to clients meanwhile. The
+        response says whether the keys are loaded already.
+        """
         begun = await self._admin.backups.begin_restore(
             request.backup, revision=request.revision, saved_ms=request.saved_ms
         )
         return admin_pb2.BeginRestoreResponse(revision=begun.revision, loaded=begun.stage is not RestoreStage.LOADING)
 
     async def restore_keys(self, request: admin_pb2.RestoreKeysRequest) -> admin_pb2.RestoreKeysResponse:
+        """Writes one batch of a backup's keys, or of its records of fencing tokens, into the cluster that is being
+        restored.
+        """
         keys = [SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms) for of in request.keys]
         await self._admin.backups.restore(request.backup, None if request.fences else request.namespace, keys)
         return admin_pb2.RestoreKeysResponse()
 
     async def finish_restore(self, request: admin_pb2.FinishRestoreRequest) -> admin_pb2.FinishRestoreResponse:
+        """Ends the restore of a backup after its last keys were sent, and opens the cluster to clients."""
         await self._admin.backups.finish_restore(request.backup)
         return admin_pb2.FinishRestoreResponse()

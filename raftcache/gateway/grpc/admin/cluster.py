@@ -28,25 +28,31 @@ class ClusterService:
         self._gateway = gateway
 
     async def get_cluster(self, _: admin_pb2.GetClusterRequest) -> admin_pb2.GetClusterResponse:
+        """Returns the status of the whole cluster: its nodes, shards, leaders, changes in progress and problems."""
         message = cluster_message(await self._admin.cluster())
         message.cluster = self._public_cluster_id(message.cluster)
         return message
 
     async def init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
+        """Creates a new cluster from the fresh nodes at the request's addresses, and returns the cluster's id."""
         cluster = await self._admin.init(list(request.peer_addresses), request.shards, for_restore=request.for_restore)
         return admin_pb2.InitResponse(cluster=self._public_cluster_id(cluster))
 
     def _public_cluster_id(self, cluster: int) -> int:
-        """Returns the cluster id that clients see. It differs from the stored id `cluster` if the nodes are configured
-        with a realm.
+        """Returns the cluster id that clients see. It differs from the stored id `cluster` if the nodes have a realm
+        (the setting `node.realm`, a name that keeps a staging copy of a cluster apart from the original).
         """
         return int(self._gateway.routes.cluster() or cluster)
 
     async def join_node(self, request: admin_pb2.JoinNodeRequest) -> admin_pb2.JoinNodeResponse:
+        """Adds the fresh node at the request's address to the cluster, and returns its node id."""
         joined = await self._admin.node_join(request.peer_address)
         return admin_pb2.JoinNodeResponse(node=joined.node, description=joined.description)
 
     async def replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
+        """Begins to move all replicas of the named nodes to a fresh node or host, after which the old nodes are
+        removed. It returns the ids of the background jobs that do so.
+        """
         origin = JobOrigin(reason=request.reason, key=request.key)
         submitted = await self._admin.node_replace(
             [NodeId(node) for node in request.nodes],
@@ -59,10 +65,18 @@ class ClusterService:
         return admin_pb2.ReplaceNodeResponse(description="\n".join(each.description for each in submitted), jobs=jobs)
 
     async def remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
+        """Removes a node that holds no replicas from the cluster. With `dry_run`, it only describes what it would
+        do.
+        """
         description = await self._admin.node_remove(NodeId(request.node), dry_run=request.dry_run)
         return admin_pb2.RemoveNodeResponse(description=description)
 
     async def change_replicas(self, request: admin_pb2.ChangeReplicasRequest) -> admin_pb2.ChangeReplicasResponse:
+        """Starts a background job that adds, removes, moves or promotes one replica of a shard, and returns the job's
+        id.
+
+        Raises: `InvalidRequest` for an unknown action, or unless `target_node` is set for a move and only then.
+        """
         action = _ACTIONS.get(request.action)
         if action is None:
             raise InvalidRequest(
@@ -79,6 +93,9 @@ class ClusterService:
         return admin_pb2.ChangeReplicasResponse(description=submitted.description, job=job_id_of(submitted))
 
     async def transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
+        """Transfers the Raft leadership of a shard to another voter, which is the one on `target_node` if the request
+        names one.
+        """
         target = NodeId(request.target_node) if request.HasField("target_node") else None
         description = await self._admin.transfer_leader(ShardId(request.shard), target)
         return admin_pb2.TransferLeaderResponse(description=description)
@@ -86,14 +103,19 @@ class ClusterService:
     async def raise_feature_level(
         self, request: admin_pb2.RaiseFeatureLevelRequest
     ) -> admin_pb2.RaiseFeatureLevelResponse:
+        """Finishes an upgrade by enabling the new release's features in the whole cluster. It is refused while a node
+        is down or runs an older release.
+        """
         description = await self._admin.raise_feature_level(dry_run=request.dry_run)
         return admin_pb2.RaiseFeatureLevelResponse(description=description)
 
     async def change_setting(self, request: admin_pb2.ChangeSettingRequest) -> admin_pb2.ChangeSettingResponse:
+        """Changes one cluster-wide setting while the cluster runs, and returns a description of the change."""
         description = await self._admin.change_setting(request.name, request.value)
         return admin_pb2.ChangeSettingResponse(description=description)
 
     async def locate_key(self, request: admin_pb2.LocateKeyRequest) -> admin_pb2.LocateKeyResponse:
+        """Returns the hash slot and the shard that a key belongs to. Raises: `InvalidRequest` if the key is empty."""
         if not request.key:
             raise InvalidRequest("the key is empty; keys have at least one byte", metadata={"field": "key"})
         slot, shard = self._admin.locate(request.key)
@@ -140,6 +162,9 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
 
 
 def _fill_shard(message: admin_pb2.Shard, shard: ShardInfo) -> None:
+    """Copies the status of one shard (slot ranges, leader, Raft positions and replicas) into the protobuf `message`.
+    Counts that are unknown, and thus negative, are left unset.
+    """
     message.shard = shard.shard
     for lo, hi in shard.ranges:
         message.ranges.add(lo=lo, hi=hi)

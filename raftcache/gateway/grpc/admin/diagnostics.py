@@ -17,14 +17,20 @@ _LEVELS = {"": EventLevel.INFO, "info": EventLevel.INFO, "warning": EventLevel.W
 
 
 class DiagnosticsService:
-    """Implements the gRPC admin methods `ListEvents` and `ExamineNode`, by converting protobuf messages to and from the
-    calls of `DiagnosticsAdmin`.
+    """Implements the gRPC admin methods for troubleshooting: `ListEvents`, which returns what has recently happened in
+    the cluster, and `ExamineNode`, which describes one node's settings and machine. It only converts protobuf messages
+    to and from the calls of `DiagnosticsAdmin`.
     """
 
     def __init__(self, admin: ClusterAdmin) -> None:
         self._admin = admin
 
     async def list_events(self, request: admin_pb2.ListEventsRequest) -> admin_pb2.ListEventsResponse:
+        """Returns the newest entries of the nodes' event journals that match the request's filter, and the names of the
+        nodes that did not respond.
+
+        Raises: `InvalidRequest` for an unknown level, too high a limit or too many event names.
+        """
         if request.level not in _LEVELS:
             raise InvalidRequest("the level must be info, warning or error", metadata={"field": "level"})
         if request.limit > LIMIT_MAX:
@@ -43,6 +49,9 @@ class DiagnosticsService:
         return events_message(events, silent)
 
     async def examine_node(self, request: admin_pb2.ExamineNodeRequest) -> admin_pb2.ExamineNodeResponse:
+        """Returns a JSON description of one node's settings and machine and, on request, its metrics. If the node
+        cannot be examined, the reason is in the response's `error` and is not raised.
+        """
         try:
             response = await self._admin.diagnostics.examine(NodeId(request.node), metrics=request.metrics)
         except RaftCacheError as error:

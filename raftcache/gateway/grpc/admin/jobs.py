@@ -20,7 +20,8 @@ RELEASE_CHARACTERS_MAX = 64
 
 
 class JobService:
-    """Implements the gRPC admin methods for jobs, by converting protobuf messages to and from the calls of
+    """Implements the gRPC admin methods that submit, list and cancel jobs, which are long-running changes of the
+    cluster such as a replica move or a decommission. It only converts protobuf messages to and from the calls of
     `JobAdmin`.
     """
 
@@ -28,10 +29,16 @@ class JobService:
         self._admin = admin
 
     async def list_jobs(self, request: admin_pb2.ListJobsRequest) -> admin_pb2.ListJobsResponse:
+        """Returns the jobs (long-running changes of the cluster, such as a replica move) that are in progress or, with
+        `ended`, those that are over.
+        """
         jobs = await self._admin.jobs.list_jobs(ended=request.ended)
         return admin_pb2.ListJobsResponse(jobs=[job_message(job) for job in jobs])
 
     async def get_job(self, request: admin_pb2.GetJobRequest) -> admin_pb2.GetJobResponse:
+        """Returns one job (a long-running change of the cluster) by its id or idempotency key, or an empty response if
+        there is none. With `steps`, it also says what each of the job's shards waits for.
+        """
         job = await self._admin.jobs.find(request.name) if request.name else None
         if job is None:
             return admin_pb2.GetJobResponse()
@@ -39,12 +46,20 @@ class JobService:
         return admin_pb2.GetJobResponse(job=job_message(job), steps=steps)
 
     async def cancel_job(self, request: admin_pb2.CancelJobRequest) -> admin_pb2.CancelJobResponse:
+        """Cancels a job (a long-running change of the cluster, such as a decommission), and returns its record. It is
+        refused if the job has ended or is in its last step.
+        """
         job = await self._admin.jobs.cancel(request.id, dry_run=request.dry_run)
         return admin_pb2.CancelJobResponse(job=job_message(job))
 
     async def record_rolling_restart(
         self, request: admin_pb2.RecordRollingRestartRequest
     ) -> admin_pb2.RecordRollingRestartResponse:
+        """Stores in the cluster how far a rolling restart or upgrade has got, as the command-line tool that drives it
+        reports. It returns the id of that record and the nodes that are done.
+
+        Raises: `InvalidRequest` if the runner or the state is missing, or the name of the release is too long.
+        """
         if not (request.runner and request.state) or len(request.release) > RELEASE_CHARACTERS_MAX:
             raise InvalidRequest(
                 f"name a runner, a state, and a release of at most {RELEASE_CHARACTERS_MAX} characters"
@@ -59,14 +74,17 @@ class JobService:
         return admin_pb2.RecordRollingRestartResponse(job=job.id, done_nodes=job.spec.done)
 
     async def change_nodes(self, request: admin_pb2.ChangeNodesRequest) -> admin_pb2.ChangeNodesResponse:
+        """Starts a background job that drains, undrains, labels or decommissions nodes, and returns its id and
+        description.
+        """
         origin = JobOrigin(reason=request.reason, key=request.key)
         submitted = await self._admin.jobs.submit(_spec_of(request), origin, dry_run=request.dry_run)
         return admin_pb2.ChangeNodesResponse(description=submitted.description, job=job_id_of(submitted))
 
 
 def _spec_of(request: admin_pb2.ChangeNodesRequest) -> JobSpec:
-    """Converts a request to drain, undrain, decommission or label nodes into a job spec. Raises: `InvalidRequest` for
-    an unknown action.
+    """Converts a request to drain, undrain, decommission or label nodes into the description of the background job that
+    will do it. Raises: `InvalidRequest` for an unknown action.
     """
     nodes = tuple(NodeId(node) for node in sorted(set(request.nodes)))
     if request.action == admin_pb2.NODE_ACTION_DRAIN:
@@ -81,12 +99,16 @@ def _spec_of(request: admin_pb2.ChangeNodesRequest) -> JobSpec:
 
 
 def job_id_of(submitted: SubmitResult) -> int:
-    """Returns the id of the submitted job, or 0 if none was submitted."""
+    """Returns the id of the background job that an admin request has started, or 0 if it started none, as in a dry
+    run.
+    """
     return submitted.job.id if submitted.job is not None else 0
 
 
 def job_message(job: Job) -> admin_pb2.Job:
-    """Converts a job into its protobuf message."""
+    """Converts the record of a job (a long-running change of the cluster, such as a replica move) into its protobuf
+    message.
+    """
     return admin_pb2.Job(
         id=job.id,
         kind=job.kind,

@@ -20,7 +20,8 @@ _NUMBERS: Final = {eviction: number for number, eviction in _EVICTIONS.items()}
 
 
 class NamespaceService:
-    """Implements the gRPC admin methods for namespaces, by converting protobuf messages to and from the calls of
+    """Implements the gRPC admin methods that create, change, drop and list namespaces, which are separate key spaces
+    with their own limits and eviction policy. It only converts protobuf messages to and from the calls of
     `NamespaceAdmin`.
     """
 
@@ -28,18 +29,28 @@ class NamespaceService:
         self._admin = admin
 
     async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
+        """Creates a namespace (a separate key space) with the request's limits, eviction policy and default TTL. It is
+        refused if the namespace exists with other settings.
+        """
         description = await self._admin.namespaces.create(request.name, _to_change(request.settings))
         return admin_pb2.CreateNamespaceResponse(description=description)
 
     async def change_namespace(self, request: admin_pb2.ChangeNamespaceRequest) -> admin_pb2.ChangeNamespaceResponse:
+        """Changes the limits, eviction policy or default TTL of a namespace (a separate key space). Settings that the
+        request leaves unset stay as they are.
+        """
         description = await self._admin.namespaces.change(request.name, _to_change(request.settings))
         return admin_pb2.ChangeNamespaceResponse(description=description)
 
     async def drop_namespace(self, request: admin_pb2.DropNamespaceRequest) -> admin_pb2.DropNamespaceResponse:
+        """Deletes a namespace (a separate key space) with all its keys."""
         description = await self._admin.namespaces.drop(request.name)
         return admin_pb2.DropNamespaceResponse(description=description)
 
     async def list_namespaces(self, request: admin_pb2.ListNamespacesRequest) -> admin_pb2.ListNamespacesResponse:
+        """Returns the settings and usage statistics of all namespaces (separate key spaces), or of the one that the
+        request names.
+        """
         found = await self._admin.namespaces.describe(request.name)
         return admin_pb2.ListNamespacesResponse(namespaces=[_namespace_message(info) for info in found])
 
@@ -61,6 +72,7 @@ def _to_change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
 
 
 def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
+    """Converts a namespace's settings and usage statistics, in total and per shard, into its protobuf message."""
     namespace = info.namespace
     message = admin_pb2.Namespace(
         name=namespace.name,

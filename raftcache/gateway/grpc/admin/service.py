@@ -38,7 +38,8 @@ AnyRequest = TypeVar("AnyRequest", bound=Message)
 
 
 class _AdminMethod(Generic[AnyRequest]):
-    """An `AwaitedMethod` that parses an admin request, runs its handler and serializes the response.
+    """The async callable that serves one gRPC admin method: it parses the request, runs the method's handler and
+    serializes the response.
 
     Calls beyond `CALLS_AT_ONCE_MAX` wait in the order of their arrival.
     """
@@ -55,6 +56,9 @@ class _AdminMethod(Generic[AnyRequest]):
         self._call_slots = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
 
     async def __call__(self, call: GrpcCall) -> bytes | ErrorStatus:
+        """Serves one admin call, after checking that it is meant for this cluster, authorized and not too large.
+        Returns the serialized response, or the gRPC status of a `RaftCacheError`.
+        """
         try:
             self._gateway.check_cluster(call.peer.cluster)
             self._gateway.authorizer.authorize(call.peer, call.method, ())
@@ -67,8 +71,10 @@ class _AdminMethod(Generic[AnyRequest]):
             return error_status_of(error)
 
     async def _respond(self, message: bytes) -> bytes:
-        """Waits for a free call slot and for time in the event loop's budget, runs the handler, and returns the
-        serialized response.
+        """Runs the method's handler on the serialized request `message`, and returns the serialized response.
+
+        It first waits until fewer than `CALLS_AT_ONCE_MAX` calls of the method are running and the event-loop iteration
+        has time left, so that admin calls do not stall the node.
         """
         await self._call_slots.acquire()
         try:

@@ -106,8 +106,11 @@ class _QueuedBatch:
 
 
 class BatchRunner:
-    """Executes the batches of one `Pipeline` stream, or the batch of one `Batch` call. Operations on the same slot take
-    effect in order. It is the `ReplySink` of their requests, and calls `on_complete` with the finished batches.
+    """Executes the key-value operations of one `Batch` call, or of all batches of one `Pipeline` stream. Operations on
+    the same slot take effect in order.
+
+    It submits the operations to the node, receives their replies in `deliver`, and calls `on_complete` with the batches
+    that have all their results.
     """
 
     def __init__(self, gateway: Gateway, peer: Peer, on_complete: Callable[[list[Batch]], None]) -> None:
@@ -144,7 +147,9 @@ class BatchRunner:
         self._advance([])
 
     def _resume(self) -> None:
-        """Continues with the queued operations in a later event-loop iteration, after the time budget was spent."""
+        """Continues to start the queued operations of the batches. It is the callback for a later event-loop iteration,
+        after an earlier one has run out of time.
+        """
         self._deferred = False
         self._advance([])
 
@@ -264,7 +269,9 @@ class BatchRunner:
 
 
 def _token_of(reply: Reply) -> _Token:
-    """Returns the batch, result position and accounting data that were stored as the token of the reply's request."""
+    """Returns the bookkeeping that was attached to the request which `reply` answers: its batch, the position and
+    message of its result, the operation, its slot, and the bytes counted for it.
+    """
     token = reply.token
     assert isinstance(token, tuple), f"the token of a batch's request came back as {token!r}"
     return token

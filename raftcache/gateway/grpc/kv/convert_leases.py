@@ -18,18 +18,24 @@ from raftcache.v1 import lease_pb2
 
 
 def _fill_grant(message: lease_pb2.GrantLeaseResponse, _: Operation, result: LeaseResult) -> None:
+    """Writes the id of a newly granted lease into the protobuf response."""
     message.lease = result.lease
 
 
 def _fill_keep_alive(message: lease_pb2.KeepAliveResponse, _: Operation, result: LeaseResult) -> None:
+    """Writes the TTL of a renewed lease, in milliseconds, into the protobuf response."""
     message.ttl_ms = result.granted_ms
 
 
 def _fill_revoke(message: lease_pb2.RevokeLeaseResponse, _: Operation, result: WriteResult) -> None:
+    """Writes into the protobuf response whether the lease to be revoked still existed."""
     message.found = result.deleted
 
 
 def _fill_lease(message: lease_pb2.GetLeaseResponse, _: Operation, result: LeaseResult) -> None:
+    """Writes a lease's remaining and granted TTL, in milliseconds, and the keys attached to it into the protobuf
+    response.
+    """
     message.ttl_ms, message.granted_ttl_ms = result.left_ms, result.granted_ms
     message.keys.extend(result.keys)
 

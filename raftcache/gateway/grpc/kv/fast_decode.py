@@ -40,7 +40,9 @@ class PutColumns(NamedTuple):
     """The TTL in milliseconds that all puts share, or 0 for none."""
 
     def stamp(self, position: int) -> SessionStamp | None:
-        """Returns the session stamp of the put at `position`, or None if the puts have no stamps."""
+        """Returns the session id and sequence number by which a shard deduplicates retries of the put at `position`, or
+        None if the batch's puts have none.
+        """
         if not self.sessions:
             return None
         return SessionStamp(self.sessions[position], self.sequences[position], self.first_unacked[position])
@@ -60,7 +62,9 @@ def split_namespace(data: bytes) -> tuple[bytes, str]:
 
 
 def fast_decode_get(data: bytes) -> bytes | None:
-    """Returns the key of a serialised `GetRequest` that has no other field, and else None."""
+    """Extracts the key from a serialised `GetRequest` without the slower protobuf library. Returns None if the request
+    has any other field; the caller then uses the library.
+    """
     try:
         if data[0] == _KEY:
             size, at = _varint(data, 1)
@@ -72,8 +76,10 @@ def fast_decode_get(data: bytes) -> bytes | None:
 
 
 def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None] | None:
-    """Returns `(key, value, ttl_ms, session stamp)` of a serialised `PutRequest` that has no other fields, and else
-    None.
+    """Decodes a serialised `PutRequest` without the slower protobuf library, and returns `(key, value, ttl_ms, stamp)`.
+    The stamp is the session id and sequence number for deduplication, or None.
+
+    Returns None if the request has any other field; the caller then uses the library.
     """
     try:
         key_at, key_end, value_at, value_end = _put(data, 0, len(data))
@@ -92,7 +98,8 @@ def fast_decode_put(data: bytes) -> tuple[bytes, bytes, int, SessionStamp | None
 
 
 def fast_decode_put_batch(data: bytes, puts_max: int = 1 << 30) -> PutColumns | None:
-    """Decodes a serialized `BatchRequest` that consists only of simple puts with one TTL, without the protobuf library.
+    """Decodes a serialized `BatchRequest` of simple puts (key, value, at most a session's sequence number, and one TTL
+    for all) without the slower protobuf library.
 
     Returns None if the request holds anything else, or more than `puts_max` puts. The caller then uses the general
     parser.
@@ -181,8 +188,10 @@ def _ttl(data: bytes, at: int, end: int) -> tuple[int, int]:
 
 
 def _stamp(data: bytes, at: int, end: int) -> tuple[int, int, int]:
-    """Decodes `data[at:end]` as a `stamp` field, and returns `(session, sequence, first_unacked)`. It returns zeros for
-    anything else. Raises: `IndexError` if the data is truncated.
+    """Decodes `data[at:end]` as the protobuf field `stamp`, by which a shard deduplicates retries of a write. Returns
+    `(session id, sequence number, lowest unacknowledged sequence number)`, or zeros for anything else.
+
+    Raises: `IndexError` if the data is truncated.
     """
     if data[at] == _STAMP:
         size, at = _varint(data, at + 1)

@@ -34,8 +34,9 @@ def fast_encode_response(operation: Operation, reply: Reply, hints: LeaderHints)
 
 
 def encode_put_results(reply: Reply, revisions: range, hint: LeaderHint | None) -> list[bytes]:
-    """Returns one serialised `BatchResponse` result for each of the puts that were applied together. The results differ
-    only in their revision, taken from `revisions`.
+    """Returns one serialised `BatchResponse` result for each of the successful puts that `reply` answers together. The
+    results differ only in their revision (the shard's count of writes), taken from `revisions`. `hint` names the leader
+    if that is another node.
     """
     before = _number_field(b"\x08", reply.shard) + _number_field(b"\x10", reply.index) + b"\x18"
     behind = _number_field(b"\x20", reply.age_ms) + _hint(hint)
@@ -74,8 +75,8 @@ def _header(shard: ShardId, index: Index, revision: Revision, age_ms: int, hint:
 
 
 def _hint(hint: LeaderHint | None) -> bytes:
-    """Returns the serialised `leader_address` and `epoch` fields of a response header, or nothing if there is no leader
-    hint.
+    """Returns the serialised response header fields `leader_address` and `epoch`, which tell a client where the shard's
+    leader is, or empty bytes if `hint` is None.
     """
     if hint is None:
         return b""

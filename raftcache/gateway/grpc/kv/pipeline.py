@@ -25,8 +25,11 @@ from raftcache.v1 import kv_pb2
 
 
 class PipelineStream:
-    """The server's handler of one `Pipeline` stream. It runs the client's batches concurrently within a bounded window,
-    and sends one response for each. It implements `StreamHandler`.
+    """Serves one `Pipeline` call, a bidirectional gRPC stream on which a client sends batches of operations without
+    waiting for their responses.
+
+    It runs the batches concurrently, sends one response for each, and stops reading while too many are unfinished. It
+    implements `StreamHandler`.
     """
 
     def __init__(self, gateway: Gateway, call: GrpcCall, sink: StreamSink) -> None:
@@ -59,7 +62,9 @@ class PipelineStream:
 
     @property
     def reading(self) -> bool:
-        """Whether the stream accepts more batches, which it does while it is open and its window is not full."""
+        """Whether the stream accepts more batches from the client. It does while it is open and its unfinished batches,
+        operations and bytes are below their limits.
+        """
         settings = self._gateway.settings
         return (
             not self._closing
@@ -96,7 +101,9 @@ class PipelineStream:
         self._maybe_finish()
 
     def sent(self, count: int) -> None:
-        """Frees the window space of `count` responses that the transport has taken, and resumes reading if possible."""
+        """Stops counting `count` responses, which the transport has taken, against the stream's limits on unfinished
+        work, and resumes reading the client's batches if possible.
+        """
         self._batches -= count
         for _ in range(count):
             self._unsent_bytes -= self._unsent_sizes.popleft()
@@ -152,7 +159,9 @@ class PipelineStream:
         return self._gateway.effective_deadline(min(own_ns, self._deadline_ns), now_ns)
 
     def _on_complete(self, batches: list[Batch]) -> None:
-        """Sends the responses of finished batches, and frees their part of the window."""
+        """Sends the responses of finished batches to the client, and stops counting their operations and request bytes
+        against the stream's limits.
+        """
         if self._finished:
             return
         for batch in batches:
@@ -171,7 +180,9 @@ class PipelineStream:
         self._maybe_resume()
 
     def _maybe_resume(self) -> None:
-        """Tells the server to read again if the window was full and no longer is."""
+        """Tells the gRPC server to read the client's batches again, if the stream had paused for too much unfinished
+        work and is now below its limits.
+        """
         reading = self.reading
         if reading and not self._was_reading and not self._finished:
             self._sink.resume()

@@ -45,8 +45,10 @@ from raftcache.v1 import kv_pb2
 
 
 def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatch | None:
-    """Returns a `Batch` call as a `PutBatch` if it holds only simple, valid and authorized puts. Otherwise it returns
-    None, and the caller must use the general path.
+    """Tries the fast path for a gRPC `Batch` call, which sends one request per shard instead of one per operation.
+
+    Returns a `PutBatch` if the call holds only valid and authorized puts without conditions or other options. Otherwise
+    it returns None, and the caller must use the general path.
     """
     message, name = split_namespace(call.message)
     puts = fast_decode_put_batch(message, gateway.settings.batch_operations_max)
@@ -80,8 +82,9 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
 
 
 def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positions: Sequence[int]) -> bool:
-    """Returns whether the session-stamped puts at `positions` can go to `shard` as one request: this node leads the
-    shard, and they have consecutive sequence numbers of one session.
+    """Returns whether the puts at `positions`, each of which has a session's sequence number for deduplication, can go
+    to `shard` as one request under the first one's number. They can if no other node is known to lead the shard, and
+    their numbers are consecutive in one session.
     """
     sessions, sequences, first_unacked = puts.sessions, puts.sequences, puts.first_unacked
     if len(positions) < len(sessions):
@@ -98,8 +101,8 @@ def _can_share_stamp(gateway: Gateway, puts: PutColumns, shard: ShardId, positio
 
 
 class PutBatch:
-    """A batch of simple puts in progress, sent as one request per shard. The caller submits `requests()` to the node,
-    and passes each reply to `on_reply`.
+    """A gRPC `Batch` call in progress that holds only unconditional puts, and is therefore sent as one request per
+    shard. The caller submits `requests()` to the node, and passes each reply to `on_reply`.
     """
 
     def __init__(
@@ -216,6 +219,9 @@ class PutBatch:
         return order.take_ready()
 
     def _single_request(self, position: int) -> Request:
+        """Returns a request for the batch's put at `position` alone, to retry it after the combined request of its
+        shard gave it no result.
+        """
         puts = self._puts
         key = puts.keys[position]
         return Request(
@@ -233,8 +239,8 @@ class PutBatch:
 
 
 class PutBatchToken:
-    """The token that links a node's reply to the puts of a `PutBatch`, by their positions. `positions` is a tuple only
-    for a single put that is being retried.
+    """The tag of a request that tells, when its reply arrives, which `PutBatch` and which positions in it the reply
+    belongs to. `positions` is a tuple only for a single put that is being retried.
     """
 
     def __init__(self, batch: PutBatch, positions: Sequence[int]) -> None:
@@ -251,8 +257,9 @@ def _error_result(failure: RaftCacheError, shard: ShardId) -> bytes:
 
 
 def _needs_single_retries(failure: RaftCacheError) -> bool:
-    """Returns whether session-stamped puts that failed together with `failure` must be retried one by one to learn
-    their results.
+    """Returns whether puts that were sent as one request, and failed together with `failure`, must be retried one by
+    one to learn their results. It is asked only for puts that have a session's sequence numbers, so that no retry
+    applies twice.
     """
     return isinstance(failure, (NotLeader, WrongShard)) or failure.metadata == RETRY_PUTS_SINGLY
 

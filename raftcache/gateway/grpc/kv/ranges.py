@@ -56,8 +56,11 @@ _TOKEN_VERSION: Final = 1
 
 
 def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
-    """Runs one `DeleteRange` call, as a generator for `FanoutCall`. The first call records each shard's revision, and
-    each later one deletes the next keys of one shard.
+    """Runs one call of `DeleteRange`, which a client repeats until a key range is deleted from all shards. It is a
+    generator that yields operations per shard, is sent their replies, and returns the serialised response.
+
+    The first call records each shard's revision, so that keys created later are spared. Each later call deletes the
+    next keys of one shard.
 
     Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`.
     """
@@ -154,6 +157,9 @@ class FanoutCall:
             self._submit_round(operations)
 
     def _submit_round(self, operations: dict[ShardId, Operation]) -> None:
+        """Sends each shard its operation of the call's next round, and forgets the replies of the previous round. The
+        new replies arrive in `deliver`.
+        """
         self._request_count, self._replies = len(operations), {}
         traceparent = self._gateway.traceparent(self._call.peer)
         requests = [
@@ -164,8 +170,8 @@ class FanoutCall:
 
 
 def _encode_step(deleted: int, shards: list[tuple[ShardId, Revision]], start_key: bytes) -> bytes:
-    """Returns a serialised `DeleteRangeResponse`. If `shards` are left, its token lists them and the key at which the
-    first continues.
+    """Returns the serialised response to one step of a range delete, which has removed `deleted` keys. If `shards` are
+    left, its continuation token lists them and `start_key`, the key at which the first of them continues.
     """
     response = kv_pb2.DeleteRangeResponse(deleted=deleted, shards_left=len(shards))
     if shards:
@@ -175,8 +181,10 @@ def _encode_step(deleted: int, shards: list[tuple[ShardId, Revision]], start_key
 
 
 def _decode_token(token: bytes) -> tuple[list[tuple[ShardId, Revision]], bytes]:
-    """Returns the unfinished shards of a `DeleteRange` token with their revisions, and the key at which the first
-    continues. Raises: `InvalidRequest` if it is malformed.
+    """Parses the continuation token that a client passes from one `DeleteRange` call to the next. Returns the
+    unfinished shards, each with its revision when the delete began, and the key at which the first continues.
+
+    Raises: `InvalidRequest` if it is malformed.
     """
     if len(token) >= _TOKEN_HEAD.size:
         version, count = _TOKEN_HEAD.unpack_from(token)

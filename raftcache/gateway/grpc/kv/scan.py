@@ -53,8 +53,8 @@ _TOKEN_ITEM = struct.Struct("<IH")  # shard, key bytes
 
 
 class ScanCall:
-    """One `Scan` call in progress. It asks the shards for their entries, and merges their replies into one page. It is
-    the `ReplySink` of its own requests.
+    """One gRPC `Scan` call in progress. It asks the shards for their keys in a range, receives their replies in
+    `deliver`, and merges them into one page in key order.
     """
 
     def __init__(
@@ -207,8 +207,8 @@ def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[li
 def client_shard(gateway: Gateway, number: int) -> ShardId:
     """Validates a shard number that a client sent, and returns it as a `ShardId`.
 
-    Raises: `InvalidRequest` for the catalog, which holds no client keys. `WrongShard` for a shard that is not in this
-    node's map, because the caller would wait in vain for its leader.
+    Raises: `InvalidRequest` for the catalog, the internal shard that holds the cluster's metadata and no client keys.
+    `WrongShard` for a shard that is not in this node's map, because the caller would wait in vain for its leader.
     """
     if number == CATALOG_SHARD:
         raise InvalidRequest(
@@ -225,8 +225,8 @@ def client_shard(gateway: Gateway, number: int) -> ShardId:
 
 
 def _encode_token(kind: int, start_keys: dict[ShardId, bytes]) -> bytes:
-    """Returns a scan's page token: one byte for its type, then each shard with its start key. It is empty if there are
-    no start keys.
+    """Returns the page token with which a client continues a scan: the byte `kind`, which tells a listing from a count,
+    and then each shard with the key at which it continues. It is empty if `start_keys` is, which ends the scan.
     """
     if not start_keys:
         return b""
@@ -235,8 +235,10 @@ def _encode_token(kind: int, start_keys: dict[ShardId, bytes]) -> bytes:
 
 
 def _decode_token(token: bytes) -> tuple[int, dict[ShardId, bytes]]:
-    """Returns the type of a scan's page token and its start keys by shard. Raises: `InvalidRequest` if it is
-    malformed.
+    """Parses the page token with which a client continues a scan. Returns whether it belongs to a listing or a count
+    (`_SCAN_TOKEN` or `_COUNT_TOKEN`), and the keys at which to continue, by shard.
+
+    Raises: `InvalidRequest` if it is malformed.
     """
     start_keys: dict[ShardId, bytes] = {}
     at = 1
@@ -260,6 +262,7 @@ def _decode_token(token: bytes) -> tuple[int, dict[ShardId, bytes]]:
 
 
 def _bad_token(why: str) -> RaftCacheError:
+    """Returns the `InvalidRequest` for a page token that cannot continue this scan, with `why` as the reason."""
     return InvalidRequest(
         f"the page token does not fit this scan: {why}. Repeat all fields of the first page's request with it",
         metadata={"field": "page_token"},
@@ -273,10 +276,13 @@ def _bytes_of(reply: Reply) -> int:
 
 
 def _shard_of(reply: Reply) -> ShardId:
-    """Returns the shard that a scan's request was sent to, which is stored as its token."""
+    """Returns the shard that has sent this reply to a scan. It is read from `reply.token`, the tag that the request
+    carried.
+    """
     assert isinstance(reply.token, int), f"the token of a scan came back as {reply.token!r}"
     return ShardId(reply.token)
 
 
 def _key_of(entry: KeyEntry) -> bytes:
+    """Returns the entry's key, by which the entries of several shards are sorted into one page."""
     return entry.key

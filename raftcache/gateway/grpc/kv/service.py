@@ -55,8 +55,8 @@ PIPELINE = f"/{SERVICE}/Pipeline"
 
 
 class KvService:
-    """The gRPC key-value service, which all gRPC servers of a node share. It is a `UnaryService`, and the
-    `StreamService` of the `Pipeline` method.
+    """The gRPC service for key-value operations, such as `Get`, `Put`, `Batch` and `Scan`, which all gRPC servers of a
+    node share. It serves the unary methods (`attach`) and the streaming method `Pipeline` (`open`).
     """
 
     def __init__(self, gateway: Gateway) -> None:
@@ -74,7 +74,9 @@ class KvService:
         return _UnaryHandler(self._gateway, sink).submit
 
     def open(self, call: GrpcCall, sink: StreamSink) -> PipelineStream:
-        """Starts the handler of a new `Pipeline` stream."""
+        """Returns the handler for a new `Pipeline` call, a stream on which the client sends batches of operations. The
+        handler sends its responses through `sink`.
+        """
         return PipelineStream(self._gateway, call, sink)
 
 
@@ -193,6 +195,9 @@ class _UnaryHandler:
         return True
 
     def _encode_transaction(self, call: GrpcCall, transaction: Transaction, reply: Reply) -> bytes:
+        """Returns the serialised response to a transaction. Results that exceed the caller's or the node's limit on
+        response size are replaced by errors.
+        """
         hints, values_max = self._gateway.routes.leader_hint, self._gateway.settings.batch_reply_bytes_max
         return encode_transaction_response(transaction, reply, hints, call.peer, values_max=values_max)
 
@@ -218,16 +223,25 @@ class _UnaryHandler:
         return decoded
 
     def _scan(self, call: GrpcCall, deadline_ns: int) -> None:
+        """Starts a gRPC `Scan` call, which reads one page of a key range from the shards and responds when they have
+        replied.
+        """
         ScanCall(self._gateway, call, self._respond).start(deadline_ns)
 
     def _delete_range(self, call: GrpcCall, deadline_ns: int) -> None:
+        """Starts a gRPC `DeleteRange` call, which does the next step of deleting a key range and responds when the
+        shards have replied.
+        """
         FanoutCall(self._gateway, call, delete_range(self._gateway, call), deadline_ns, self._respond).start()
 
     def _random_key(self, call: GrpcCall, deadline_ns: int) -> None:
+        """Starts a gRPC `RandomKey` call, which asks all shards for a random key and responds with one of them."""
         FanoutCall(self._gateway, call, random_key(self._gateway, call), deadline_ns, self._respond).start()
 
     def _batch(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Starts a `Batch` call: by the fast path if it holds only simple puts, and else by a `BatchRunner`."""
+        """Starts a gRPC `Batch` call, which holds many operations. A batch of only unconditional puts becomes one
+        request per shard; any other is run operation by operation by a `BatchRunner`.
+        """
         gateway = self._gateway
         puts = try_put_batch(gateway, call, deadline_ns)
         if puts is not None:
@@ -249,6 +263,11 @@ class _UnaryHandler:
             self._responses.append((call, batch.encode()))
 
     def _open_session(self, call: GrpcCall, deadline_ns: int) -> None:
+        """Queues the request of an `OpenSession` call, which opens a session for deduplicating retried writes. It goes
+        to the shard that the call names, or that owns the key which it names.
+
+        Raises: `InvalidRequest` if it names neither.
+        """
         request = parse(kv_pb2.OpenSessionRequest.FromString, call.message)
         target = request.WhichOneof("target")
         shard: ShardId | None = None
@@ -264,6 +283,9 @@ class _UnaryHandler:
         self._submit_to_shard(call, OpenSession(), deadline_ns, slot=slot, shard=shard)
 
     def _close_session(self, call: GrpcCall, deadline_ns: int) -> None:
+        """Queues the request of a `CloseSession` call, which makes a shard forget a session that deduplicated a
+        client's retried writes.
+        """
         request = parse(kv_pb2.CloseSessionRequest.FromString, call.message)
         shard = client_shard(self._gateway, request.shard)
         self._submit_to_shard(call, CloseSession(request.session), deadline_ns, slot=SHARD_WIDE, shard=shard)
@@ -281,7 +303,9 @@ class _UnaryHandler:
         self._requests.append(Request(token, operation, slot, deadline_ns, shard=shard, traceparent=traceparent))
 
     def _shard_map(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Responds to a `ShardMap` call from this node's routing table."""
+        """Responds to a `ShardMap` call, by which clients learn each shard's slots and leader and the nodes' addresses.
+        The response comes from this node's routing table, and is cached until that changes.
+        """
         gateway = self._gateway
         parse(shard_map_pb2.ShardMapRequest.FromString, call.message)
         gateway.authorizer.authorize(call.peer, call.method, ())
@@ -291,6 +315,9 @@ class _UnaryHandler:
         self._responses.append((call, self._shard_map_bytes))
 
     def _respond(self, call: GrpcCall, response: bytes | ErrorStatus) -> None:
+        """Passes the serialised response or error status of one call to the gRPC server, which sends it to the
+        client.
+        """
         self._sink.deliver([(call, response)])
 
 
@@ -323,6 +350,9 @@ def _fast_decode(converter: Converter, message: bytes) -> Decoded | None:
 
 
 def _encode_shard_map(table: RoutingTable) -> bytes:
+    """Returns the routing table as a serialised `ShardMapResponse`: each shard's slot ranges, leader and replicas, and
+    each node's client address.
+    """
     addresses: dict[NodeId, str] = {node.node: node.client_address for node in table.nodes}
     response = shard_map_pb2.ShardMapResponse(epoch=table.epoch, cluster=table.cluster, answered_by=table.this_node)
     for shard in table.shards:
@@ -341,7 +371,9 @@ def _encode_shard_map(table: RoutingTable) -> bytes:
 
 
 def _token_of(reply: Reply) -> _Token:
-    """Returns the gRPC call and the operation that a reply belongs to, which were stored as its request's token."""
+    """Returns the gRPC call and the operation that `reply` answers. They were attached to the request as its `token`,
+    which comes back with the reply.
+    """
     token = reply.token
     assert isinstance(token, tuple), f"the token of a call came back as {token!r}"
     return token

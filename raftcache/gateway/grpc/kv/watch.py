@@ -49,23 +49,27 @@ _EVENT_KINDS: Final = {
 
 
 class WatchService:
-    """The `StreamService` of the gRPC method `Watch`."""
+    """Serves the streaming gRPC method `Watch`, by which clients subscribe to changes of keys. It creates one
+    `WatchStream` per call.
+    """
 
     def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub]) -> None:
-        """Creates the service. `watches` returns the node's registry of watchers, and raises `Unavailable` while the
-        node belongs to no cluster.
+        """Creates the gRPC service by which clients subscribe to changes of keys. `watches` returns the node's registry
+        of such subscriptions, and raises `Unavailable` while the node belongs to no cluster.
         """
         self._gateway = gateway
         self._watches = watches
 
     def open(self, call: GrpcCall, sink: StreamSink) -> WatchStream:
-        """Starts the handler of a new `Watch` stream."""
+        """Returns the handler for a new `Watch` stream, on which a client subscribes to changes of keys. The handler
+        sends the changes through `sink`.
+        """
         return WatchStream(self._gateway, self._watches, call, sink)
 
 
 class WatchStream:
-    """The server's handler of one `Watch` stream. It creates and cancels the client's watchers, and sends their events
-    with back-pressure. It implements `StreamHandler`.
+    """Serves one gRPC `Watch` stream. It creates and cancels the client's watchers (subscriptions to the changes of a
+    key range), and sends their events with back-pressure. It implements `StreamHandler`.
     """
 
     def __init__(self, gateway: Gateway, watches: Callable[[], WatchHub], call: GrpcCall, sink: StreamSink) -> None:
@@ -209,8 +213,8 @@ class WatchStream:
                 watcher.sink.progressed(watcher.position())
 
     def _create(self, watch_id: int, create: watch_pb2.WatchCreate) -> None:
-        """Checks, authorizes and opens a new watcher. If that fails, the watcher gets the error as its only
-        response.
+        """Checks, authorizes and opens a new watcher (a subscription to the changes of a key range) under the client's
+        `watch_id`. If that fails, the watcher gets the error as its only response.
         """
         gateway, sink = self._gateway, _ResponseSink(self, watch_id, create.previous)
         try:
@@ -238,8 +242,8 @@ class WatchStream:
 
 
 class _ResponseSink:
-    """The `WatchSink` of one watcher, which encodes its events and notices as `WatchResponse` messages on the watcher's
-    gRPC stream.
+    """Receives the key changes and notices of one watcher (a subscription to a key range), and sends them as
+    `WatchResponse` messages on the watcher's gRPC stream. It implements `WatchSink`.
     """
 
     def __init__(self, stream: WatchStream, watch_id: int, previous: bool) -> None:
@@ -248,12 +252,21 @@ class _ResponseSink:
         self._previous = previous
 
     def accepts_events(self) -> bool:
+        """Returns whether more key changes may be delivered now, which they may unless the gRPC stream's send buffer is
+        full or the stream has ended.
+        """
         return self._stream.accepts_events
 
     def created(self, position: str) -> None:
+        """Tells the client that its watch is established. `position` is the token from which it can resume the
+        watch.
+        """
         self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, position=position, created=True))
 
     def changed(self, events: WatchEvents, position: str) -> None:
+        """Sends key changes to the watching client, in several responses if they are large. `position` is the token
+        from which it can resume the watch after them.
+        """
         self._stream.send_all(self._responses_for(events, position))
 
     def _responses_for(self, events: WatchEvents, position: str) -> Iterator[bytes]:
@@ -270,9 +283,15 @@ class _ResponseSink:
         yield watch_pb2.WatchResponse(watch_id=self._id, position=position).SerializeToString() + events.encoded[-1]
 
     def progressed(self, position: str) -> None:
+        """Sends the watching client a response without events, which advances the token from which it can resume the
+        watch to `position`.
+        """
         self._stream.send(watch_pb2.WatchResponse(watch_id=self._id, position=position))
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
+        """Sends the last response of a watch, with `error` if it has failed and the token `position` from which it can
+        be resumed, and removes the watch from its stream.
+        """
         response = watch_pb2.WatchResponse(watch_id=self._id, position=position, ended=True)
         if error is not None:
             fill_detail(response.error, error)

@@ -54,7 +54,9 @@ class CallQueue:
         return left
 
     def _submit(self, service: int, calls: list[GrpcCall]) -> None:
-        """Passes calls to the service with the given `id`. If the service raises, they all get an INTERNAL error."""
+        """Passes gRPC calls to the service whose Python `id()` is `service`. If the service raises, which is a bug,
+        they all get an INTERNAL error.
+        """
         try:
             self._submits[service](calls)
         except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one call's bug leaves no caller waiting

@@ -95,13 +95,15 @@ class GrpcioPeer:
 
 
 class GrpcioServer:
-    """A gRPC server on grpcio that serves `Handlers`, as an alternative to the default one. It opens its own port, and
-    is the `CallSink` of its calls.
+    """A gRPC server built on the grpcio library, as an alternative to the default one on the project's own HTTP/2 code.
+    It opens its own port, passes calls to the services in `Handlers`, and sends their responses.
     """
 
     def __init__(self, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int) -> None:
-        """Creates the server. It refuses request messages larger than `message_bytes_max` bytes. grpcio does not report
-        refused connections, so `on_refused` is never called.
+        """Creates a grpcio-based gRPC server for the methods in `handlers`, which does not listen yet. `clients` limits
+        its calls, and request messages larger than `message_bytes_max` bytes are refused.
+
+        grpcio does not report refused connections, so `clients.on_refused` is never called.
         """
         self._handlers = handlers
         self._clients = clients
@@ -140,6 +142,9 @@ class GrpcioServer:
         return host, bound
 
     def _current_certificates(self) -> grpc.ServerCertificateConfiguration:
+        """Returns the most recently loaded TLS certificates. grpcio calls it for each new connection, so a reload needs
+        no restart.
+        """
         assert self._tls is not None, "a port without TLS has no certificates"
         return _certificates(self._tls)
 
@@ -180,6 +185,9 @@ class GrpcioServer:
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _method_handlers(self) -> dict[str, _MethodHandler]:
+        """Returns grpcio's handler object for every unary and streaming method that the server offers, by full method
+        name.
+        """
         handlers: dict[str, _MethodHandler] = {}
         unary = {method: self._as_awaited(service) for method, service in self._handlers.unary.items()}
         for method, handle_call in {**unary, **self._handlers.awaited}.items():
@@ -255,10 +263,14 @@ class GrpcioServer:
                 call.release(self._clients)
 
     def _make_call(self, method: str, message: bytes, context: _Context) -> GrpcCall:
+        """Builds the `GrpcCall` that a service gets from grpcio's call context, with the remaining timeout converted to
+        a monotonic deadline.
+        """
         deadline_ns = _deadline_ns(context.time_remaining(), self._clients.clock.monotonic_ns())
         return GrpcCall(method, message, deadline_ns, GrpcioPeer(context), None)
 
     def _overloaded(self) -> ErrorStatus:
+        """Returns the gRPC status for a call that is refused because the node has too many calls in flight."""
         return self._handlers.error_status(self._clients.overloaded_error())
 
     async def _abort(self, context: _Context, error_status: ErrorStatus) -> None:
@@ -335,8 +347,8 @@ class _UnsentBytes:
 
 
 class _GrpcioStreamSink:
-    """The `StreamSink` of one streaming call on grpcio. It queues the handler's messages for the generator that grpcio
-    reads.
+    """The sending side of one streaming call on grpcio. It queues the handler's messages for the async generator from
+    which grpcio takes them. It implements `StreamSink`.
     """
 
     def __init__(self, unsent: _UnsentBytes) -> None:
@@ -351,6 +363,9 @@ class _GrpcioStreamSink:
         self._resumed = asyncio.Event()
 
     def send(self, messages: list[bytes]) -> None:
+        """Queues serialised messages for the client, and counts them against the server's limit on unsent bytes. They
+        are discarded after `drop`.
+        """
         if not self._dropped:
             for message in messages:
                 self.outgoing.put_nowait(message)
@@ -370,10 +385,14 @@ class _GrpcioStreamSink:
             self._unsent.charge(self, -self._unsent.by_stream.get(self, 0))
 
     def finish(self, error_status: ErrorStatus | None) -> None:
+        """Ends the stream after its queued messages, with `error_status`, or with OK for None. An error status that was
+        set earlier is kept.
+        """
         self.error_status = self.error_status or error_status
         self.outgoing.put_nowait(None)
 
     def resume(self) -> None:
+        """Wakes the task that reads the client's messages, because the stream's handler accepts messages again."""
         self._resumed.set()
 
     async def read(
@@ -406,15 +425,24 @@ class _MethodTable(grpc.GenericRpcHandler):
         self._handlers = handlers
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> "_MethodHandler | None":
+        """Returns the handler of the method that an incoming call names, or None, for which grpcio responds
+        UNIMPLEMENTED.
+        """
         return self._handlers.get(handler_call_details.method)
 
 
 def _deadline_ns(remaining_s: float | None, now_ns: int) -> int:
+    """Converts the seconds that a call has left into a deadline in monotonic nanoseconds, or into `NO_DEADLINE` for
+    None.
+    """
     # grpcio's stubs do not say so, but a call without a deadline has None left.
     return NO_DEADLINE if remaining_s is None else now_ns + int(remaining_s * NS_PER_SECOND)
 
 
 def _options(limits: ClientLimits, message_bytes_max: int, shared: bool) -> list[tuple[str, int]]:
+    """Returns the options for grpcio's server: the limits on message size, streams and connections, and the keepalive
+    settings. With `shared`, other processes may listen on the same port.
+    """
     return [
         # Unless sharing is intended, a second process on the same port would silently take half of the connections.
         ("grpc.so_reuseport", int(shared)),
@@ -431,6 +459,9 @@ def _options(limits: ClientLimits, message_bytes_max: int, shared: bool) -> list
 
 
 def _certificates(tls: ClientPortTls) -> grpc.ServerCertificateConfiguration:
+    """Converts the client port's private key, certificate chain and trusted client authorities into grpcio's TLS
+    configuration.
+    """
     return grpc.ssl_server_certificate_configuration(
         [(tls.private_key, tls.certificate_chain)], root_certificates=tls.client_authorities or None
     )

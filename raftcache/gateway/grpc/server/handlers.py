@@ -52,7 +52,9 @@ class GrpcCall:
     """The bytes that this call adds to `ClientLimiter.request_bytes` until its service has responded."""
 
     def admit(self, limiter: ClientLimiter) -> Overloaded | None:
-        """Counts this unary call against the limits of `limiter`. Returns the error if they refuse it, or else None."""
+        """Counts this unary call and its request bytes against the node's limits on calls in flight, which `limiter`
+        keeps. Returns None if it is admitted, and else the error with which to refuse it.
+        """
         size = len(self.message)
         overloaded = limiter.admit_call(size)
         if overloaded is None:

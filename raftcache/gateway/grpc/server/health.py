@@ -29,7 +29,8 @@ class HealthService:
     """
 
     def __init__(self, services: Iterable[str]) -> None:
-        """Creates the service. "liveness" starts as SERVING, and all other names as NOT_SERVING until `set` changes
+        """Creates the gRPC health service, with a status for each name in `services`, for the whole server (""), and
+        for "liveness" and "readiness". "liveness" starts as SERVING, and all others as NOT_SERVING until `set` changes
         them.
         """
         self._services = ("", *services)
@@ -58,6 +59,9 @@ class HealthService:
         self._notify_watchers()
 
     def _notify_watchers(self) -> None:
+        """Sends the current health status to each client with an open `Watch` stream, if it has changed for that
+        client.
+        """
         for watcher in list(self._watchers):
             watcher.send_status()
 
@@ -66,6 +70,9 @@ class HealthService:
         return self._statuses.get(name)
 
     async def _check(self, call: GrpcCall) -> bytes | ErrorStatus:
+        """Serves the gRPC health method `Check`: returns the serialised status of the named service, NOT_FOUND for an
+        unknown name, or INVALID_ARGUMENT for a malformed request.
+        """
         name = _service_name_of(call.message)
         if name is None:
             return _NOT_A_REQUEST
@@ -75,6 +82,7 @@ class HealthService:
         return _encode_status(status)
 
     async def _list(self, call: GrpcCall) -> bytes | ErrorStatus:
+        """Serves the gRPC health method `List`: returns the serialised statuses of all services."""
         response = health_pb2.HealthListResponse()
         for name, status in self._statuses.items():
             response.statuses[name].status = status
@@ -94,8 +102,8 @@ class HealthService:
 
 
 class _HealthWatch:
-    """The `StreamHandler` of one health `Watch` call. It has at most one status in flight, so a slow client skips to
-    the latest.
+    """Serves one gRPC health `Watch` call, which sends a service's status whenever it changes. It has at most one
+    status in flight, so a slow client skips to the latest.
     """
 
     def __init__(self, health: HealthService, sink: StreamSink) -> None:
@@ -108,9 +116,15 @@ class _HealthWatch:
 
     @property
     def reading(self) -> bool:
+        """Whether the stream still waits for the client's one request, which names the service whose health to
+        watch.
+        """
         return self._name is None
 
     def receive(self, messages: list[bytes]) -> None:
+        """Reads the name of the service to watch from the client's request, and sends its current health status. A
+        malformed request ends the stream.
+        """
         name = _service_name_of(messages[0])
         if name is None:
             self._sink.finish(_NOT_A_REQUEST)
@@ -131,21 +145,30 @@ class _HealthWatch:
             self._sink.send([_encode_status(number)])
 
     def half_close(self) -> None:
+        """Ends the stream with an error if the client has finished sending without naming a service. Otherwise the
+        health watch continues.
+        """
         if self._name is None:
             self._sink.finish(_NOT_A_REQUEST)
 
     def sent(self, count: int) -> None:
+        """Notes that the transport has taken the last health status, and sends the current one if it has changed
+        since.
+        """
         self._sending = False
         self.send_status()
 
     def drain(self) -> None:
+        """Ends the health `Watch` stream with OK, because the server is stopping."""
         self._sink.finish(None)
 
     def cancel(self) -> None:
+        """Stops the health updates for this stream, because the client is gone or the stream has ended."""
         self._health.forget(self)
 
 
 def _status_of(serving: bool) -> int:
+    """Returns the health protocol's enum value SERVING if `serving` is true, and else NOT_SERVING."""
     return int(_Status.SERVING if serving else _Status.NOT_SERVING)
 
 
@@ -163,5 +186,6 @@ def _service_name_of(message: bytes) -> str | None:
 
 
 def _encode_status(status: int) -> bytes:
+    """Returns a serialised `HealthCheckResponse` with the given serving status."""
     encoded: bytes = health_pb2.HealthCheckResponse(status=status).SerializeToString()
     return encoded

@@ -49,7 +49,9 @@ first, because only it knows whether the request had an effect.
 
 
 class Http2Call:
-    """The base class of one gRPC call on an HTTP/2 stream of the server. It also serves as the call's `Peer`."""
+    """The base class of one gRPC call on an HTTP/2 stream of the server. It also tells services who the client is, by
+    implementing `Peer`.
+    """
 
     __slots__ = (
         "connection",
@@ -141,7 +143,9 @@ class Http2Call:
         return handlers.error_status(handlers.too_large(self.head.method, error.size))
 
     def release(self) -> None:
-        """Frees the call's buffered request bytes, and its reservation for a large message."""
+        """Frees the call's buffered request bytes and, if it has or awaits one, its share of the memory that the
+        connection sets aside for large request messages.
+        """
         if self.reader is not None:
             self.connection.buffered_bytes -= self.reader.buffered
             self.reader = None
@@ -179,10 +183,14 @@ class RefusedCall(Http2Call):
             asyncio.get_running_loop().call_later(REFUSAL_DELAY_SECONDS, self._on_timer)
 
     def _on_timer(self) -> None:
+        """Sends the refused call's error status, because the client has not finished its request within
+        `REFUSAL_DELAY_SECONDS`.
+        """
         self.expire()
         self.connection.flush()
 
     def on_reset(self) -> None:
+        """Marks the refused call as finished without sending its error, and detaches it from its HTTP/2 stream."""
         self.finished = True
         self.stream.call = None
 
@@ -252,6 +260,9 @@ class UnaryCall(Http2Call):
         self._report(error_status.code)
 
     def on_reset(self) -> None:
+        """Ends the call without a response, and counts it as CANCELLED in the metrics, because the client reset its
+        stream or the connection is gone.
+        """
         if not self.finished:
             self.end()
             self._report(grpc_wire.CANCELLED)
@@ -273,6 +284,9 @@ class UnaryCall(Http2Call):
                 self.connection.server.clients.in_flight -= 1
 
     def expire(self) -> None:
+        """Fails a call whose time is up with DEADLINE_EXCEEDED. The message says whether the request had reached its
+        service, and may thus have taken effect.
+        """
         self.fail(
             ErrorStatus(
                 grpc_wire.DEADLINE_EXCEEDED, "the deadline passed; the request may have been carried out or not"
@@ -290,6 +304,7 @@ class AwaitedCall(UnaryCall):
     __slots__ = ("_task",)
 
     def dispatch(self, call: GrpcCall) -> None:
+        """Starts an asyncio task that runs the call's coroutine method and sends its response."""
         # No TaskGroup, because no coroutine lives as long as the server. The task is named, held here, and ends with
         # the call.
         self._task = asyncio.get_running_loop().create_task(self._run(call), name=f"serve {call.method}")
@@ -314,6 +329,7 @@ class AwaitedCall(UnaryCall):
         server.deliver([(call, response)])
 
     def end(self) -> None:
+        """Marks the call as finished and releases its resources, after cancelling the task that runs its method."""
         if self.submitted and not self.finished:
             self._task.cancel()
         super().end()
@@ -358,6 +374,9 @@ class StreamCall(Http2Call):
     # --- From the client ----------------------------------------------------------------------------------------------
 
     def on_data(self, data: bytes, ended: bool) -> None:
+        """Buffers bytes that the client sent on the stream, and passes the complete messages to the handler. `ended`
+        says that the client has sent everything. A malformed or oversized message ends the stream.
+        """
         if self.finished:
             return
         self._client_ended = self._client_ended or ended
@@ -369,8 +388,8 @@ class StreamCall(Http2Call):
         self.read()
 
     def read(self) -> None:
-        """Passes buffered messages to the handler while it accepts them and the time budget lasts. Then it opens the
-        flow-control window for more.
+        """Passes the client's buffered messages to the stream's handler while it accepts them and this event-loop
+        iteration has time left. Then it opens the HTTP/2 flow-control window for more.
         """
         handler = self._handler
         if self.finished or handler is None or self._deferred:
@@ -385,11 +404,19 @@ class StreamCall(Http2Call):
             self.finish(ErrorStatus(INTERNAL, BUG))
 
     def _read_deferred(self) -> None:
+        """Continues to pass the client's buffered messages to the handler, after an earlier event-loop iteration has
+        run out of time.
+        """
         self._deferred = False
         self.read()
         self.connection.server.schedule_flush(self.connection)
 
     def _read(self, handler: StreamHandler) -> None:
+        """Passes the client's complete messages to `handler` while it accepts them and this event-loop iteration has
+        time left. Then it reports the end of the client's messages, or opens the flow-control window for more.
+
+        Raises: `WireError` for a malformed or truncated message.
+        """
         reader = self.reader
         assert reader is not None, "a stream that is not over has a reader"
         while handler.reading and not self.finished:
@@ -418,9 +445,13 @@ class StreamCall(Http2Call):
             self.connection.request_window(self, reader.missing)
 
     def on_reset(self) -> None:
+        """Ends the streaming call without a status and cancels its handler, because the client reset the stream or the
+        connection is gone.
+        """
         self._end()
 
     def expire(self) -> None:
+        """Ends the streaming call with DEADLINE_EXCEEDED, because its deadline has passed."""
         self.finish(ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, "the stream's deadline has passed"))
 
     # --- From the handler ---------------------------------------------------------------------------------------------
@@ -477,6 +508,9 @@ class StreamCall(Http2Call):
             self._handler.drain()
 
     def _end(self) -> None:
+        """Marks the streaming call as finished, releases its buffers and its place among the calls in flight, and
+        cancels its handler. A second call does nothing.
+        """
         if not self.finished:
             self.finished = True
             self.stream.call = None

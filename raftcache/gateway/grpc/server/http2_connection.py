@@ -132,6 +132,9 @@ class GrpcConnection(asyncio.Protocol):
     # --- The transport ------------------------------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Registers a newly accepted connection with its listener. It aborts the connection if TLS has not negotiated
+        HTTP/2, or if the listener refuses it.
+        """
         assert isinstance(transport, asyncio.Transport) or hasattr(transport, "write"), transport
         self._transport = transport  # type: ignore[assignment] # uvloop's transports are no subclass of asyncio's
         peer = transport.get_extra_info("peername")
@@ -147,6 +150,9 @@ class GrpcConnection(asyncio.Protocol):
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)  # type: ignore[attr-defined]
 
     def data_received(self, data: bytes) -> None:
+        """Parses bytes from the client as HTTP/2, and starts or continues its gRPC calls. A Redis client that has
+        connected to this port by mistake gets a Redis error that says so.
+        """
         if self._ended_ns:
             return
         self.now_ns = self.server.clock.monotonic_ns()
@@ -181,28 +187,35 @@ class GrpcConnection(asyncio.Protocol):
         self.flush()
 
     def _parse_deferred(self) -> None:
+        """Parses the received bytes for which an earlier event-loop iteration had no time left, and then resumes
+        reading from the socket if possible.
+        """
         data, self._unparsed = self._unparsed, b""
         is_open = self._transport is not None and not (self._ended_ns or self._half_closed_ns)
         self._parse(data if is_open else b"")
         self._resume_reading()
 
     def _resume_reading(self) -> None:
+        """Reads from the socket again, unless the write buffer is full or received bytes still wait to be parsed."""
         if self._transport is not None and self._writable and not self._unparsed:
             self._transport.resume_reading()
 
     def pause_writing(self) -> None:
+        """Stops sending response data and reading requests, because the transport's write buffer is full."""
         self._writable = False
         self.http2.sender.set_writable(False)
         if self._transport is not None:
             self._transport.pause_reading()
 
     def resume_writing(self) -> None:
+        """Resumes sending response data and reading requests, because the transport's write buffer has space again."""
         self._writable = True
         self._resume_reading()
         self.http2.sender.set_writable(True)
         self.flush()
 
     def connection_lost(self, exc: Exception | None) -> None:
+        """Cancels all calls of the closed connection, and removes it from its listener."""
         self._transport = None
         self._on_events(self.http2.end(0, ""))
         self._listener.unregister(self)
@@ -250,6 +263,9 @@ class GrpcConnection(asyncio.Protocol):
     # --- Events -------------------------------------------------------------------------------------------------------
 
     def _on_events(self, events: list[Http2Event]) -> None:
+        """Acts on the events of the HTTP/2 state machine: starts a gRPC call for each new stream, passes data and
+        resets to their calls, and advances a shutdown of the connection.
+        """
         for event in events:
             match event:
                 case HeadersReceived():
@@ -325,10 +341,11 @@ class GrpcConnection(asyncio.Protocol):
     # --- Reservations for large messages ------------------------------------------------------------------------------
 
     def request_window(self, call: Http2Call, missing: int) -> None:
-        """Opens the flow-control window of `call` for the `missing` bytes of its next message.
+        """Lets the client send the `missing` bytes of the next message of `call`, by opening the stream's HTTP/2
+        flow-control window.
 
-        Up to `STREAM_WINDOW` is always granted. A larger message needs a reservation for all of it, and waits in line
-        until enough is free.
+        Up to `STREAM_WINDOW` is always granted. A larger message must reserve all its bytes from the connection's
+        memory for large messages, and waits in line until enough is free.
         """
         if call.reserved_bytes:
             return
@@ -343,8 +360,8 @@ class GrpcConnection(asyncio.Protocol):
             self._reserve(call, missing)
 
     def release(self, call: Http2Call) -> None:
-        """Frees the reservation that `call` holds or waits for, because its large message has arrived or never will.
-        Waiting calls then get theirs.
+        """Gives back the connection's memory that `call` has reserved, or waits to reserve, for a large request
+        message, because that has arrived or never will. Waiting calls may then receive theirs.
         """
         if call.reserved_bytes < 0:
             self._waiting_for_window.remove(call)
@@ -360,8 +377,8 @@ class GrpcConnection(asyncio.Protocol):
             self._reserve(self._waiting_for_window.popleft(), missing)
 
     def _can_reserve(self, missing: int) -> bool:
-        """Returns whether `missing` more bytes can be reserved for a large request message. The first reservation
-        always can.
+        """Returns whether the connection's memory for large request messages (`RESERVED_BYTES_MAX`) has `missing` bytes
+        left. A message that is alone always fits.
         """
         return not self._reserved_bytes or self._reserved_bytes + missing <= RESERVED_BYTES_MAX
 

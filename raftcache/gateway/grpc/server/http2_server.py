@@ -49,12 +49,14 @@ class MethodRoute:
 
 
 class Http2GrpcServer:
-    """The default gRPC server, on the project's own HTTP/2 implementation. It creates the connections, dispatches their
-    calls to `Handlers` in batches, and writes the responses as a `CallSink`.
+    """The default gRPC server, on the project's own HTTP/2 implementation. It creates the connections, passes their
+    calls to the services in `Handlers` in batches, and writes the responses.
     """
 
     def __init__(self, handlers: Handlers, clients: ClientLimiter, *, message_bytes_max: int) -> None:
-        """Creates the server. It refuses request messages larger than `message_bytes_max` bytes."""
+        """Creates a gRPC server for the methods in `handlers`, without any connection. `clients` limits its calls, and
+        request messages larger than `message_bytes_max` bytes are refused.
+        """
         self.handlers = handlers
         self.clients = clients
         self.clock = clients.clock
@@ -77,6 +79,7 @@ class Http2GrpcServer:
         self._resumed: list[StreamCall] = []
 
     def _all_routes(self) -> dict[str, MethodRoute]:
+        """Builds the table that tells, for each full gRPC method name, which service or coroutine handles its calls."""
         handlers = self.handlers
         routes = {
             name: MethodRoute(_short_name(name), service=service, calls=self._queue.calls_of(service))
@@ -96,8 +99,8 @@ class Http2GrpcServer:
     # --- Work that is batched per event-loop iteration ----------------------------------------------------------------
 
     def schedule_flush(self, connection: GrpcConnection) -> None:
-        """Schedules the connection to be flushed at the end of this event-loop iteration, when its streams also learn
-        what was sent.
+        """Schedules writing the connection's pending frames to its socket at the end of this event-loop iteration. The
+        handlers of its streaming calls then also learn which of their messages were sent.
         """
         self._to_flush[connection] = None
         self.schedule()
@@ -116,6 +119,7 @@ class Http2GrpcServer:
             self._call_soon(self._run_scheduled)
 
     def _call_soon(self, function: Callable[[], None]) -> None:
+        """Schedules `function` on the event loop, which was cached when a client connected."""
         assert self._loop is not None, "there is nothing to do without a connection"
         self._loop.call_soon(function)
 
@@ -179,4 +183,5 @@ class Http2GrpcServer:
 
 
 def _short_name(method: str) -> str:
+    """Returns a gRPC method's name without its service, such as `Get` for `/raftcache.v1.KvService/Get`."""
     return method.rpartition("/")[2]

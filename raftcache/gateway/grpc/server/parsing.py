@@ -33,7 +33,11 @@ LazyOperation = kv_pb2.Operation | bytes
 
 
 def parse(from_string: Callable[[bytes], AnyMessage], data: bytes) -> AnyMessage:
-    """Returns the protobuf message in `data`. Raises: `InvalidRequest`; `BatchTooLarge` if it has more than `FIELDS_MAX` fields."""
+    """Parses `data` with the protobuf parser `from_string`, and returns the message. The fields of a large message are
+    counted first, to bound the time and memory that parsing takes.
+
+    Raises: `InvalidRequest` if it is malformed; `BatchTooLarge` if it has more than `FIELDS_MAX` fields.
+    """
     if len(data) > UNCOUNTED_BYTES_MAX:
         _check_fields(from_string(b"").DESCRIPTOR, data)
     try:
@@ -94,7 +98,9 @@ def _check_fields(descriptor: Any, data: bytes) -> None:
 
 
 def _field(data: bytes, at: int, message_end: int) -> tuple[int, int, int]:
-    """Returns the tag of the field at `at`, and where its content begins and ends. Raises: `InvalidRequest`."""
+    """Locates the protobuf field at offset `at` of `data`, and returns its tag and the offsets at which its content
+    begins and ends. Raises: `InvalidRequest` if it is malformed or extends beyond `message_end`.
+    """
     tag, begin = _varint(data, at, message_end)
     kind = tag & 7
     if kind == _LENGTH_DELIMITED:
@@ -127,10 +133,14 @@ def _varint(data: bytes, at: int, end: int) -> tuple[int, int]:
 
 
 def _malformed(why: str) -> InvalidRequest:
+    """Returns the error for a request that is not a valid protobuf message, with `why` as the reason."""
     return InvalidRequest(f"the request is not a valid message of its type: {why}")
 
 
 def _too_many_fields() -> BatchTooLarge:
+    """Returns the error for a request that has more than `FIELDS_MAX` protobuf fields, and would cost too much to
+    parse.
+    """
     return BatchTooLarge(
         f"the request has more than {FIELDS_MAX} protobuf fields, nested ones included: split it",
         metadata={"limit": str(FIELDS_MAX)},

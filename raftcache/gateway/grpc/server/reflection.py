@@ -57,9 +57,13 @@ class _ReflectionStream:
 
     @property
     def reading(self) -> bool:
+        """Whether the stream accepts more reflection requests, which it does unless too many responses are unsent."""
         return self._unsent < _UNSENT_RESPONSES_MAX
 
     def receive(self, messages: list[bytes]) -> None:
+        """Sends one response for each serialised reflection request. A malformed request ends the stream with
+        INVALID_ARGUMENT.
+        """
         try:
             responses = [self._service.respond(message) for message in messages]
         except DecodeError:
@@ -69,14 +73,19 @@ class _ReflectionStream:
         self._sink.send(responses)
 
     def half_close(self) -> None:
+        """Ends the reflection stream with OK, because the client has sent its last request."""
         self._sink.finish(None)
 
     def sent(self, count: int) -> None:
+        """Notes that the transport has taken `count` responses, and resumes reading requests if the stream had paused
+        for them.
+        """
         was_reading, self._unsent = self.reading, self._unsent - count
         if not was_reading and self.reading:
             self._sink.resume()
 
     def drain(self) -> None:
+        """Ends the reflection stream with OK, because the server is stopping."""
         self._sink.finish(None)
 
     def cancel(self) -> None:

@@ -157,6 +157,9 @@ def _error_metadata(error: RaftCacheError, shard: int) -> dict[str, str]:
 
 
 def _error_info(error: RaftCacheError, shard: int) -> error_details_pb2.ErrorInfo:
+    """Returns the `google.rpc.ErrorInfo` for a gRPC status: the error's reason and metadata, the shard unless it is
+    negative, whether the request certainly had no effect (`definite`), and whether it may be retried.
+    """
     facts = _error_metadata(error, shard)
     facts["definite"] = "true" if error.definite else "false"
     facts["retryable"] = "true" if error.retryable else "false"
@@ -166,6 +169,7 @@ def _error_info(error: RaftCacheError, shard: int) -> error_details_pb2.ErrorInf
 def _pack(
     message: error_details_pb2.ErrorInfo | error_details_pb2.RetryInfo | error_details_pb2.BadRequest,
 ) -> any_pb2.Any:
+    """Wraps an error detail in a protobuf `Any`, the form in which a `google.rpc.Status` holds its details."""
     packed = any_pb2.Any()
     packed.Pack(message)
     return packed

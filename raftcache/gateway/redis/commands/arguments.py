@@ -19,7 +19,8 @@ class SetOptions:
     """The parsed options of SET or GETEX, such as `NX`, `GET` and `EX 60`."""
 
     def __init__(self, words: list[bytes], allowed: tuple[bytes, ...]) -> None:
-        """Parses `words`. Besides the expiry options, only the flags in `allowed` are valid.
+        """Parses `words`, the options of a SET or GETEX command. Besides EX, PX, EXAT and PXAT, only the flags in
+        `allowed` are valid.
 
         Raises: `CommandError` for an unknown option, or for options that exclude each other.
         """
@@ -98,11 +99,16 @@ def increment_delta(arguments: list[bytes]) -> int:
 
 
 def _exclusive_option(word: bytes, *, before: bytes) -> bytes:
-    """Returns the option `word`. Raises: `CommandError` if a different option of the same group came `before`."""
+    """Checks that a command has only one of a group of options that exclude each other, such as NX and XX, and returns
+    the option `word`. `before` is the group's option that was seen earlier, or empty.
+
+    Raises: `CommandError` if they differ.
+    """
     if before and before != word:
         raise CommandError(SYNTAX_ERROR)
     return word
 
 
 def _invalid_time(name: bytes) -> CommandError:
+    """Returns Redis' error "invalid expire time" for the command `name`."""
     return CommandError(f"ERR invalid expire time in '{text(name).lower()}' command")

@@ -23,10 +23,11 @@ _DOWN: Final = "CLUSTERDOWN The cluster is down"
 
 
 def redirect(client: RedisClient, call: CommandCall) -> None:
-    """Checks whether this node should serve a command that came to the cluster port.
+    """Redirects a command as Redis Cluster would, for a client of the port that imitates one. It returns normally if
+    this node should serve the command.
 
     Raises: `CommandError` with MOVED if another reachable node leads the key's shard, with CROSSSLOT if the keys are in
-    several slots, or with CLUSTERDOWN if this node is cut off.
+    several slots, or with CLUSTERDOWN if this node is cut off from the majority.
     """
     if not call.keys:
         return
@@ -48,10 +49,10 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
 def _serve_with_topology(
     describe: Callable[[RedisClient, list[TopologyNode]], object], client: RedisClient, arguments: list[bytes]
 ) -> object:
-    """Polls all nodes, and then replies with what `describe` builds from the fresh topology. Clients ask for it after a
-    node has failed, so a cached one would not help.
+    """Runs CLUSTER SLOTS, SHARDS, NODES or INFO: asks all nodes which shards they lead, and replies with what
+    `describe` builds from the result. Clients ask after a node has failed, so a cached result would not help.
 
-    If the poll missed the majority, every subcommand but INFO gets CLUSTERDOWN, so that the client asks another node.
+    If no majority has responded, every subcommand but INFO gets CLUSTERDOWN, so that the client asks another node.
     """
     topology = client.services.topology
 
@@ -70,6 +71,7 @@ def _with_replicas(master: TopologyNode, members: list[TopologyNode]) -> list[To
 
 
 def _cluster_slots(client: RedisClient, members: list[TopologyNode]) -> object:
+    """Builds the reply of CLUSTER SLOTS: each slot range, in order, with its master and that master's replicas."""
     rows: dict[int, list[object]] = {}
     for master in members:
         nodes = [[each.host.encode(), each.port, each.id.encode(), {}] for each in _with_replicas(master, members)]
@@ -79,6 +81,9 @@ def _cluster_slots(client: RedisClient, members: list[TopologyNode]) -> object:
 
 
 def _cluster_shards(client: RedisClient, members: list[TopologyNode]) -> object:
+    """Builds the reply of CLUSTER SHARDS: for each master, its slot ranges and the descriptions of itself and its
+    replicas.
+    """
     return [
         {
             b"slots": [slot for first, last in master.ranges() for slot in (first, last)],
@@ -103,6 +108,7 @@ def _node_attributes(member: TopologyNode) -> object:
 
 
 def _cluster_nodes(client: RedisClient, members: list[TopologyNode]) -> object:
+    """Builds the reply of CLUSTER NODES: one line of text per node, with its id, address, role and slot ranges."""
     table, lines = client.env.gateway.routes.table(), []
     for each in members:
         myself = "myself," if each.node == table.this_node else ""
@@ -113,6 +119,9 @@ def _cluster_nodes(client: RedisClient, members: list[TopologyNode]) -> object:
 
 
 def _cluster_info(client: RedisClient, members: list[TopologyNode]) -> object:
+    """Builds the reply of CLUSTER INFO. The state is `fail` if some slot has no master, or if this node is cut off from
+    the majority.
+    """
     epoch = client.env.gateway.routes.table().epoch
     assigned = sum([last - first + 1 for each in members for first, last in each.ranges()])
     served = 0 if client.services.topology.is_cut_off() else assigned
@@ -131,12 +140,16 @@ def _cluster_info(client: RedisClient, members: list[TopologyNode]) -> object:
 
 
 def _key_slot(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLUSTER KEYSLOT, which returns the hash slot of a key. Raises: `InvalidRequest` for a key of more than 1
+    MiB.
+    """
     if len(arguments[2]) > _HASHED_BYTES_MAX:
         raise refusal(f"ERR the key has more than {_HASHED_BYTES_MAX} bytes")
     return slot_of(arguments[2])
 
 
 def _my_id(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLUSTER MYID, which returns this node's id as 40 hexadecimal digits."""
     return redis_node_id(client.env.gateway.routes.table().this_node).encode()
 
 

@@ -35,8 +35,10 @@ from raftcache.statemachine.operations import CountKeys, IncrementResult, KeyAcc
 
 
 class _RunningFlush:
-    """One FLUSHDB or FLUSHALL in progress. It gives the namespaces new numbers in the catalog, and then polls the
-    shards until all refuse the old numbers.
+    """One FLUSHDB or FLUSHALL in progress.
+
+    A database's keys are stored under the number of its namespace. So the flush gives the namespace a new number in the
+    cluster's metadata, and then polls the shards until all refuse the old one.
     """
 
     def __init__(self, services: RedisServices, names: list[str], done: Callable[[object], None]) -> None:
@@ -56,15 +58,17 @@ class _RunningFlush:
         self._env.loop.call_later(self._env.settings.deadline_ms / 1000, self._on_timeout)
 
     def attempt(self) -> None:
-        """Asks the catalog to give the namespaces new numbers."""
+        """Starts or retries the flush by asking the catalog (the Raft group that holds the cluster's metadata) to give
+        the databases' namespaces new numbers. That makes the keys under the old numbers unreachable.
+        """
         try:
             self._catalog.update(self._renumber, self._on_renumbered)
         except RaftCacheError as error:
             self._on_renumbered(error)
 
     def _renumber(self, listed: NamespaceList) -> NamespaceList:
-        """Returns the list of namespaces with new numbers for those that are flushed. It changes nothing once the
-        client has its reply.
+        """Returns the cluster's list of namespaces with new numbers for the databases that are flushed, which makes
+        their keys unreachable. It changes nothing once the client has its reply.
         """
         if self._replied:
             return listed
@@ -76,6 +80,9 @@ class _RunningFlush:
         return listed.with_flushed(self._old_numbers)
 
     def _on_renumbered(self, error: RaftCacheError | None) -> None:
+        """Continues a flush after the attempt to give its databases new namespace numbers: polls the shards on success,
+        retries after a transient `error`, and otherwise replies with the error.
+        """
         if error is None:
             self._poll_shards()
         elif not is_transient(error):
@@ -84,7 +91,9 @@ class _RunningFlush:
             self._env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
     def _poll_shards(self) -> None:
-        """Probes each shard that may still serve an old namespace number, or replies OK if none is left."""
+        """Sends a read to each shard that may still serve the flushed keys under their old namespace number, to learn
+        whether it now refuses them. It replies OK to the client if no such shard is left.
+        """
         if not self._unconfirmed:
             self._reply("OK")
         elif not self._replied:
@@ -98,8 +107,8 @@ class _RunningFlush:
             gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Notes which shards now refuse the old namespace numbers. It replies OK when all do, and otherwise polls again
-        after a backoff.
+        """Notes from the shards' replies which of them now refuse to serve the flushed databases' old keys. It replies
+        OK to the client when all do, and otherwise polls again after a backoff.
         """
         self._unconfirmed -= {reply.token for reply in replies if isinstance(failure_of(reply), NamespaceNotFound)}
         self._awaited -= len(replies)
@@ -110,6 +119,7 @@ class _RunningFlush:
             self._env.loop.call_later(self._pause_seconds, self._poll_shards)
 
     def _on_timeout(self) -> None:
+        """Fails the flush at its deadline, unless the client already has its reply."""
         self._fail(DeadlineExpired("the catalog or a shard did not respond; see `raftcache status`"))
 
     def _fail(self, error: RaftCacheError) -> None:
@@ -117,12 +127,16 @@ class _RunningFlush:
         self._reply(OutcomeUnknown(error.message) if self._old_numbers else error)
 
     def _reply(self, reply: object) -> None:
+        """Sends the client the reply of its FLUSHDB or FLUSHALL, unless it already has one."""
         if not self._replied:
             self._replied = True
             self._done(reply)
 
 
 def _select(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs SELECT, which switches the client to another numbered database. As in Redis Cluster, a client in cluster
+    mode may select only database 0.
+    """
     database = parse_integer(arguments[1])
     if not -(1 << 31) <= database < 1 << 31:
         raise CommandError("ERR value is out of range, value must between -2147483648 and 2147483647")
@@ -135,6 +149,9 @@ def _select(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _flush(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs FLUSHDB or FLUSHALL, which delete all keys of the selected database or of all databases. The reply waits
+    until no shard serves those keys, also with the option ASYNC.
+    """
     if [keyword(word) for word in arguments[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX_ERROR)
     command = client.table.find(arguments)
@@ -148,6 +165,7 @@ def _flush(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _dbsize(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs DBSIZE. Returns a deferred reply that adds up the shards' numbers of keys in the client's database."""
     return fan_out(client, "redis.dbsize", partial(_dbsize_rounds, client))
 
 
@@ -160,8 +178,9 @@ def _dbsize_rounds(client: RedisClient) -> FanoutRounds:
 
 
 def count_keys(client: RedisClient, namespace: int) -> ShardOperations:
-    """Returns a `(shard, CountKeys)` pair for each shard that the client's port serves. `KeyCounts.add` sums up the
-    replies.
+    """Returns the operations that count the keys of `namespace` for DBSIZE or INFO, as `(shard, CountKeys)` pairs. They
+    cover all shards or, for a client in cluster mode, those of which this node is the master. `KeyCounts.add` sums up
+    the replies.
     """
     return [(shard, CountKeys(namespace)) for shard in shards_served(client)]
 

@@ -47,8 +47,8 @@ InfoFields = dict[str, object]
 
 
 class _RemovalTotals:
-    """Running totals of expired and evicted keys for INFO. They never fall, although a flush begins a new namespace
-    whose counts start at 0.
+    """Running totals of expired and evicted keys for INFO. They never fall, although the shards' counts for a database
+    start again at 0 when it is flushed.
     """
 
     def __init__(self) -> None:
@@ -144,6 +144,7 @@ class InfoCommand:
         return verbatim("\r\n".join(shown), client.protocol)
 
     def _server_section(self, client: RedisClient) -> InfoFields:
+        """Returns the fields of INFO's section `Server`, such as the version, the process id and the uptime."""
         clock, system = client.env.gateway.clock, os.uname()
         uptime_s = (clock.monotonic_ns() - client.env.started_ns) // NS_PER_SECOND
         return {
@@ -161,6 +162,9 @@ class InfoCommand:
         }
 
     def _memory_section(self, client: RedisClient, counts: dict[int, KeyCounts] | None) -> InfoFields:
+        """Returns the fields of INFO's section `Memory`: the selected database's limit and eviction policy and, unless
+        the shards' `counts` by database are None, the memory in use and its peak.
+        """
         fields: InfoFields = {}
         if counts is not None:
             used_bytes = sum([each.used_bytes for each in counts.values()])
@@ -174,6 +178,9 @@ class InfoCommand:
         return fields
 
     def _stats_section(self, client: RedisClient, counts: dict[int, KeyCounts] | None) -> InfoFields:
+        """Returns the fields of INFO's section `Stats`: this node's counters and, unless the shards' `counts` by
+        database are None, the numbers of expired and evicted keys.
+        """
         env, stats = client.env, client.env.stats
         fields: InfoFields = {
             "total_connections_received": stats.connections_total,
@@ -213,6 +220,9 @@ def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> Fanou
 
 
 def _commandstats_section(client: RedisClient) -> InfoFields:
+    """Returns the fields of INFO's section `Commandstats`: the calls, microseconds and failures of each command on this
+    node.
+    """
     fields: InfoFields = {}
     for method, each in client.env.stats.commands.items():
         name, took_us = method.removeprefix("redis."), each.took_ns // 1000

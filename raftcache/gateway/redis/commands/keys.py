@@ -22,10 +22,12 @@ from raftcache.statemachine.model.limits import KvLimits
 
 
 def _delete(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs DEL or UNLINK on the slot's keys in `view`, and returns how many keys were deleted."""
     return sum([int(view.delete(key)) for key in arguments[1:]])
 
 
 def _exists(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs EXISTS or TOUCH on the slot's keys in `view`, and returns how many of the named keys exist."""
     return len([key for key in arguments[1:] if view.look_up(key) is not None])
 
 
@@ -35,6 +37,7 @@ def _sum_replies(replies: list[bytes]) -> bytes:
 
 
 def _type(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs TYPE. Returns `string`, the only type that raftcache has, or `none` if the key is absent."""
     return "none" if view.look_up(arguments[1]) is None else "string"
 
 
@@ -91,6 +94,7 @@ def _ttl(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _persist(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs PERSIST, which removes a key's TTL. Returns 1, or 0 if the key is absent or has no TTL."""
     item = view.get(arguments[1])
     if item is None or not item.expiry.left_ms:
         return 0
@@ -99,6 +103,9 @@ def _persist(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _rename(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs RENAME, which moves a key's value and TTL to another key of the same slot. Raises: `CommandError` if the key
+    is absent.
+    """
     item = view.get(arguments[1])
     if item is None:
         raise CommandError("ERR no such key")
@@ -109,6 +116,9 @@ def _rename(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _renamenx(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs RENAMENX, which renames a key and returns 1, or returns 0 if the new name exists. Raises: `CommandError` if
+    the key is absent.
+    """
     if view.get(arguments[1]) is not None and view.get(arguments[2]) is not None:
         return 0
     _rename(view, arguments)
@@ -124,6 +134,9 @@ def _check_copy(arguments: list[bytes], limits: KvLimits) -> None:
 
 
 def _copy(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs COPY, which copies a key's value and TTL to another key of the same slot. Returns 1, or 0 if the source is
+    absent or the destination exists without REPLACE.
+    """
     options = {keyword(word) for word in arguments[3:]}
     if options - {b"REPLACE"}:
         raise CommandError(SYNTAX_ERROR)
@@ -137,11 +150,14 @@ def _copy(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _put_copy(view: SlotView, key: bytes, item: ViewEntry) -> None:
-    """Writes the value and the remaining TTL of `item` to `key`."""
+    """Writes the value and the remaining TTL of `item` to `key`, as the destination of a RENAME or COPY."""
     view.put(key, item.value, expiry_in(item.expiry.left_ms) if item.expiry.left_ms else NO_EXPIRY)
 
 
 def _memory_usage(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs MEMORY USAGE. Returns the bytes of the key and its value, without any overhead, or nil if the key is
+    absent.
+    """
     for at in range(3, len(arguments), 2):
         if keyword(arguments[at]) != b"SAMPLES" or at + 1 == len(arguments) or parse_integer(arguments[at + 1]) < 0:
             raise CommandError(SYNTAX_ERROR)
@@ -150,6 +166,7 @@ def _memory_usage(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _object_encoding(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs OBJECT ENCODING. Returns `raw` for every key that exists, and nil for an absent one."""
     return None if view.look_up(arguments[2]) is None else b"raw"
 
 

@@ -32,7 +32,9 @@ _DURATIONS_MS: Final[dict[bytes, int]] = {b"EX": 1000, b"PX": 1}
 
 
 def _set_operation(arguments: list[bytes]) -> KeyOperation | None:
-    """Returns the `Put` for SET or one of its variants, or None if the expiry is absolute or out of range."""
+    """Translates the arguments of SET or one of its variants into a single `Put` of the state machine. Returns None if
+    the expiry is absolute or out of range, so that the command's general implementation runs instead.
+    """
     key = arguments[1]
     if len(arguments) == 3 and len(arguments[0]) == len(b"SET"):
         return Put(key, arguments[2])
@@ -55,7 +57,9 @@ def _set_operation(arguments: list[bytes]) -> KeyOperation | None:
 
 
 def _expire_operation(arguments: list[bytes]) -> KeyOperation | None:
-    """Returns the `Touch` for EXPIRE or PEXPIRE, or None if the command has options or its TTL is out of range."""
+    """Translates the arguments of EXPIRE or PEXPIRE into a `Touch`, the state machine's operation that sets a TTL.
+    Returns None if the command has options or its TTL is out of range, so that its general implementation runs instead.
+    """
     if len(arguments) > 3:
         return None
     ttl_ms = parse_integer(arguments[2]) * unit_ms(arguments[0])
@@ -68,6 +72,7 @@ def _ttl_operation(arguments: list[bytes]) -> KeyOperation | None:
 
 
 def _as_write_result(result: Result) -> WriteResult:
+    """Returns `result` unchanged, after asserting that it is the result of a write, which narrows its type."""
     assert isinstance(result, WriteResult), f"a write returned {type(result).__name__}"
     return result
 

@@ -42,7 +42,7 @@ def _check_names(names: list[bytes]) -> None:
 
 def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> object:
     """Runs SUBSCRIBE, PSUBSCRIBE or SSUBSCRIBE, depending on `kind`. A subscription to keyspace events is confirmed
-    only once the node watches all keys.
+    only once this node follows the changes of all shards, so that it misses no later event.
     """
     env, names = client.env, arguments[1:]
     _refuse_in_multi(client)
@@ -134,11 +134,17 @@ def _subscriber_filter(client: RedisClient, call: CommandCall) -> None:
 
 
 def _check_message(arguments: list[bytes], limits: KvLimits) -> None:
+    """Checks the arguments of PUBLISH or SPUBLISH. Raises: `InvalidRequest` if the channel name is too long;
+    `ValueTooLarge` if the message is larger than a value may be.
+    """
     _check_names([arguments[1]])
     check_value(arguments[2], limits)
 
 
 def _pack_message(kind: bytes, arguments: list[bytes]) -> bytes:
+    """Serializes the channel and the message of a PUBLISH or SPUBLISH for sending to all nodes. `kind` says whether the
+    channel is a plain or a shard channel.
+    """
     return pack([kind, arguments[1], arguments[2]])
 
 
@@ -160,6 +166,9 @@ def _publish_after_commit(kind: bytes, view: SlotView, arguments: list[bytes]) -
 
 
 def _check_pubsub_names(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `InvalidRequest` if a channel name or pattern among the arguments of a PUBSUB subcommand is longer than
+    `NAME_BYTES_MAX`.
+    """
     _check_names(arguments)
 
 
@@ -167,10 +176,10 @@ def _query_subscribers(
     client: RedisClient, request: list[bytes], reply: Callable[[dict[bytes, int]], object]
 ) -> object:
     """Counts subscribers for a PUBSUB subcommand, and returns a deferred reply that `reply` builds from the counts by
-    name.
+    name. `request` holds the kind of subscription, a glob pattern and, optionally, names that replace the pattern.
 
-    On the standalone port it counts on all nodes. On the cluster port it counts only on this node, because cluster
-    clients add the nodes up.
+    For a standalone client it counts on all nodes. In cluster mode it counts only on this node, because cluster clients
+    add the nodes up.
     """
     env = client.env
 
@@ -226,6 +235,9 @@ def _pubsub_numsub(kind: bytes, client: RedisClient, arguments: list[bytes]) -> 
 
 
 def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
+    """Checks that a CONFIG SET names only `notify-keyspace-events`, the one setting that it may change. Raises:
+    `CommandError` for a name without a value; `InvalidRequest` for any other setting.
+    """
     if len(arguments) % 2:
         raise CommandError(SYNTAX_ERROR)
     if len(arguments) != 4 or keyword(arguments[2]).lower() != b"notify-keyspace-events":
@@ -236,6 +248,9 @@ def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
 
 
 def _config_set(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CONFIG SET notify-keyspace-events, which sets on all nodes which keyspace events are published. The deferred
+    reply is OK.
+    """
     return DeferredReply(lambda done: client.services.notifier.set_event_flags(text(arguments[3]), partial(done, "OK")))
 
 

@@ -53,11 +53,14 @@ class _FoundKeys:
         self._client.charge(size)
 
     def release(self) -> None:
+        """Stops counting the collected keys as the client's memory, because the SCAN or KEYS has finished."""
         self._client.charge(-self._size)
 
 
 def _namespace(client: RedisClient) -> int:
-    """Returns the number of the namespace of the client's selected database. Raises: `NamespaceNotFound`."""
+    """Returns the number under which the shards store the keys of the client's selected Redis database. Raises:
+    `NamespaceNotFound` if this node does not know that database's namespace yet.
+    """
     return client.env.gateway.routes.namespace(client.namespace)
 
 
@@ -76,6 +79,9 @@ def _check_patterns(arguments: list[bytes], limits: KvLimits) -> None:
 
 
 def _scan(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs SCAN: parses the cursor and the options MATCH, COUNT and TYPE, and returns a deferred reply that reads the
+    next keys from the shards. Raises: `CommandError` for invalid arguments.
+    """
     # Redis reads it with `strtoul`. Clients that keep a cursor in a signed integer send negative ones.
     if not re.fullmatch(rb"([+-]?\d{1,20})?", arguments[1]) or abs(int(arguments[1] or b"0")) >> 64:
         raise CommandError("ERR invalid cursor")
@@ -130,6 +136,7 @@ def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, 
 
 
 def _keys(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs KEYS. Returns a deferred reply that collects the keys which match the pattern from the shards."""
     pattern = GlobPattern(arguments[1])
     prefix = pattern.prefix[: client.env.gateway.kv_limits.key_bytes_max]
     return fan_out(client, "redis.keys", partial(_keys_rounds, client, prefix, pattern))
@@ -157,6 +164,7 @@ def _keys_rounds(client: RedisClient, prefix: bytes, pattern: GlobPattern) -> Fa
 
 
 def _random_key(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs RANDOMKEY. Returns a deferred reply that draws a key of the client's database from the shards."""
     return fan_out(client, "redis.randomkey", partial(_random_key_rounds, client))
 
 
@@ -176,6 +184,7 @@ def _random_key_rounds(client: RedisClient) -> FanoutRounds:
 
 
 def _count_in_slot(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLUSTER COUNTKEYSINSLOT. Returns a deferred reply that counts the keys of one hash slot."""
     slot = parse_integer(arguments[2])
     if not 0 <= slot < SLOT_COUNT:
         raise CommandError("ERR Invalid slot")
@@ -183,6 +192,9 @@ def _count_in_slot(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _keys_in_slot(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLUSTER GETKEYSINSLOT. Returns a deferred reply that lists up to the requested number of keys of one hash
+    slot.
+    """
     slot, keys_max = parse_integer(arguments[2]), parse_integer(arguments[3])
     if not 0 <= slot < SLOT_COUNT or keys_max < 0:
         raise CommandError("ERR Invalid slot or number of keys")

@@ -40,13 +40,16 @@ _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b
 
 
 class _ScriptBridge:
-    """Serves the requests of one running Lua script, above all its `redis.call`s, which it runs on a `SlotView`."""
+    """Connects one running Lua script with the data: it answers the script's requests, above all its `redis.call`s,
+    which it runs on an in-memory view of the slot's keys.
+    """
 
     def __init__(
         self, table: CommandTable, view: SlotView, source: bytes, allowed: set[bytes] | None, *, writes: bool
     ) -> None:
-        """Creates the bridge for one run of the script `source`. `allowed` holds the keys that it may use, or is None
-        for all keys of the slot. `writes` says whether it may write.
+        """Creates the object that runs the `redis.call`s of one run of the Lua script `source`, with the commands of
+        `table` on the keys in `view`. `allowed` holds the keys that the script may use, or is None for all keys of the
+        slot. `writes` says whether it may write.
         """
         self._table = table
         self._view = view
@@ -56,8 +59,8 @@ class _ScriptBridge:
         self._refusal: RaftCacheError | None = None
 
     def end(self, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
-        """Calls `done` with the first refusal that one of the script's commands met, or with the script's `outcome` if
-        there was none.
+        """Reports the end of the Lua script to `done`. It passes the script's `outcome`, unless raftcache refused one
+        of the script's calls where Redis would not: that error wins, even if the script caught it.
         """
         done(self._refusal or outcome)
 
@@ -120,7 +123,9 @@ class ScriptCommands:
     """Implements EVAL, EVALSHA and SCRIPT for one node, and keeps the node's cache of script sources."""
 
     def __init__(self, gateway: Gateway, relay: Relay, interpreter: LuaInterpreter, table: CommandTable) -> None:
-        """Creates an empty cache. Scripts run in `interpreter`, and can call the commands in `table`."""
+        """Sets up a node's Lua scripting commands with an empty script cache. Scripts run in `interpreter`, and can
+        call the commands in `table`. `relay` carries SCRIPT LOAD and SCRIPT FLUSH to the other nodes.
+        """
         self._gateway = gateway
         self._interpreter = interpreter
         self._table = table
@@ -185,10 +190,14 @@ class ScriptCommands:
         return name
 
     def _clear_cache(self, message: bytes) -> bytes:
+        """Empties this node's script cache, because some node has broadcast a SCRIPT FLUSH. The message is ignored, and
+        the response is empty.
+        """
         self._cache, self._cache_bytes = OrderedDict(), 0
         return b""
 
     def _check_size(self, source: bytes) -> None:
+        """Raises `BatchTooLarge` if a Lua script's source is larger than `limits.transaction_bytes_max`."""
         if len(source) > (bytes_max := self._gateway.kv_limits.transaction_bytes_max):
             raise BatchTooLarge(f"the script has {len(source)} bytes; limits.transaction_bytes_max allows {bytes_max}")
 
@@ -248,9 +257,11 @@ class ScriptCommands:
         return DeferredReply(start)
 
     def _exists(self, client: RedisClient, arguments: list[bytes]) -> object:
+        """Runs SCRIPT EXISTS. Returns 1 for each SHA-1 whose script is in this node's cache, and 0 for the others."""
         return [int(keyword(name).lower() in self._cache) for name in arguments[2:]]
 
     def _flush(self, client: RedisClient, arguments: list[bytes]) -> object:
+        """Runs SCRIPT FLUSH, which empties the script caches of all nodes. The deferred reply is OK."""
         if [keyword(option) for option in arguments[2:]] not in ([], [b"SYNC"], [b"ASYNC"]):
             raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         return DeferredReply(lambda done: self._flushes.send(b"", lambda _: done("OK")))
@@ -301,4 +312,5 @@ def _split_shebang(source: bytes) -> tuple[bytes, list[bytes]]:
 
 
 def _sha1(data: bytes) -> bytes:
+    """Returns the SHA-1 of `data` in lower-case hexadecimal, the form in which Redis names scripts."""
     return hashlib.sha1(data, usedforsecurity=False).hexdigest().encode()

@@ -24,6 +24,9 @@ SETTING_PATTERN_BYTES_MAX: Final = 128
 
 
 def _hello(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs HELLO, which switches the connection to RESP2 or RESP3 and takes the options AUTH and SETNAME. Returns the
+    map that describes the server.
+    """
     protocol, name = client.protocol, client.name
     if len(arguments) > 1:
         protocol = parse_integer(arguments[1], "ERR Protocol version is not an integer or out of range")
@@ -80,21 +83,25 @@ def _ping_client(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _quit(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs QUIT, which replies OK and then closes the connection."""
     client.connection.quit()
     return "OK"
 
 
 def _reset(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs RESET, which returns the client to the state of a new connection."""
     client.reset()
     return "RESET"
 
 
 def _set_name(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT SETNAME, which sets the name under which CLIENT LIST shows the connection."""
     client.name = _check_printable(arguments[2], "Client names")
     return "OK"
 
 
 def _set_info(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT SETINFO, which records the name or the version of the client's library for CLIENT LIST."""
     attribute = keyword(arguments[2]).lower()
     if attribute not in (b"lib-name", b"lib-ver"):
         raise CommandError(f"ERR Unrecognized option '{text(arguments[2])}'")
@@ -163,6 +170,7 @@ def _describe_client(client: ClientState) -> str:
 
 
 def _client_list(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT LIST, which describes the clients of this node, optionally filtered by ID or TYPE."""
     clients, words = list(client.services.connected.values()), [keyword(word) for word in arguments[2:]]
     if len(words) > 1 and words[0] == b"ID":
         wanted = {parse_integer(word, "ERR Invalid client ID") for word in words[1:]}
@@ -189,6 +197,9 @@ def _describe_all(clients: list[ClientState], protocol: int) -> Steps:
 
 
 def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CONFIG GET. The deferred reply has those settings that match the patterns, out of the few Redis settings
+    which clients and tools ask for, such as `maxmemory`.
+    """
     bytes_max, policy = client.services.databases.memory_limit(client.database)
     settings = {
         "appendfsync": "always",
@@ -241,6 +252,9 @@ def _command_row(command: RedisCommand[RedisClient]) -> object:
 
 
 def _command_info(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs COMMAND or COMMAND INFO. Returns the description of each named command (nil if it is unknown), or of all
+    commands if none is named.
+    """
     commands = client.table.commands
     names = [keyword(name) for name in arguments[2:]] or list(commands)
     rows = {name: _command_row(commands[name]) for name in commands.keys() & names}
@@ -248,6 +262,7 @@ def _command_info(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _command_list(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs COMMAND LIST, which returns the names of all commands in lower case."""
     return [name.lower() for name in client.table.commands]
 
 

@@ -28,11 +28,14 @@ _FLOAT: Final = re.compile(rb"(?i)[+-]?(?:(?:\d{1,2000}(?:\.\d{0,2000})?|\.\d{1,
 
 
 def _get(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs GET on the slot's keys in `view`. Returns the key's value, or nil if it is absent."""
     return view.value(arguments[1], counted=True)
 
 
 def _set(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs SET, SETEX, PSETEX or GETSET on `view`, and returns the reply."""
+    """Runs SET, SETEX, PSETEX or GETSET on the slot's keys in `view`. Returns the previous value for GETSET or the
+    option GET, and otherwise OK, or nil if NX or XX prevents the write.
+    """
     key = arguments[1]
     value, options = parse_set(arguments)
     expiry = options.expiry(arguments[0], view.now_ms)
@@ -44,16 +47,19 @@ def _set(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _setnx(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs SETNX. Returns 1 if it has set the key, and 0 if the key already existed."""
     return int(_set(view, arguments) is not None)
 
 
 def _getdel(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs GETDEL, which deletes a key and returns its value, or nil if it was absent."""
     value = view.value(arguments[1], counted=True)
     view.delete(arguments[1])
     return value
 
 
 def _getex(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs GETEX, which returns a key's value, or nil if it is absent, and changes its TTL as the options say."""
     options = SetOptions(arguments[2:], GETEX_FLAGS)
     value = view.value(arguments[1], counted=True)
     if value is not None and options.timing and (expiry := options.expiry(arguments[0], view.now_ms)):
@@ -62,16 +68,21 @@ def _getex(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _mget(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs MGET on keys of one slot. Returns their values in order, with nil for each absent key."""
     return [view.value(key, counted=True) for key in arguments[1:]]
 
 
 def _mset(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs MSET on keys of one slot, which sets each key to its value and replaces its TTL by the default. Returns
+    OK.
+    """
     for at in range(1, len(arguments), 2):
         view.put(arguments[at], arguments[at + 1], DEFAULT_EXPIRY)
     return "OK"
 
 
 def _msetnx(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs MSETNX, which sets all the keys and returns 1, or sets none and returns 0 if one of them exists."""
     if any(view.get(key) is not None for key in arguments[1::2]):
         return 0
     _mset(view, arguments)
@@ -89,6 +100,9 @@ def _incr(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _incrbyfloat(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs INCRBYFLOAT in decimal arithmetic, and returns the new value as text. Raises: `CommandError` if the value or
+    the increment is not a finite number.
+    """
     value = view.value(arguments[1])
     number, delta = _parse_decimal(b"0" if value is None else value), _parse_decimal(arguments[2])
     if not (number.is_finite() and delta.is_finite()):
@@ -99,22 +113,28 @@ def _incrbyfloat(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _parse_decimal(value: bytes) -> Decimal:
+    """Parses a value or an argument of INCRBYFLOAT as a number. Raises: `CommandError` if it is not a valid float."""
     if not _FLOAT.fullmatch(value):
         raise CommandError("ERR value is not a valid float")
     return Decimal(value.decode())
 
 
 def _append(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs APPEND, which appends to a key's value or creates the key, and returns the new length."""
     value = (view.value(arguments[1]) or b"") + arguments[2]
     view.put(arguments[1], value)
     return len(value)
 
 
 def _strlen(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs STRLEN. Returns the length of the key's value in bytes, or 0 if the key is absent."""
     return len(view.value(arguments[1], counted=True) or b"")
 
 
 def _getrange(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs GETRANGE or SUBSTR. Returns the bytes of the value between two inclusive offsets, of which negative ones
+    count from the end.
+    """
     first, last = parse_integer(arguments[2]), parse_integer(arguments[3])
     value = view.value(arguments[1], counted=True) or b""
     if last < first < 0:
@@ -125,6 +145,9 @@ def _getrange(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _setrange(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs SETRANGE, which overwrites a value from an offset on and pads it with zero bytes if necessary. Returns the
+    new length.
+    """
     offset, part = parse_integer(arguments[2]), arguments[3]
     if offset < 0:
         raise CommandError("ERR offset is out of range")

@@ -44,7 +44,9 @@ _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
 
 
 def watch_calls(keys: list[bytes]) -> list[CommandCall]:
-    """Returns one WATCH command per key. Run at the slot's leader, each returns the current version tag of its key."""
+    """Returns one internal WATCH command per key. Run at the slot's leader, each returns its key's version tag, a value
+    that changes with every write, by which EXEC detects that a watched key has changed.
+    """
     return [CommandCall(_WATCH, [b"WATCH", key], [key]) for key in keys]
 
 
@@ -75,8 +77,8 @@ class _RunningExec:
         self._client.env.pacer.start(self._proceed())
 
     def _proceed(self) -> Steps:
-        """Starts the transaction's next local command or next phase, or builds the reply of EXEC if nothing is left. It
-        yields between steps.
+        """Continues a running EXEC: starts its next command that runs on this node, or sends its next group of commands
+        on keys to their slots, or builds the reply if nothing is left. It yields between steps.
         """
         while self._local_commands or self._watched or self._next < len(self._calls):
             if self._local_commands:
@@ -97,7 +99,8 @@ class _RunningExec:
         return None
 
     def _next_phase(self, positions: list[int]) -> Steps:
-        """Sorts the next queued commands, up to and including one that divides the transaction into phases.
+        """Selects the queued commands that EXEC runs next: all up to and including the next one, such as SELECT, that
+        must run before those behind it.
 
         The indexes of commands on keys are appended to `positions`, and those of all other commands to
         `_local_commands`.
@@ -115,8 +118,8 @@ class _RunningExec:
         return None
 
     def _on_keys_done(self, positions: list[int], multi_slot: MultiSlotRequest) -> None:
-        """Handles the replies of one phase's commands on keys. It ends EXEC if a watched key has changed or an atomic
-        transaction has failed, and otherwise stores the replies and continues.
+        """Handles the slots' replies to the transaction's commands at `positions`. It ends EXEC if a watched key has
+        changed or an atomic transaction has failed, and otherwise stores the replies and continues.
         """
         versions, replies = list(self._watched.values()), multi_slot.replies
         self._watched = {}
@@ -153,6 +156,9 @@ class _RunningExec:
             self._client.charge(len(reply))
 
     def _finish(self, reply: object) -> None:
+        """Sends `reply` as the reply of EXEC, and frees the transaction's queued commands and the memory counted for
+        it.
+        """
         self._client.charge(-self._held_bytes)
         self._done(reply)
         _free_commands(self._client, self._calls)
@@ -170,6 +176,7 @@ def _watch_aborted_reply(client: RedisClient) -> object:
 
 
 def _multi(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs MULTI, after which the client's commands are queued until EXEC. Raises: `CommandError` if it is nested."""
     if client.transaction.open:
         raise CommandError("ERR MULTI calls can not be nested")
     client.transaction.open = True
@@ -177,6 +184,9 @@ def _multi(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _exec(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs EXEC: takes the client's queued transaction, and returns the deferred reply that runs it, or nil after a
+    WATCH that failed temporarily. Raises: `CommandError` without MULTI, or if the transaction is discarded.
+    """
     transaction = client.transaction
     if not transaction.open:
         raise CommandError("ERR EXEC without MULTI")
@@ -191,10 +201,11 @@ def _exec(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
-    """Checks whether the transaction may run. Returns the deferred reply that runs it, or nil after a WATCH that failed
-    temporarily.
+    """Decides whether EXEC may run the queued transaction. Returns the deferred reply that runs it, or nil after a
+    WATCH that failed temporarily, so that the client retries.
 
-    Raises: `CommandError` if the transaction is discarded.
+    Raises: `CommandError` if the transaction is discarded, for example because a queued command was rejected, or it
+    must be atomic and spans several slots.
     """
     if transaction.refused:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
@@ -217,6 +228,7 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
 
 
 def _discard(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs DISCARD, which drops the client's queued commands and watched keys. Raises: `CommandError` without MULTI."""
     if not client.transaction.open:
         raise CommandError("ERR DISCARD without MULTI")
     _free_commands(client, client.transaction.queued)
@@ -224,13 +236,14 @@ def _discard(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _unwatch(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs UNWATCH, which forgets the client's watched keys by resetting its transaction state. Returns OK."""
     client.transaction = MultiState()
     return "OK"
 
 
 def _watch(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs WATCH on the client's node: fetches the version tags of the keys from their leader, and notes them in the
-    client's transaction.
+    """Runs WATCH on the client's node: fetches each key's version tag (a value that changes with every write) from the
+    slot's leader, and notes it in the client's transaction for EXEC to compare.
     """
     transaction, keys = client.transaction, arguments[1:]
     if transaction.open:
@@ -260,8 +273,8 @@ def _watch(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _key_version(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs WATCH of one key at the leader. Returns the key's version tag, or the shard's revision if the key is
-    absent.
+    """Runs WATCH of one key at the leader. Returns the key's version tag, a value that changes with every write. For an
+    absent key it returns the shard's revision instead, so that EXEC can check whether the key was created since.
     """
     entry = view.stored(arguments[1])
     return view.revision if entry is None else version_tag_of(entry)

@@ -26,8 +26,8 @@ counted in checks, so a pause of this node itself does not count as silence.
 
 
 class Attempt:
-    """One request to a shard's leader that has no response yet. It carries either one native operation or a
-    `LeaderCall`, which is a list of Redis commands.
+    """One request from the Redis server to a shard's leader that has no response yet. It carries either one operation
+    of the state machine, such as a `Put`, or a `LeaderCall`, which is a list of Redis commands.
     """
 
     def __init__(self, owner: object, shard: ShardId, leader: NodeId | None, silence_ns: int) -> None:
@@ -54,8 +54,11 @@ class AttemptTracker:
     """
 
     def __init__(self, env: RedisEnv, on_call_lost: Callable[[Attempt], None]) -> None:
-        """Creates an empty tracker. `on_call_lost` is called when an attempt without a `request` is abandoned; the node
-        fails the other attempts itself.
+        """Creates an empty tracker of the requests in flight to shard leaders.
+
+        When it gives up on a list of Redis commands because the leader has changed or is silent, it calls
+        `on_call_lost`. When it gives up on an operation that was submitted to the node, it expires the deadline, and
+        the node fails it.
         """
         self._env = env
         self._on_call_lost = on_call_lost
@@ -67,14 +70,17 @@ class AttemptTracker:
         self._checking = False
 
     def begin_turn(self) -> None:
-        """Clears the cache of shard leaders, so that the next attempts look them up again."""
+        """Clears the cache of shard leaders at the start of an event-loop iteration, so that new requests are tracked
+        against the current leaders.
+        """
         self._leaders.clear()
 
     def begin(self, owner: object, shard: ShardId, waited_ns: int) -> Attempt:
-        """Registers and returns an attempt to send `owner` to the leader of `shard`.
+        """Starts tracking a request that is being sent to the leader of `shard`, and returns its record. `owner` is the
+        object to which the response will belong.
 
-        `waited_ns` is the time since the first attempt. The leader may be silent for half of that, and at least for
-        `SILENCE_TIMEOUT_NS`.
+        `waited_ns` is the time since the request was first sent. It is abandoned if the leader responds to nothing for
+        half of that, and at least for `SILENCE_TIMEOUT_NS`.
         """
         attempt = Attempt(owner, shard, self._leader_of(shard), max(SILENCE_TIMEOUT_NS, waited_ns // 2))
         self._in_flight[attempt] = None
@@ -84,7 +90,9 @@ class AttemptTracker:
         return attempt
 
     def end(self, attempt: Attempt, *, responded: bool) -> bool:
-        """Removes an attempt, and returns whether it was still in flight. `responded` says that its outcome came from the leader."""
+        """Stops tracking a request to a shard's leader, and returns False if it had already ended. `responded` says
+        that its outcome came from the leader, which shows that the leader is alive.
+        """
         if responded:
             self._responsive.add(attempt.leader)
         attempt.request = None
@@ -94,6 +102,9 @@ class AttemptTracker:
         return True
 
     def _leader_of(self, shard: ShardId) -> NodeId | None:
+        """Returns the node that leads `shard`, or None if none is known. The answer is cached for this event-loop
+        iteration.
+        """
         if shard not in self._leaders:
             try:
                 self._leaders[shard] = self._env.relay.leader_of(shard)

@@ -48,7 +48,7 @@ size of a full gRPC batch.
 
 
 class _SingleKeyRequest(SlotRequest):
-    """A `SlotRequest` for one command on one key. Its reply goes straight to the client."""
+    """The request that carries one Redis command on one key to its shard. Its reply goes straight to the client."""
 
     def __init__(self, client: "RedisClient", call: CommandCall, pending: PendingReply) -> None:
         command = call.command
@@ -64,9 +64,11 @@ class _SingleKeyRequest(SlotRequest):
         self._pending = pending
 
     def succeed(self, replies: list[bytes]) -> None:
+        """Passes the command's encoded reply, the only element of `replies`, to the Redis client."""
         self._client.complete(self._pending, replies[0])
 
     def fail(self, error: RaftCacheError) -> None:
+        """Passes `error` to the Redis client as the command's error reply."""
         self._client.complete(self._pending, encode(error, self.client.protocol))
 
 
@@ -127,8 +129,8 @@ class RedisClient(ClientState):
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
-        """Returns whether the client may start another command now. It may not while a command runs exclusively, or
-        while too many commands or bytes are in flight.
+        """Returns whether the client may start another command now. It may not while a command that must run alone,
+        such as SELECT or EXEC, is unfinished, or while too many commands or bytes are in flight.
         """
         limiter = self.env.limiter
         if self._running_count and (
@@ -176,7 +178,9 @@ class RedisClient(ClientState):
         return None
 
     def _on_begun(self, name: bytes, pending: PendingReply, error: object) -> None:
-        """Replies with `error` if starting the command `name` has failed. Any other value means that it has started."""
+        """Handles the outcome of validating and starting the Redis command `name`. If `error` is an exception, it
+        becomes the command's reply in `pending`; any other value means that the command has started.
+        """
         if isinstance(error, (CommandError, RaftCacheError)):
             self.complete(pending, encode(on_rejected(self, name, error), self.protocol))
 
@@ -244,10 +248,15 @@ class RedisClient(ClientState):
         return call
 
     def _on_multi_slot_done(self, pending: PendingReply, multi_slot: MultiSlotRequest) -> None:
+        """Passes the merged reply of a command on several slots, such as MGET, to the client once all slots have
+        replied.
+        """
         self.complete(pending, multi_slot.replies[0])
 
     def _maybe_run_blocked(self) -> None:
-        """Runs the waiting exclusive command if all earlier commands have finished."""
+        """Runs the command that waits to run alone on this node, such as SELECT or EXEC, if all earlier commands of the
+        client have finished.
+        """
         call, pending = self._blocked_call, self._exclusive
         if call is not None and pending is not None and self._running_count == 1:
             self._blocked_call = None
@@ -273,6 +282,9 @@ class RedisClient(ClientState):
         self._reply(done, reply)
 
     def _reply_soon(self, done: Callable[[object], None], reply: object) -> None:
+        """Passes a command's `reply` to `done` in the next event-loop iteration, so that a pipeline of costly commands
+        does not stall the loop.
+        """
         self.env.loop.call_soon(partial(self._reply, done, reply))
 
     def _reply(self, done: Callable[[object], None], reply: object) -> None:
@@ -310,6 +322,9 @@ class RedisClient(ClientState):
         return pending
 
     def _complete_with_value(self, pending: PendingReply, reply: object) -> None:
+        """Encodes a command's return value or error in the client's RESP version, and stores it in `pending` as the
+        command's reply.
+        """
         self.complete(pending, encode(reply, self.protocol))
 
     def complete(self, pending: PendingReply, reply: bytes) -> None:
@@ -328,7 +343,9 @@ class RedisClient(ClientState):
 
 
 def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCacheError) -> object:
-    """Notes in the client's transaction that the command `name` was rejected before it was queued or run. Returns its reply."""
+    """Notes in the client's transaction that the command `name` was rejected before it was queued or run, so that a
+    later EXEC runs nothing. Returns the error to reply with, which is EXECABORT if the command was EXEC itself.
+    """
     transaction, name = client.transaction, keyword(name)
     if name == b"EXEC":
         client.transaction = MultiState()

@@ -76,8 +76,8 @@ class _PutGroup:
 
 
 class Dispatcher:
-    """Sends the slot requests of all Redis connections of a node to the shards' leaders, and retries them until their
-    deadline. Sessions ensure that each write applies at most once.
+    """Sends the commands on keys of all Redis connections of a node to the shards' leaders, and retries them until
+    their deadline. Each write gets a sequence number in a session with its shard, so that it applies at most once.
     """
 
     def __init__(self, services: RedisServices) -> None:
@@ -101,8 +101,8 @@ class Dispatcher:
         self._requests: list[Request] = []
 
     def send(self, slot_request: SlotRequest) -> None:
-        """Queues a request for sending. Its `succeed` or `fail` is called in a later event-loop iteration, by the
-        deadline.
+        """Queues Redis commands on one slot for sending to their shard. The request's `succeed` or `fail` is called in
+        a later event-loop iteration, by the deadline.
         """
         self._due.append(slot_request)
         self._env.schedule()
@@ -110,8 +110,8 @@ class Dispatcher:
     # --- Out ----------------------------------------------------------------------------------------------------------
 
     def turn(self) -> None:
-        """Submits due retries and waiting writes to the node, once per event-loop iteration. Writes beyond the time
-        budget wait for the next iteration.
+        """Sends the new requests, the due retries and the waiting writes of all Redis clients to their shards, as one
+        list. It is called once per event-loop iteration, and leaves what it has no time for to the next.
         """
         self._budget.restart()
         self._now_ns = self._gateway.clock.monotonic_ns()
@@ -139,8 +139,8 @@ class Dispatcher:
             self._gateway.node.submit(requests, self)
 
     def _route(self, slot_requests: list[SlotRequest]) -> None:
-        """Finds the shard and namespace of each request, and then sends it or, for a write without a sequence number,
-        queues it for one.
+        """Finds the shard and namespace of each request, and sends it. A write that has no sequence number for
+        deduplication yet is queued to get one instead.
         """
         owners = self._gateway.routes.slot_owners()
         name, namespace = "", 0
@@ -180,7 +180,8 @@ class Dispatcher:
                     self._send_attempt(slot_request, shard)
 
     def _prepare(self, slot_request: SlotRequest) -> None:
-        """Builds the request's native operation if its command has one, and checks the request's size.
+        """Translates the request's Redis command into a single operation of the state machine, such as a `Put`, if it
+        has such a fast path, and checks the request's size.
 
         Raises: `CommandError` or `RaftCacheError` if the command is invalid or too large.
         """
@@ -197,8 +198,9 @@ class Dispatcher:
             slot_request.operation = operation
 
     def _queue_write(self, slot_request: SlotRequest, shard: ShardId) -> None:
-        """Adds a write to the queue of `shard` that suits the size of its reply. It waits there for a sequence
-        number.
+        """Queues a write until it gets a sequence number, by which `shard` deduplicates its retries. Writes whose
+        replies are always small have their own queue, so that large replies, which the shard must keep, do not hold
+        them up.
         """
         operation, limits = slot_request.operation, self._gateway.kv_limits
         if operation is None:
@@ -213,8 +215,8 @@ class Dispatcher:
         self._nonempty_queues[queue] = None
 
     def _refuse_overdue(self, queue: WriteQueue) -> None:
-        """Fails the writes that have waited in `queue` for three quarters of their timeout. If they were sent now, they
-        would probably end as UNCERTAIN.
+        """Fails the unsent writes that have waited in `queue` for three quarters of their timeout. They certainly had
+        no effect, whereas if they were sent now, they would probably time out with an unknown outcome.
         """
         while queue.waiting and self._now_ns - queue.waiting[0].begun_ns > self._timeout_ns * 3 // 4:
             slot_request = queue.waiting.popleft()
@@ -222,8 +224,8 @@ class Dispatcher:
             self._fail(slot_request, DeadlineExpired(f"too many earlier writes wait for shard {queue.shard}"))
 
     def _send_writes(self, queue: WriteQueue, session: GatewaySession) -> None:
-        """Gives waiting writes sequence numbers of `session` and sends them, until the session is full. Consecutive
-        plain puts are sent as one request.
+        """Sends the writes that wait in `queue`, each with the next sequence number of `session` for deduplication,
+        until the session has too many in flight. Consecutive unconditional puts are sent as one request.
         """
         limits = self._gateway.kv_limits
         puts: _PutGroup | None = None
@@ -265,7 +267,8 @@ class Dispatcher:
         )
 
     def _submit(self, request: Request, shard: ShardId) -> None:
-        """Queues a request for the node, and starts tracking it as an `Attempt`.
+        """Queues a request for `shard`, and starts tracking it as an `Attempt`, so that it is abandoned if the leader
+        changes or is silent.
 
         It replaces `request.token`, which identifies the reply, with the attempt. The original token is kept in
         `Attempt.owner`.
@@ -279,8 +282,9 @@ class Dispatcher:
         return self._now_ns - (deadline_ns - self._timeout_ns)
 
     def _send_attempt(self, slot_request: SlotRequest, shard: ShardId) -> None:
-        """Sends one attempt of a request to `shard`: its native operation through the node, or else its commands as a
-        `LeaderCall` through the relay.
+        """Sends a request to `shard`, for the first time or as a retry. A command that was translated into one
+        operation of the state machine is submitted as that. Otherwise the Redis commands themselves go to the leader,
+        which runs them.
         """
         deadline_ns, stamp, client = (
             slot_request.begun_ns + self._timeout_ns,
@@ -320,8 +324,8 @@ class Dispatcher:
     # --- Back ---------------------------------------------------------------------------------------------------------
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Receives the node's replies to native operations and to requests for sessions, and completes or retries the
-        requests that they belong to. It implements `ReplySink`.
+        """Receives the replies to the state-machine operations that were submitted for Redis commands or to open
+        sessions, and completes or retries the requests that they belong to. It implements `ReplySink`.
         """
         for reply in replies:
             attempt: Attempt = reply.token
@@ -337,7 +341,9 @@ class Dispatcher:
         self._env.schedule()
 
     def _on_native_reply(self, slot_request: SlotRequest, reply: Reply) -> None:
-        """Turns the result of a native operation into the Redis reply of its command, or handles its error."""
+        """Handles the reply to a Redis command that ran as one operation of the state machine, such as a `Get`: turns
+        the result into the command's Redis reply, or handles the error.
+        """
         result = reply.result
         if isinstance(result, (Failure, RaftCacheError)):
             self._on_error(slot_request, _error_of(reply))
@@ -373,7 +379,9 @@ class Dispatcher:
             self._on_error(slot_request, error)
 
     def _on_session_reply(self, queue: WriteQueue, reply: Reply) -> None:
-        """Gives `queue` its newly opened session, or passes the error to every write that waits in it."""
+        """Handles a shard's reply to the opening of a session, which deduplicates retried writes. It gives the session
+        to `queue`, or passes the error to every write that waits there.
+        """
         queue.opening = False
         if isinstance(reply.result, SessionResult):
             queue.session = GatewaySession(queue.shard, reply.result.session)
@@ -385,7 +393,9 @@ class Dispatcher:
             self._on_error(queue.waiting.popleft(), error)
 
     def _on_call_lost(self, attempt: Attempt) -> None:
-        """Treats a leader call as having an unknown outcome, because its leader has changed or is silent."""
+        """Gives up waiting for the response to Redis commands that were sent to a shard's leader, because the leader
+        has changed or is silent. They are handled as having an unknown outcome, and retried if time is left.
+        """
         self._on_call_response(
             attempt, OutcomeUnknown(f"the leader of shard {attempt.shard} has changed or does not respond")
         )
@@ -415,11 +425,11 @@ class Dispatcher:
         self._succeed(slot_request, result.replies)
 
     def _on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
-        """Handles a failed attempt: updates the session and whether the write is in doubt, and then retries the request
-        or fails it.
+        """Handles a request whose attempt has failed with `error`: retries it, or fails it for good. A write that may
+        have taken effect keeps its sequence number, so that the retry is deduplicated; any other releases it.
 
-        A native operation that the shard found invalid is sent again as a `LeaderCall`, which produces Redis' own error
-        text.
+        A command whose translation into one operation the shard found invalid is sent again as a Redis command, which
+        produces Redis' own error text.
         """
         session, native = slot_request.session, slot_request.operation is not None
         if session is not None:
@@ -464,6 +474,9 @@ class Dispatcher:
         self._env.schedule()
 
     def _succeed(self, slot_request: SlotRequest, replies: list[bytes]) -> None:
+        """Completes a request with the encoded `replies` of its commands, releases its sequence number if it is a
+        write, and lets the client's next request for that slot start.
+        """
         _release_sequence(slot_request)
         slot_request.succeed(replies)
         slot_request.owner.on_finished(slot_request.slot)
@@ -495,11 +508,15 @@ def _session_stamp(slot_request: SlotRequest) -> SessionStamp | None:
 
 
 def _release_sequence(slot_request: SlotRequest) -> None:
+    """Releases the sequence number that deduplicates a write, if the request holds one, so that the shard may forget
+    the write's result.
+    """
     if slot_request.session is not None:
         slot_request.session.release_sequence(slot_request)
 
 
 def _error_of(reply: Reply) -> RaftCacheError:
+    """Returns the error that `reply` carries. The reply must be a failure."""
     error = failure_of(reply)
     assert error is not None, f"{type(reply.result).__name__} is not an error"
     return error

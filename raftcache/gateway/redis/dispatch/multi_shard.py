@@ -33,18 +33,19 @@ the Redis reply.
 
 
 def fan_out(client: RedisClient, method: str, begin: Callable[[], FanoutRounds]) -> DeferredReply:
-    """Authorizes the client to read its whole database, and returns a deferred reply that runs the generator which
-    `begin` creates.
+    """Prepares a Redis command that reads from several shards, such as SCAN or DBSIZE, and returns the deferred reply
+    that runs it. `begin` creates the command's generator, which yields rounds of reads.
 
-    Raises: `PermissionDenied`.
+    The client must be authorized to read its whole database under the name `method`. Raises: `PermissionDenied`.
     """
     client.env.gateway.authorizer.authorize(client.connection, method, [KeyAccess(b"", None, True, False)])
     return DeferredReply(lambda done: RedisFanout(client, begin, done, client.env.settings.deadline_ms).attempt())
 
 
 def shards_served(client: RedisClient) -> list[ShardId]:
-    """Returns the shards that a command on the whole database covers. On the standalone port that is all shards. On the
-    cluster port it is those of which this node is the master, because cluster clients ask every master and add up.
+    """Returns the shards that a command on the whole database, such as KEYS, covers. For a standalone client that is
+    all shards. In cluster mode it is those of which this node is the master, because cluster clients ask every master
+    and add up.
 
     Raises: `Unavailable` if this node does not know its shards yet.
     """
@@ -136,6 +137,10 @@ class RedisFanout:
             self.attempt()
 
     def _on_error(self, error: RaftCacheError) -> None:
+        """Handles a failed round of reads: retries it after a short delay if `error` is transient and the deadline has
+        not passed, and otherwise fails the command. If the database was flushed meanwhile, the command starts from the
+        beginning.
+        """
         if isinstance(error, NamespaceNotFound):
             self._abandon()
             error = self._client.services.databases.refresh(self._client.namespace)
@@ -153,5 +158,8 @@ class RedisFanout:
             self._rounds = None
 
     def _finish(self, reply: object) -> None:
+        """Ends the command that reads from several shards: closes its generator, and passes `reply`, which may be an
+        error, to the caller's callback.
+        """
         self._abandon()
         self._done(reply)

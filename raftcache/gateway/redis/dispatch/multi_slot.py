@@ -26,7 +26,9 @@ AT_ONCE_BYTES_MAX: Final = 1 << 20
 
 
 class _SlotPart(SlotRequest):
-    """The commands of a `MultiSlotRequest` that belong to one slot."""
+    """One slot's share of a command or transaction that spans several slots, such as an MGET. It is sent to that slot's
+    leader as one atomic request.
+    """
 
     def __init__(self, parent: "MultiSlotRequest", client: ClientState, queues: SlotQueues, slot: Slot) -> None:
         super().__init__(client, queues, slot, [], None, writes=False)
@@ -35,9 +37,13 @@ class _SlotPart(SlotRequest):
         """The position of each of this part's commands among the commands of all parts."""
 
     def succeed(self, replies: list[bytes]) -> None:
+        """Passes this slot's encoded replies to the request over several slots, which merges them with the others."""
         self.parent.on_part_done(self, replies)
 
     def fail(self, error: RaftCacheError) -> None:
+        """Reports to the request over several slots that this slot has failed, with `error` as the reply of each of its
+        commands.
+        """
         self.parent.failure = error
         self.parent.on_part_done(self, [encode(error, self.client.protocol)] * len(self.positions))
 
@@ -76,8 +82,8 @@ class MultiSlotRequest:
     def start(self, watch_versions: list[bytes] | None = None) -> Steps:
         """Groups the commands by slot and sends each group to its leader, yielding between steps.
 
-        `watch_versions` is passed on as `LeaderCall.watch_versions`, and may be given only if all commands use one
-        slot.
+        `watch_versions` holds the versions that a transaction's watched keys had at WATCH, which the leader compares.
+        It may be given only if all commands use one slot.
         """
         parts: dict[Slot, _SlotPart] = {}
         # A script without keys goes where the first key goes.
@@ -100,13 +106,18 @@ class MultiSlotRequest:
         return None
 
     def _charge(self, size: int) -> None:
+        """Adds `size` bytes, which may be negative, to the memory that is counted for this request and for its
+        client.
+        """
         self._held_bytes += size
         self._client.charge(size)
 
     def _add(
         self, parts: dict[Slot, _SlotPart], key: bytes, command: RedisCommand[Any], arguments: list[bytes]
     ) -> None:
-        """Appends a command to the part for the slot of `key`, and creates that part if necessary."""
+        """Appends a command to the request in `parts` that will go to the slot of `key`, creating that if necessary,
+        and reserves the position of the command's reply.
+        """
         slot = slot_of(key)
         part = parts.get(slot)
         if part is None:

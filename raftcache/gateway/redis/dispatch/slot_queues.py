@@ -41,14 +41,15 @@ class _MergedRequest(SlotRequest):
         self._queues = queues
 
     def succeed(self, replies: list[bytes]) -> None:
+        """Splits the replies of the combined request, and gives each original request those of its own commands."""
         at = 0
         for part in self.parts:
             part.succeed(replies[at : at + len(part.commands)])
             at += len(part.commands)
 
     def fail(self, error: RaftCacheError) -> None:
-        """Requeues the parts to run one by one if the merged request was refused without effect. Otherwise it fails
-        each part.
+        """Handles the failure of a request that combines several of a client's requests. If it was refused without
+        effect, they are queued again to run one by one. Otherwise each of them fails.
         """
         if error.definite and not isinstance(error, DeadlineExpired):
             self._queues.requeue_unmerged(self.parts)
@@ -116,6 +117,9 @@ class SlotQueues(RequestOwner):
             self._start(parts[0] if len(parts) == 1 else _MergedRequest(self, parts))
 
     def _start(self, request: SlotRequest) -> None:
+        """Marks the request's slot as busy and sends the request, or holds it back if the connection already has
+        `IN_FLIGHT_MAX` requests in flight.
+        """
         self._busy.add(request.slot)
         if len(self._busy) > IN_FLIGHT_MAX:
             self._overflow.append(request)

@@ -29,14 +29,16 @@ class GatewaySession:
         """The sequence numbers above `first_unacked` that have been released."""
 
     def assign_sequence(self, request: "SlotRequest") -> None:
-        """Gives the write `request` the session's next sequence number, and counts its bytes as in flight."""
+        """Gives the write `request` the session's next sequence number, by which the shard recognises its retries, and
+        counts its bytes as in flight.
+        """
         request.session, request.sequence = self, self.next_sequence
         self.next_sequence += 1
         self.in_flight_bytes += request.size
 
     def release_sequence(self, request: "SlotRequest") -> None:
-        """Releases the sequence number of a write whose result is no longer needed, and advances `first_unacked` if
-        possible.
+        """Releases the sequence number of a write that will not be retried again. If possible it advances
+        `first_unacked`, the number below which the shard may forget the results that it keeps for retries.
         """
         sequence, request.session = request.sequence, None
         self.in_flight_bytes -= request.size
@@ -50,7 +52,8 @@ class GatewaySession:
 
 
 class RequestOwner:
-    """The queue from which a `SlotRequest` came, as the dispatcher sees it. `SlotQueues` implements it.
+    """The interface by which the sender of Redis requests tells a connection's queues that a request has finished or
+    timed out, so that they can start or fail the next. `SlotQueues` implements it.
 
     It is a base class and not a `Protocol`, because compiled code calls the methods of a class directly.
     """
@@ -60,7 +63,9 @@ class RequestOwner:
         raise NotImplementedError
 
     def time_out_overflow(self) -> None:
-        """Notes that a request has reached its deadline, so that the requests which are not sent yet fail too."""
+        """Notes that one request of the connection has reached its deadline. The requests that are held back because
+        too many are in flight then fail too, instead of each waiting for its own deadline.
+        """
         raise NotImplementedError
 
 

@@ -49,8 +49,8 @@ class WriteQueue:
             self.waiting.append(request)
 
     def pop_next(self, session: GatewaySession) -> SlotRequest | None:
-        """Removes the oldest write, gives it the next sequence number of `session`, and returns it. Returns None if no
-        write waits or the session is full.
+        """Removes the oldest waiting write, gives it the next sequence number of `session` for deduplication, and
+        returns it. Returns None if no write waits, or the session has too many writes or bytes in flight.
         """
         unacknowledged, limits = session.next_sequence - session.first_unacked, self._limits
         if (
@@ -65,11 +65,13 @@ class WriteQueue:
         return request
 
     def record_reply_size(self, size: int) -> None:
-        """Updates the expected reply size with a reply of `size` bytes. The estimate rises at once, and decays over
-        about a hundred small replies.
+        """Updates the expected size of a write's reply with one of `size` bytes. The estimate limits the writes in
+        flight, because the shard keeps their replies for retries. It rises at once, and decays over about a hundred
+        small replies.
         """
         self._reply_bytes = max(size, self._reply_bytes * 15 // 16)
 
 
 def _begun_ns(request: SlotRequest) -> int:
+    """Returns the monotonic time at which the request was first dispatched, by which waiting writes are sorted."""
     return request.begun_ns

@@ -42,8 +42,9 @@ _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
 
 @dataclass(slots=True)
 class NativeOp:
-    """The fast path of a Redis command: how to run it as one native operation of the state machine, such as `Put`, with
-    the same effect as its `run`. It is used when the command is alone in its request.
+    """The fast path of a Redis command: how to translate it into one operation of the state machine, such as `Put`, and
+    that operation's result into the Redis reply. It has the same effect as the command's general implementation, and is
+    used when the command is alone in its request.
     """
 
     operation: Callable[[list[bytes]], KeyOperation | None]
@@ -202,10 +203,11 @@ class CommandTable:
         return command
 
     def run(self, view: SlotView, arguments: list[bytes]) -> object:
-        """Runs a command on `view` and returns its reply. An error that Redis would give too is returned as a `CommandError`.
+        """Looks up and runs a Redis command on `view`, the in-memory copy of one slot's keys, and returns its reply. An
+        error that Redis would give too is returned as a `CommandError`.
 
-        Raises: `KeyNotLoaded` if a key must be fetched from the shard first; `InvalidRequest` for a refusal that Redis does
-        not have, after which the view must not be committed.
+        Raises: `KeyNotLoaded` if a key must be fetched from the shard first; `InvalidRequest` for a refusal that Redis
+        does not have, after which the view must not be committed.
         """
         try:
             command = self.find(arguments)
@@ -220,6 +222,7 @@ class CommandTable:
 
 
 def _unknown_command(arguments: list[bytes]) -> CommandError:
+    """Returns Redis' error "unknown command", which quotes the name and the first 128 bytes of the arguments."""
     shown = b""
     for argument in arguments[1:]:
         if len(shown) >= 128:

@@ -78,8 +78,8 @@ _LATCH_TOKEN: Final = b"holding"
 
 
 class _RunningCall:
-    """The progress of one `LeaderCall` at the leader: the keys read so far, the replies so far, and the commit in
-    flight.
+    """The progress of one list of Redis commands that a slot's leader runs atomically (a `LeaderCall`): the keys read
+    so far, the replies so far, and the commit in flight.
     """
 
     def __init__(self, call: LeaderCall, done: RelayCallback, meter: CostMeter) -> None:
@@ -126,8 +126,8 @@ class _RunningCall:
         self.replies.append(data)
 
     def has_next_command(self) -> bool:
-        """Returns whether another command is to run. None is after the last one, or once a watched key turns out to
-        have changed.
+        """Returns whether the list of Redis commands has another one to run. It has not after the last one, or once a
+        key under WATCH turns out to have changed.
         """
         count, expected = len(self.replies), self.call.watch_versions
         if 0 < count <= len(expected) and self.replies[-1] != expected[count - 1]:
@@ -136,11 +136,11 @@ class _RunningCall:
 
 
 class LeaderExecutor:
-    """Runs the Redis transactions, scripts and other commands without a native operation, for the shards that this node
-    leads.
+    """Runs the Redis transactions, scripts and other commands that are more than one operation of the state machine,
+    for the shards that this node leads.
 
-    For each `LeaderCall` it reads the keys, runs the commands in memory, and proposes their changes as one conditional
-    commit. After a conflict it runs them again.
+    For each list of commands on one slot (a `LeaderCall`) it reads the keys, runs the commands in memory, and proposes
+    their changes as one commit that applies only if those keys are unchanged. After a conflict it runs them again.
     """
 
     def __init__(
@@ -152,7 +152,10 @@ class LeaderExecutor:
         on_bug: Callable[[Exception], None],
         turn_ns: int,
     ) -> None:
-        """Creates an idle executor. It calls `schedule` when it needs a call of `turn`, which works for about `turn_ns`
+        """Creates the idle executor of the Redis transactions and scripts that reach this node as a shard's leader. It
+        can run the commands in `table`.
+
+        It calls `schedule` when it has work. The owner must then call `turn`, which works for about `turn_ns`
         nanoseconds at most.
         """
         self._budget = TimeBudget(gateway.clock, turn_ns)
@@ -167,7 +170,9 @@ class LeaderExecutor:
         self._requests: list[Request] = []
 
     def on_call(self, message: bytes, done: RelayCallback) -> None:
-        """Accepts an encoded `LeaderCall` from the relay. `done` later gets the encoded `LeaderResult`, or an error."""
+        """Accepts an encoded list of Redis commands on one slot (a `LeaderCall`), which some node has sent to this node
+        as the slot's leader. `done` later gets the encoded replies (a `LeaderResult`), or an error.
+        """
         gateway = self._gateway
         if gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
             done(Overloaded("requests in flight have reached limits.in_flight_bytes_max at the leader"))
@@ -182,8 +187,8 @@ class LeaderExecutor:
         self._make_due(run)
 
     def turn(self) -> None:
-        """Advances each call that is not waiting by one step, within the time budget of one event-loop iteration, and
-        submits their reads and commits to the node.
+        """Advances each transaction, script or command that is not waiting by one step, for as long as this event-loop
+        iteration has time, and submits their reads and commits to the node.
         """
         due, self._due = self._due, []
         size = 0
@@ -200,7 +205,9 @@ class LeaderExecutor:
             self._gateway.node.submit(requests, self)
 
     def _advance(self, run: _RunningCall) -> None:
-        """Runs the next step of a call, and responds to its sender if the call has then succeeded or failed."""
+        """Runs the next step of a list of Redis commands at the leader, and responds to the node that sent them if they
+        have then succeeded or failed.
+        """
         try:
             if run.failure is None and run.response is None:
                 self._step(run)
@@ -227,10 +234,11 @@ class LeaderExecutor:
         self._submit(run, b"", DeleteOnlyCommit(call.slot, [], [], run.tentative_response, call.namespace), call.stamp)
 
     def _step(self, run: _RunningCall) -> None:
-        """Does the next thing that a call needs: takes a latch after a conflict, reads missing keys, or runs the
-        commands and commits.
+        """Does the next thing that a list of Redis commands at the leader needs. After a conflict it takes a latch,
+        which briefly holds back other writes to the slot. Otherwise it reads the missing keys, or runs the commands and
+        commits.
 
-        Raises: `RaftCacheError` if the call has reached its deadline or a limit, or has had too many conflicts.
+        Raises: `RaftCacheError` if the commands have reached their deadline or a limit, or have had too many conflicts.
         """
         call, gateway = run.call, self._gateway
         if gateway.clock.monotonic_ns() >= call.deadline_ns:
@@ -265,9 +273,10 @@ class LeaderExecutor:
             self._submit(run, key, Get(key, call.namespace), None)
 
     def _collect_keys(self, run: _RunningCall) -> bool:
-        """Adds the keys in the commands' arguments to `run.missing_keys`, unless they are loaded already.
+        """Finds the keys that must be read from the shard before the Redis commands of `run` can run, and adds them to
+        `run.missing_keys`.
 
-        Returns True when that is done, and False if the time budget is spent and it will continue in a later event-loop
+        Returns True when that is done, and False if the time is spent and it will continue in a later event-loop
         iteration.
 
         Raises: `BatchTooLarge` if there are too many keys.
@@ -286,6 +295,9 @@ class LeaderExecutor:
         return True
 
     def _new_view(self, run: _RunningCall) -> SlotView:
+        """Returns a fresh in-memory view of the keys that were read for `run`, without any writes, on which its Redis
+        commands can run from the beginning.
+        """
         call, gateway = run.call, self._gateway
         now_ms = self._relay.time_of_day_ms(call.shard)
         view = SlotView(gateway.kv_limits, run.meter, call.slot, run.loaded, now_ms=now_ms, protocol=call.protocol)
@@ -342,8 +354,11 @@ class LeaderExecutor:
         return not since or (history is not None and not history.may_have_put(call.namespace, since))
 
     def _commit(self, run: _RunningCall, view: SlotView, response: bytes) -> None:
-        """Proposes the changes in `view`, with `response` as the result if they commit. A read-only call that saw one
-        consistent state gets `response` at once, without a log entry.
+        """Proposes the writes that Redis commands made in `view` to the Raft log, on the condition that the keys they
+        read are unchanged. `response` is their result if they commit.
+
+        Commands that changed nothing and saw one consistent state get `response` at once, without a log entry, unless
+        they are a retry or have had a conflict.
         """
         call = run.call
         commit = view.build_commit(call.namespace)
@@ -358,8 +373,8 @@ class LeaderExecutor:
         self._submit(run, b"", commit, call.stamp if commit.reply else None)
 
     def _submit(self, run: _RunningCall, key: bytes, operation: Operation, stamp: SessionStamp | None) -> None:
-        """Queues a read or commit of a call for this node's replica. `key` comes back with the reply, and tells what
-        was requested.
+        """Queues a read or commit that the Redis commands of `run` need, for this node's replica of the shard. `key`
+        comes back with the reply, and tells what was requested. `stamp` deduplicates the retries of a commit.
         """
         call = run.call
         run.awaited += 1
@@ -370,8 +385,9 @@ class LeaderExecutor:
         )
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Receives the node's replies to the calls' reads and commits. After a conflict it discards the call's reads,
-        so that the call runs again. It implements `ReplySink`.
+        """Receives the replies to the reads and commits of running Redis transactions and scripts. If a commit finds
+        that a key has changed since it was read, the reads are discarded, and the commands run again. It implements
+        `ReplySink`.
         """
         for reply in replies:
             run: _RunningCall = reply.token[0]
@@ -394,7 +410,10 @@ class LeaderExecutor:
                 self._make_due(run)
 
     def _store_read(self, run: _RunningCall, key: bytes, result: GetResult, read_point: tuple[int, int, int]) -> None:
-        """Stores a key that was read for a call, or fails the call if the value exceeds its memory limits."""
+        """Stores a key that was read for the Redis commands of `run`, or fails them if the value exceeds their memory
+        limits. `read_point` identifies the state of the shard that the read saw, to tell later whether all reads form
+        one snapshot.
+        """
         if run.failure is not None:
             return
         try:
@@ -408,13 +427,13 @@ class LeaderExecutor:
         run.read_points.add(read_point)
 
     def _make_due(self, run: _RunningCall) -> None:
-        """Schedules the next step of a call."""
+        """Queues a running list of Redis commands for its next step, and asks the event loop to run the executor."""
         self._due.append(run)
         self._schedule()
 
     def _finish(self, run: _RunningCall, outcome: bytes | RaftCacheError) -> None:
-        """Sends a call's response or error, releases its memory and its latch, and starts the next writing call of its
-        slot.
+        """Sends the response or error of a list of Redis commands to the node that sent them. It frees their memory,
+        lets through the writes that they held back after a conflict, and starts the slot's next list that may write.
         """
         run.meter.close()
         run.loaded, run.view, run.replies = {}, None, []
@@ -431,7 +450,7 @@ class LeaderExecutor:
 
 
 def _is_absent_version(version: bytes) -> bool:
-    """Returns whether a version tag from WATCH stands for an absent key. Such a tag is the shard's revision, encoded as
-    a RESP integer.
+    """Returns whether the version that WATCH has noted for a key says that the key was absent. Such a version is the
+    shard's revision, encoded as a RESP integer.
     """
     return version.startswith(b":")

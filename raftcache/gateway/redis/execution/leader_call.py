@@ -72,14 +72,16 @@ class LeaderResult:
 
 
 def encode_leader_result(result: LeaderResult) -> bytes:
-    """Serializes an `LeaderResult` for the node that sent the commands."""
+    """Serializes the replies of Redis commands that ran at a slot's leader, for the node that sent the commands."""
     head = _RESULT_HEAD.pack(len(result.replies), result.hits, result.misses)
     head += result.refusal.encode("utf-8", "surrogateescape")
     return pack([head, *result.replies, *result.messages])
 
 
 def decode_leader_result(data: bytes) -> LeaderResult:
-    """Parses the bytes that `encode_leader_result` has made. Raises: `ValueError` or `struct.error` if they are malformed."""
+    """Parses a leader's response to a list of Redis commands, as `encode_leader_result` has made it. Raises:
+    `ValueError` or `struct.error` if it is malformed.
+    """
     head, *parts = unpack(data)
     count, hits, misses = _RESULT_HEAD.unpack_from(head)
     refusal = head[_RESULT_HEAD.size :].decode("utf-8", "surrogateescape")
@@ -118,9 +120,10 @@ def encoded_command_bytes(arguments: list[bytes]) -> int:
 
 
 def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
-    """Parses the bytes that `encode_leader_call` has made. The deadline is the transmitted time after `now_ns`.
+    """Parses a list of Redis commands that a node has sent to a slot's leader, as `encode_leader_call` has made it. The
+    deadline is `now_ns` plus the time that the sender had left.
 
-    Raises: `ValueError` or `struct.error` if they are malformed.
+    Raises: `ValueError` or `struct.error` if it is malformed.
     """
     parts = unpack(data)
     head, expected, counts = parts[:3]

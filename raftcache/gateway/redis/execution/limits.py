@@ -102,11 +102,15 @@ class CostMeter:
         self._set_held_bytes(self._request_bytes + self._read_bytes)
 
     def close(self) -> None:
-        """Subtracts all bytes that this meter has added to `Gateway.in_flight`."""
+        """Stops counting the memory of a finished list of Redis commands against the node's limit on bytes in
+        flight.
+        """
         self._set_held_bytes(0)
 
     def _count_copy(self, size: int) -> None:
-        """Counts `size` bytes as produced. Raises: `BatchTooLarge` if the total exceeds `COPIED_BYTES_MAX`."""
+        """Adds `size` to the bytes of values and replies that the Redis commands have produced, which bounds their CPU
+        time. Raises: `BatchTooLarge` if the total exceeds `COPIED_BYTES_MAX`.
+        """
         self._copied_bytes += size
         if self._copied_bytes > COPIED_BYTES_MAX:
             raise BatchTooLarge(
@@ -114,8 +118,8 @@ class CostMeter:
             )
 
     def _reserve_memory(self) -> None:
-        """Updates the call's share of the node's in-flight memory. Raises: `Overloaded` if the call is large and other
-        requests hold half of the limit.
+        """Counts the memory that the running Redis commands now hold against the node's limit on bytes in flight.
+        Raises: `Overloaded` if they are large and other requests hold half of that limit.
         """
         gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
         others_bytes = gateway.in_flight.bytes - self.held_bytes
@@ -124,6 +128,9 @@ class CostMeter:
         self._set_held_bytes(size)
 
     def _set_held_bytes(self, size: int) -> None:
+        """Sets the memory that the running Redis commands hold to `size` bytes, and adjusts the node's total of bytes
+        in flight by the difference.
+        """
         self._gateway.in_flight.bytes += size - self.held_bytes
         self.held_bytes = size
 

@@ -24,8 +24,9 @@ AT_ONCE_MAX: Final = 256
 
 
 class Pacer:
-    """Runs generators (`Steps`) step by step. All share one time budget per event-loop iteration, and continue in later
-    iterations when it is spent.
+    """Spreads long work of the Redis server over several event-loop iterations, so that it does not stall other
+    clients. The work is written as generators (`Steps`) that yield wherever they may pause, and all share a limited
+    time per iteration.
     """
 
     def __init__(
@@ -61,7 +62,9 @@ class Pacer:
         done(result)
 
     def start(self, steps: Steps) -> None:
-        """Runs the generator `steps` like `run`, and discards its result or error."""
+        """Runs the generator `steps` to its end, over several event-loop iterations if necessary, and discards its
+        result or error.
+        """
         self.run(steps, _ignore)
 
     def deferred_reply(self, steps: Steps) -> DeferredReply:

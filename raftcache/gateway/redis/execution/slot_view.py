@@ -37,7 +37,9 @@ class KeyNotLoaded(Exception):
 
 @dataclass(slots=True)
 class KeyExpiry:
-    """When a key expires. `kind` and `ttl_ms` are in the form that a `Put` or `Touch` takes."""
+    """When a key expires, as a Redis command sets or sees it. `kind` says how to read `ttl_ms` (as a duration, a Unix
+    time, no TTL or the key's old TTL), in the form that the state machine's writes take.
+    """
 
     kind: TtlKind
     ttl_ms: int = 0
@@ -126,8 +128,8 @@ class SlotView:
         """The changed keys that got a new value and not just a new TTL, each with the size of that value."""
 
     def require_loaded(self, keys: list[bytes]) -> None:
-        """Raises `KeyNotLoaded` unless all `keys` have been read from the shard, and no other key has been missing
-        before.
+        """Makes sure that `keys` have been read from the shard before a command uses them. It raises `KeyNotLoaded` if
+        one has not, or if an earlier command has missed a key; the caller then reads them and runs the commands again.
         """
         self.missing_keys += [key for key in keys if key not in self._loaded]
         if self.missing_keys:
@@ -154,7 +156,7 @@ class SlotView:
         return None if entry is None else ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, entry.ttl_ms))
 
     def look_up(self, key: bytes) -> ViewEntry | None:
-        """Returns the key's item, or None if the key is absent, and counts a keyspace hit or miss.
+        """Returns the key's value and expiry, or None if the key is absent, and counts a keyspace hit or miss for INFO.
 
         Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
         """
@@ -210,8 +212,8 @@ class SlotView:
         return True
 
     def publish(self, message: bytes) -> None:
-        """Keeps a pub/sub message in `messages` for later delivery. Raises: `BatchTooLarge` or `Overloaded` if it
-        exceeds a limit on written bytes.
+        """Keeps a pub/sub message of a script in `messages`, to be published once the script has committed. Raises:
+        `BatchTooLarge` or `Overloaded` if it exceeds a limit on written bytes.
         """
         self.meter.count_write(len(message) + REQUEST_OVERHEAD_BYTES, replaced=0)
         self.messages.append(message)

@@ -83,6 +83,7 @@ class LuaProcess:
 
 
 def _kill(child: "subprocess.Popen[bytes]", connection: socket.socket) -> None:
+    """Kills the child process that runs Lua scripts, waits for it to exit, and closes the socket to it."""
     child.kill()
     child.wait()
     connection.close()

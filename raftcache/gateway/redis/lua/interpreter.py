@@ -71,10 +71,11 @@ class LuaInterpreter:
         message_bytes_max: int,
         turn_ns: int = SLICE_NS,
     ) -> None:
-        """Creates the interpreter without starting its process.
+        """Creates the runner of a node's Lua scripts; its child process starts with the first script. Each script may
+        use `cpu_ms` and `memory_bytes`, and `message_bytes_max` limits what it passes to a command or returns.
 
-        It calls `schedule` when it needs a call of `turn`, whose time budget is `turn_ns` nanoseconds.
-        `message_bytes_max` limits what a script passes to a command or returns.
+        It calls `schedule` when it has work. The owner must then call `turn`, which works for about `turn_ns`
+        nanoseconds at most.
         """
         self._clock = clock
         self._budget = TimeBudget(clock, min(turn_ns, SLICE_NS))
@@ -91,7 +92,9 @@ class LuaInterpreter:
         """Whether the first waiting script has been sent to the process."""
 
     def run(self, script: ScriptRun) -> None:
-        """Queues a script. A later call of `turn` calls `script.done` exactly once."""
+        """Queues a Lua script to run in a later event-loop iteration. `script.done` is called exactly once, with its
+        reply or error.
+        """
         self._scripts.setdefault(script.sender, deque()).append(script)
         self._schedule()
 

@@ -187,6 +187,9 @@ class RespParser:
         return True
 
     def _next_read(self) -> bytes:
+        """Removes and returns the oldest chunk of received bytes that parsing has not reached yet. There must be
+        one.
+        """
         data = self._reads.popleft()
         self.waiting_bytes -= len(data)
         return data
@@ -235,9 +238,13 @@ def _parse_inline(line: bytes) -> list[bytes]:
 
 
 def _unescape(escape: re.Match[bytes]) -> bytes:
+    """Returns the byte that a backslash escape in a quoted argument of an inline command stands for: a hexadecimal
+    code, a control character such as a newline, or the escaped character itself.
+    """
     code = escape[1]
     return bytes([int(code[1:], 16)]) if len(code) > 1 else _ESCAPED.get(code, code)
 
 
 def _protocol_error(what: str) -> CommandError:
+    """Returns Redis' "Protocol error" reply for input that is not valid RESP, with `what` as the reason."""
     return CommandError(f"ERR Protocol error: {what}")

@@ -23,8 +23,8 @@ later.
 
 
 def sync_handler(response: Callable[[bytes], bytes]) -> BroadcastHandler:
-    """Turns a function that returns its response synchronously into a relay handler, which responds through a
-    callback.
+    """Adapts the function `response`, which takes a message from another node and returns the answer, to the form that
+    a broadcast needs, in which the answer goes to a callback.
     """
     return lambda message, done: done(response(message))
 
@@ -37,8 +37,10 @@ class Broadcast:
     def __init__(
         self, gateway: Gateway, relay: Relay, topic: bytes, handler: BroadcastHandler, timeout_ms: int = 2_000
     ) -> None:
-        """Registers `handler` for the messages of `topic`. `timeout_ms` is how long `send` waits for a node; the
-        default is well below clients' timeouts of 5 s.
+        """Sets up one kind of message to all nodes, named `topic`, and registers `handler` to answer those that reach
+        this node. `relay` carries the messages between nodes.
+
+        `timeout_ms` is how long `send` waits for a node; the default is well below clients' timeouts of 5 s.
         """
         self._gateway = gateway
         self._relay = relay

@@ -24,12 +24,16 @@ _POLICIES: Final[dict[Eviction, str]] = {
 
 
 def namespace_of_database(database: int) -> str:
-    """Returns the name of the namespace that stores the Redis database with this number."""
+    """Returns the name of the namespace (the separate key space) that stores the Redis database with this number, such
+    as `redis-0`.
+    """
     return f"redis-{database}"
 
 
 class Databases:
-    """Maps the numbered Redis databases to namespaces, and creates the namespace of a database at its first use."""
+    """Maps the numbered Redis databases to namespaces, raftcache's separate key spaces, and creates the namespace of a
+    database at its first use.
+    """
 
     def __init__(self, catalog: NamespaceUpdater, bytes_max: int) -> None:
         self.catalog = catalog
@@ -60,8 +64,9 @@ class Databases:
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
 
     def refresh(self, name: str) -> RaftCacheError:
-        """Starts looking up the namespace `name` in the catalog, and creates it if it is missing. Call it after
-        `NamespaceNotFound`.
+        """Starts fetching the current state of a Redis database's namespace `name` from the cluster's metadata, and
+        creates it if it is missing. Call it after `NamespaceNotFound`, which means that the database is new or was
+        flushed.
 
         Returns the retryable error to report until that has finished.
         """
@@ -80,5 +85,8 @@ class Databases:
         )
 
     def _on_refreshed(self, name: str, error: RaftCacheError | None) -> None:
+        """Notes that looking up or creating the namespace `name` of a Redis database has finished. It keeps the text of
+        `error`, if any, to tell later commands why the database is not ready.
+        """
         self._refreshing.discard(name)
         self._refresh_errors[name] = "" if error is None else error.message

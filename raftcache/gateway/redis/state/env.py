@@ -15,8 +15,11 @@ from raftcache.time_budget import TURN_BUDGET_NS
 class CallbackLoop(Protocol):
     """The two methods of an asyncio event loop that the Redis server uses. Tests provide them in simulated time."""
 
-    def call_soon(self, callback: Callable[[], None], /) -> object: ...
-    def call_later(self, seconds: float, callback: Callable[[], None], /) -> object: ...
+    def call_soon(self, callback: Callable[[], None], /) -> object:
+        """Schedules `callback` for the next event-loop iteration."""
+
+    def call_later(self, seconds: float, callback: Callable[[], None], /) -> object:
+        """Schedules `callback` to be called after `seconds`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,8 +40,8 @@ class RedisSettings:
 
 
 class RedisEnv:
-    """What every part of a node's Redis server depends on: the gateway, the relay to other nodes, the limits, the
-    settings, the event loop and the counters.
+    """What every part of a node's Redis server depends on: access to the shards (`gateway`), messaging to other nodes
+    (`relay`), the client limits, the settings, the event loop and the counters.
     """
 
     def __init__(
@@ -50,7 +53,9 @@ class RedisEnv:
         loop: CallbackLoop,
         on_turn: Callable[[], None],
     ) -> None:
-        """Creates the environment. After `schedule`, the event loop calls `on_turn`, which must clear `scheduled`."""
+        """Bundles what the parts of a node's Redis server share, with fresh counters. `on_turn` does the server's
+        pending work: the event loop calls it after `schedule`, and it must clear `scheduled`.
+        """
         self.gateway: Gateway = gateway
         self.relay = relay
         self.limiter = limiter

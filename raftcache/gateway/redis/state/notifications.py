@@ -44,8 +44,8 @@ _EVENTS: Final[dict[ChangeKind, tuple[str, bytes]]] = {
 
 
 class KeyspaceNotifier:
-    """Publishes Redis keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node. It gets the
-    changes from one watcher over all keys of the cluster, whose `WatchSink` it is.
+    """Publishes Redis keyspace events, such as `__keyevent@0__:expired`, to the subscribers on this node. It learns of
+    them from one watcher, an internal subscription to the changes of all keys of the cluster.
     """
 
     def __init__(self, env: RedisEnv, pubsub: PubSub, databases: Databases, connected: dict[int, ClientState]) -> None:
@@ -85,12 +85,15 @@ class KeyspaceNotifier:
         self._flag_changes.send(flags.encode(), lambda _: done())
 
     def _on_flags_changed(self, flags: bytes) -> bytes:
+        """Adopts the `notify-keyspace-events` flags that some node has broadcast after a CONFIG SET. The response is
+        empty.
+        """
         self.event_flags = flags.decode()
         return b""
 
     def watch(self, done: Callable[[RaftCacheError | None], None]) -> None:
-        """Starts watching all keys if necessary, and calls `done(None)` once every later change is sure to be
-        delivered.
+        """Prepares a subscription to keyspace events: starts following the changes of all keys if necessary, and calls
+        `done(None)` once every later change is sure to be delivered.
 
         If that is not so by the deadline, `done` gets an error. Raises: `Unavailable` if this node belongs to no
         cluster.
@@ -105,8 +108,9 @@ class KeyspaceNotifier:
             self._maintain_watcher()
 
     def _maintain_watcher(self) -> None:
-        """Opens or reopens the watcher while clients subscribe to keyspace events, and ends it when none does. It also
-        fails subscriptions that have waited past their deadline.
+        """Keeps the watcher (the internal feed of all key changes) open while clients subscribe to keyspace events, and
+        ends it when none does. It repeats periodically meanwhile, and also fails subscriptions that have waited past
+        their deadline.
         """
         env = self._env
         while self._waiting and self._waiting[0][0] <= env.gateway.clock.monotonic_ns():
@@ -136,18 +140,22 @@ class KeyspaceNotifier:
     # --- See `WatchSink` ----------------------------------------------------------------------------------------------
 
     def accepts_events(self) -> bool:
-        """Returns whether the watcher may deliver more changes now."""
+        """Returns whether more key changes may be delivered now. They may not while too many keyspace events wait for
+        delivery, or after a change to a database that this node has not heard of yet.
+        """
         return not self._ahead_of_metadata and self._queued_bytes < QUEUED_BYTES_MAX
 
     def created(self, position: str) -> None:
-        """Notes that the watcher is established at `position`, and confirms the subscriptions that waited for it."""
+        """Notes that the feed of key changes is established, and confirms the subscriptions to keyspace events that
+        waited for it. `position` is the token from which the feed can be resumed.
+        """
         self._position = position
         while self._waiting:
             self._waiting.popleft()[1](None)
 
     def changed(self, events: WatchEvents, position: str) -> None:
-        """Queues a keyspace event for each change to a Redis database that the flags select, and advances to
-        `position`.
+        """Queues a keyspace event for each change to a key of a Redis database that `notify-keyspace-events` selects.
+        `position` is the token from which the feed of changes can be resumed after them.
         """
         flags = self.event_flags
         try:
@@ -185,19 +193,23 @@ class KeyspaceNotifier:
         return None
 
     def _on_delivered(self, size: int, result: object) -> None:
-        """Releases the `size` bytes of delivered events, and resumes the watcher if it was paused for them."""
+        """Stops counting the `size` bytes of keyspace events that were delivered to subscribers, and resumes the feed
+        of key changes if it was paused for them.
+        """
         self._queued_bytes -= size
         if self._watcher is not None and self.accepts_events():
             self._watcher[0].resume(self._watcher[1])
 
     def progressed(self, position: str) -> None:
-        """Advances the position from which the watcher would be resumed."""
+        """Records `position`, the token from which the feed of key changes would be resumed after an interruption, so
+        that no keyspace event is lost or repeated.
+        """
         if not self._ahead_of_metadata:
             self._position = position or self._position
 
     def ended(self, error: RaftCacheError | None, position: str) -> None:
-        """Notes that the watcher has ended at `position`. It is reopened there, unless `error` is permanent: then the
-        subscribers are disconnected.
+        """Notes that the feed of key changes behind the keyspace events has ended. It is reopened from the token
+        `position`, unless `error` is permanent: then the subscribers are disconnected.
         """
         self.progressed(position)
         self._watcher, self._ahead_of_metadata = None, False
@@ -205,6 +217,9 @@ class KeyspaceNotifier:
             self._disconnect_subscribers(error)
 
     def _disconnect_subscribers(self, error: RaftCacheError) -> None:
+        """Disconnects every client that subscribes to keyspace events, and logs `error` as the reason. That is how
+        Redis clients learn that they have missed events.
+        """
         self._position = ""
         for client in list(self._connected.values()):
             if any(name.startswith(KEYSPACE_PREFIX) for names in client.subscriptions.values() for name in names):

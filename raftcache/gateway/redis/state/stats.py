@@ -66,8 +66,8 @@ class RedisStats:
             self.errors[prefix] = self.errors.get(prefix, 0) + 1
 
     def count_lookup(self, operation: KeyOperation, result: Result) -> None:
-        """Counts a keyspace hit or miss for a command that ran as one native operation. Writes count only if they
-        return the previous value.
+        """Counts INFO's keyspace hit or miss for a Redis command that ran as one operation of the state machine. Writes
+        count only if they return the previous value.
         """
         if isinstance(result, GetResult):
             found = result.entry is not None

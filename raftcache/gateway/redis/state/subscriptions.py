@@ -107,6 +107,9 @@ class PubSub:
             self._env.pacer.start(self._remove_all(client, subscriptions))
 
     def _remove_all(self, client: ClientState, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
+        """Removes a client's ended `subscriptions` (names by kind) from the node's lookup tables, and yields after each
+        so that many do not stall the event loop.
+        """
         for kind, names in subscriptions.items():
             for name in names:
                 self._remove(client, kind, name)
@@ -146,7 +149,9 @@ class PubSub:
         self._env.pacer.run(self._count_in_steps(request), partial(_respond, done))
 
     def _count_in_steps(self, request: bytes) -> Steps:
-        """Builds the response of `count_subscribers`, and yields after each name."""
+        """Counts this node's subscribers of the channels or patterns that a packed PUBSUB request selects, yielding
+        after each name. Returns the packed names and counts, or `TOO_MANY` if they would not fit into a reply.
+        """
         kind, glob, *names = unpack(request)
         subscribers, pattern = self._subscribers[kind], GlobPattern(glob)
         pages: list[bytes] = []
@@ -184,6 +189,9 @@ class PubSub:
             self._broadcast(messages, lambda _: None)
 
     def _broadcast(self, messages: list[bytes], done: Callable[[int], None]) -> None:
+        """Sends packed pub/sub messages to all nodes, this one included, and calls `done` with the total number of
+        subscribers that received them.
+        """
         self._messages.send(pack(messages), lambda responses: done(sum(map(int, responses.values()))))
 
     def _on_messages(self, messages: bytes, done: RelayCallback) -> None:
@@ -218,30 +226,43 @@ class PubSub:
         self._maybe_drain()
 
     def _maybe_drain(self) -> None:
+        """Starts delivering the queued pub/sub messages to this node's subscribers, unless that is running already or
+        the queue is empty.
+        """
         if self._queue and not self._draining:
             self._draining = True
             self._env.pacer.run(self._drain(), self._on_drained)
 
     def _drain(self) -> Steps:
-        """Runs the queued deliveries in order, in steps, until the queue is empty."""
+        """Delivers the queued pub/sub messages to this node's subscribers in order, yielding between steps, until the
+        queue is empty.
+        """
         while self._queue:
             result = yield from self._queue[0][0]
             self._end_delivery(result)
         return None
 
     def _on_drained(self, error: object) -> None:
-        """Fails the running delivery if it raised `error`, and continues with the rest of the queue."""
+        """Handles the end of a run through the queue of pub/sub deliveries. If the current delivery raised `error`, it
+        fails that one, and continues with the rest of the queue.
+        """
         if error is not None and self._queue:
             self._end_delivery(error)
         self._draining = False
         self._maybe_drain()
 
     def _end_delivery(self, result: object) -> None:
+        """Removes the finished delivery of pub/sub messages from the head of the queue, stops counting its memory, and
+        passes `result`, which may be an error, to its callback.
+        """
         _, size, done = self._queue.popleft()
         self._count_queued(-size)
         done(result)
 
     def _count_queued(self, size: int) -> None:
+        """Adds `size` bytes, which may be negative, to the memory of undelivered pub/sub messages and to the node's
+        total of bytes in flight.
+        """
         self._queued_bytes += size
         self._env.gateway.in_flight.bytes += size
 
@@ -300,6 +321,8 @@ def _charge_subscription(client: ClientState, size: int) -> None:
 
 
 def _respond(done: RelayCallback, result: object) -> None:
-    """Passes the result of paced work, which must be bytes or an error, to the relay callback `done`."""
+    """Passes the result of counting subscribers or delivering messages to `done`, which sends it to the node that
+    asked. The result must be bytes or an error.
+    """
     assert isinstance(result, (bytes, RaftCacheError)), f"{result!r} is not a response for another node"
     done(result)

@@ -32,7 +32,9 @@ this node may have stalled.
 
 
 class TopologyNode:
-    """A node with a cluster port, as CLUSTER NODES lists it: a master with slots, or a replica of one master."""
+    """A node that serves Redis Cluster clients, as CLUSTER NODES lists it: a master with slots, or a replica of one
+    master.
+    """
 
     def __init__(self, node: NodeId, address: str) -> None:
         self.node = node
@@ -57,8 +59,8 @@ def redis_node_id(node: NodeId) -> str:
 
 
 class RedisTopology:
-    """This node's view of the cluster as a Redis Cluster, for CLUSTER SLOTS and MOVED. It polls all nodes for their
-    cluster ports and the shards that they lead.
+    """This node's view of the cluster as a Redis Cluster, for CLUSTER SLOTS and MOVED. It polls all nodes for the
+    addresses at which they serve Redis Cluster clients, and for the shards that they lead.
     """
 
     def __init__(self, env: RedisEnv) -> None:
@@ -84,8 +86,8 @@ class RedisTopology:
         )
 
     def advertise(self, address: str) -> None:
-        """Announces that this node has a cluster port, which clients reach at `address`, and starts polling the other
-        nodes.
+        """Announces that this node serves Redis Cluster clients at `address`, and starts polling the other nodes for
+        their addresses and the shards that they lead.
         """
         self._address = address
         self._poll_periodically()
@@ -104,8 +106,8 @@ class RedisTopology:
         return self._minority_since_ns is not None
 
     def refresh(self, done: Callable[[], None]) -> None:
-        """Polls all nodes, and calls `done` when the topology has been updated from their responses. Concurrent callers
-        share one poll.
+        """Asks all nodes for their Redis Cluster address and the shards that they lead, and calls `done` when the
+        topology has been updated from their responses. Concurrent callers share one poll.
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
@@ -115,20 +117,25 @@ class RedisTopology:
             self._poll.send(b"", self._on_responses)
 
     def _poll_periodically(self) -> None:
+        """Asks all nodes which shards they lead, now and every `POLL_INTERVAL_MS`, to keep the targets of MOVED
+        current. Errors are ignored.
+        """
         self._env.loop.call_later(POLL_INTERVAL_MS / 1000, self._poll_periodically)
         with suppress(RaftCacheError):
             self.refresh(lambda: None)
 
     def _describe_self(self, request: bytes) -> bytes:
-        """Returns this node's response to a poll: the address of its cluster port and the ids of the shards that it
-        leads, separated by spaces.
+        """Returns this node's answer to a node that builds its Redis Cluster topology: the address at which it serves
+        cluster clients (empty if none) and the ids of the shards that it leads, separated by spaces.
         """
         table = self._env.gateway.routes.table()
         led = [str(shard.shard) for shard in table.shards if shard.leader_node == table.this_node]
         return " ".join([self._address, *led]).encode()
 
     def _on_responses(self, responses: dict[NodeId, bytes]) -> None:
-        """Rebuilds the topology from the nodes' responses to a poll, and calls the callbacks that waited for it."""
+        """Rebuilds the Redis Cluster topology (masters, replicas and their slots) from each node's address and the
+        shards that it leads, and calls the callbacks that waited for it.
+        """
         table = self._env.gateway.routes.table()
         self.members = {}
         leaders: dict[ShardId, TopologyNode] = {}
