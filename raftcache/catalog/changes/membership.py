@@ -189,11 +189,11 @@ def with_change_finished(
     shard = metadata.shards.get(shard_id)
     if shard is None or shard.change != change:
         return metadata
-    registry = {placed.replica: place for place, placed in enumerate(shard.replicas)}
-    if change.outgoing in registry:
-        registry[change.incoming] = registry[change.outgoing]
+    positions = {placed.replica: place for place, placed in enumerate(shard.replicas)}
+    if change.outgoing in positions:
+        positions[change.incoming] = positions[change.outgoing]
     listed = []
-    for placed in sorted(shard.replicas, key=lambda placed: registry[placed.replica]):
+    for placed in sorted(shard.replicas, key=lambda placed: positions[placed.replica]):
         if placed.replica in members.voters:
             listed.append(replace(placed, membership="voter"))
         elif placed.replica in members.learners:

@@ -245,7 +245,9 @@ class LogWriter:
         After a slow sync that record is written even if nothing changed. Otherwise an idle node would never learn that
         its disk has recovered.
         """
-        self.between_syncs("collect", lambda: self._run_disk_work(self.wal.delete_unneeded_segments, self._loosen))
+        self.between_syncs(
+            "collect", lambda: self._run_disk_work(self.wal.delete_unneeded_segments, self._relocate_oldest)
+        )
         slow = self.latency.is_slow()
         mark = partial(self.wal.mark_synced, anyway=slow)
         self.between_syncs("mark", lambda: self._run_disk_work(mark, _do_nothing, synced=slow))
@@ -362,7 +364,7 @@ class LogWriter:
         while self._between_syncs and not self.syncing:
             self._between_syncs.pop(next(iter(self._between_syncs)))()
 
-    def _loosen(self) -> None:
+    def _relocate_oldest(self) -> None:
         """Moves some entries that are still needed from the log's oldest segment file to its end, so that the file can
         be deleted. That happens only if the log is large and mostly unneeded.
         """

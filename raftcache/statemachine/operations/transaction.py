@@ -78,36 +78,36 @@ class Transaction(Operation):
                     f"{items_max}: split the transaction",
                     metadata=limit_metadata("transaction_operations_max", items_max, count),
                 )
-        registry: dict[Slot, bytes] = {}
+        key_by_slot: dict[Slot, bytes] = {}
         """One key of each slot."""
         size = 0
         for condition in self.conditions:
             condition.check(limits)
-            registry.setdefault(slot_of(condition.key), condition.key)
+            key_by_slot.setdefault(slot_of(condition.key), condition.key)
             size += len(condition.key) + len(condition.value)
         for branch in (self.then, self.otherwise):
-            size += self._check_branch(branch, registry, limits, internal=internal)
+            size += self._check_branch(branch, key_by_slot, limits, internal=internal)
         if size > limits.transaction_bytes_max:
             raise BatchTooLarge(
                 f"the transaction's keys and values have {size} bytes; limits.transaction_bytes_max allows "
                 f"{limits.transaction_bytes_max}: split the transaction",
                 metadata=limit_metadata("transaction_bytes_max", limits.transaction_bytes_max, size),
             )
-        if not registry:
+        if not key_by_slot:
             raise InvalidRequest("the transaction names no key: give it a condition or an operation")
         check_namespace(self.namespace, internal=internal)
         if self.namespace == SYSTEM_NAMESPACE:
             return SHARD_WIDE
-        if len(registry) > 1:
-            raise _cross_slot(*list(registry.items())[:2])
-        return next(iter(registry))
+        if len(key_by_slot) > 1:
+            raise _cross_slot(*list(key_by_slot.items())[:2])
+        return next(iter(key_by_slot))
 
     def _check_branch(
-        self, branch: Sequence[KeyOperation], registry: dict[Slot, bytes], limits: KvLimits, *, internal: bool
+        self, branch: Sequence[KeyOperation], key_by_slot: dict[Slot, bytes], limits: KvLimits, *, internal: bool
     ) -> int:
         """Validates the operations of one branch, and returns the bytes of their keys and values.
 
-        It also records one key for each slot that the branch uses, in `registry`, so that the caller can refuse a
+        It also records one key for each slot that the branch uses, in `key_by_slot`, so that the caller can refuse a
         transaction that spans slots.
         """
         size = 0
@@ -119,7 +119,7 @@ class Transaction(Operation):
                     f"the operation on {describe_key(key)} is in namespace {operation.namespace}, its transaction in "
                     f"{self.namespace}"
                 )
-            registry.setdefault(operation.check(limits, internal=internal), key)
+            key_by_slot.setdefault(operation.check(limits, internal=internal), key)
             if operation.has_conditions():
                 raise InvalidRequest(
                     f"the operation on {describe_key(key)} inside a transaction has conditions of its own, or bounds: move them to the "
