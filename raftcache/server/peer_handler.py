@@ -77,15 +77,15 @@ class NodePeerHandler:
         if engine is not None:
             engine.on_messages(from_node, messages)
 
-    def on_request(self, from_node: NodeId, kind: int, payload: bytes, respond: Respond) -> None:
-        """Passes a peer's request for the RPC with the number `kind` to the node, which answers through `respond`.
+    def on_request(self, from_node: NodeId, rpc_number: int, payload: bytes, respond: Respond) -> None:
+        """Passes a peer's request for the RPC with the number `rpc_number` to the node, which answers through `respond`.
         While the node is starting, the answer is `Unavailable`.
         """
         if self.node is None:
             # The node is not built yet. Say so at once, so that the caller need not wait for its deadline.
             respond(Unavailable("this node is starting"))
             return
-        self.node.env.rpc.on_request(from_node, kind, payload, respond)
+        self.node.env.rpc.on_request(from_node, rpc_number, payload, respond)
 
     def on_snapshot(
         self, from_node: NodeId, shard: ShardId, message: InstallSnapshot, *, size: int, digest: bytes

@@ -107,7 +107,7 @@ def large_cluster() -> dict[str, object]:
         up = [each.node for each in nodes if each.alive]
         replicas = [ReplicaInfo(1, each.node, "voter", "follower" if each.alive else "unknown") for each in nodes]
         info.shards.append(ShardInfo(shard, [], 1, up[0] if up[1:] else 0, 1, 1, 1, len(up) - 2, replicas, keys=90_000))
-    info.findings = [Finding("node_down", f"node {HOSTILE} does not answer")] * 500
+    info.findings = [Finding("node_down", f"node {HOSTILE} does not respond")] * 500
     wave = [None if 50 < age < 60 else 3 + math.sin(age / 7) for age in range(120)]
     rate = "operations_per_second"
     load = {

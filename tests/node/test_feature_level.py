@@ -64,7 +64,7 @@ def test_level_is_raised_once_and_everywhere(nodes: InProcessCluster) -> None:
 def test_node_that_is_down_holds_the_level(nodes: InProcessCluster) -> None:
     """A node that is down blocks raising the feature level and is named, and the others can still be downgraded."""
     nodes.away(nodes[3])
-    with pytest.raises(PreconditionFailed, match=r"node n3 \(3\) does not answer"):
+    with pytest.raises(PreconditionFailed, match=r"node n3 \(3\) does not respond"):
         raise_level(nodes)
     assert {BASE} == {required(node) for node in nodes}
     nodes[3].start()

@@ -253,13 +253,13 @@ class JobStepper:
         It needs a live majority. The node that gets a replica, `receiver`, must be live, reachable and able to write.
         """
         if not has_majority(shard, self._conditions.live):
-            return f"a majority of shard {shard.shard} to answer"
+            return f"a majority of shard {shard.shard} to respond"
         if receiver is not None and receiver not in self._conditions.live:
-            return f"node {self.metadata.short_name(receiver)} to answer"
+            return f"node {self.metadata.short_name(receiver)} to respond"
         if receiver is not None and receiver in self._conditions.full:
             return f"node {self.metadata.short_name(receiver)} to have free space"
         if receiver is not None and receiver in self._conditions.stuck:
-            return f"the disk of node {self.metadata.short_name(receiver)} to answer"
+            return f"the disk of node {self.metadata.short_name(receiver)} to respond"
         return "" if receiver is None else self._conditions.blocked.get(shard.shard, {}).get(receiver, "")
 
     # --- One replica ----------------------------------------------------------------------------------------------------

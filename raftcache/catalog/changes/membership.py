@@ -280,7 +280,7 @@ def _removal_step(member: ReplicaId, raft: Raft) -> ChangeStep:
     """
     # A configuration takes effect when it is appended, so one without a live majority would stop the shard.
     if not _has_majority(raft, without=member):
-        return WaitStep(f"a majority of the voters without replica {member} to answer")
+        return WaitStep(f"a majority of the voters without replica {member} to respond")
     return ReconfigureStep(ConfigurationChange(remove=(member,)), f"the removal of replica {member} to be committed")
 
 
@@ -331,7 +331,7 @@ def learner_lag(raft: Raft, learner: ReplicaId, lag_entries_max: int) -> str:
     if progress is None or progress.match == 0:
         return f"learner {learner} to receive its first snapshot"
     if not progress.responsive:
-        return f"learner {learner} to answer"
+        return f"learner {learner} to respond"
     lag = raft.last_index - progress.match
     if lag > lag_entries_max:
         return f"learner {learner} to catch up: {lag} entries behind"

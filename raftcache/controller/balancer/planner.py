@@ -180,7 +180,7 @@ class _Planner:
             if (move := shard.moving) is not None and move.source != move.target:
                 target = self._nodes[move.target]
                 if not target.responsive or not target.accepts_replicas:
-                    reason = f"node {target.name} {'takes no replicas' if target.responsive else 'does not answer'}"
+                    reason = f"node {target.name} {'takes no replicas' if target.responsive else 'does not respond'}"
                     yield CancelMove(move.shard, move.source, move.target, reason)
                 elif move.target in shard.blocked:
                     yield CancelMove(

@@ -397,7 +397,7 @@ def _check_receiver_is_up(info: ClusterInfo, shard: ShardMetadata, change: Repli
     node = next((each for each in info.nodes if placed is not None and each.node == placed.node), None)
     if node is not None and not node.alive:
         raise PreconditionFailed(
-            f"node {node.name} ({node.node}) does not answer at {node.peer_address}: start it before it gets a replica"
+            f"node {node.name} ({node.node}) does not respond at {node.peer_address}: start it before it gets a replica"
         )
 
 

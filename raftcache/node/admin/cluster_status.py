@@ -66,7 +66,7 @@ def feature_level_blockers(info: ClusterInfo, level: int) -> list[str]:
     refusals = []
     for node in info.nodes:
         if not node.alive:
-            refusals.append(f"node {node.name} ({node.node}) does not answer: start it, or remove it from the cluster")
+            refusals.append(f"node {node.name} ({node.node}) does not respond: start it, or remove it from the cluster")
         elif node.feature_level < level:
             refusals.append(f"node {node.name} ({node.node}) runs release {node.version}: upgrade it")
     return refusals

@@ -84,13 +84,13 @@ def _absent_node_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> 
 
 
 def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, displaced: bool) -> tuple[str, str]:
-    """Returns the problem code and the message that `raftcache status` shows for a node that does not answer. The
+    """Returns the problem code and the message that `raftcache status` shows for a node that does not respond. The
     message says what the cluster does or did about it.
 
     `displaced` says that a different node answers at this member's address.
     """
     listed, held = metadata.nodes[node], len(metadata.shards_on((node,)))
-    text = f"node {metadata.display_name(node)} does not answer"
+    text = f"node {metadata.display_name(node)} does not respond"
     for job in metadata.open_jobs():
         if (
             isinstance(job.spec, (DecommissionSpec, ReplaceSpec))

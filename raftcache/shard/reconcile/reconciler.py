@@ -105,7 +105,7 @@ class Reconciler:
         """
         self._confirming = False
         if isinstance(outcome, RaftCacheError):
-            self._confirm_failure = f"the catalog to answer ({outcome.message})"
+            self._confirm_failure = f"the catalog to respond ({outcome.message})"
             return
         self._confirm_failure = ""
         if outcome.epoch == self._registry.metadata.epoch:

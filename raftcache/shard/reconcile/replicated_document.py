@@ -169,7 +169,7 @@ class ReplicatedDocument(Generic[D]):
                 error = OutcomeUnknown(f"the catalog (shard 0) got the change and did not confirm it: {error.message}")
             elif isinstance(error, DeadlineExpired):
                 error = DeadlineExpired(
-                    "the catalog (shard 0) did not answer in time; a change needs a majority of its replicas"
+                    "the catalog (shard 0) did not respond in time; a change needs a majority of its replicas"
                 )
             done(error)
 

@@ -143,7 +143,7 @@ def test_single_moves_go_first_and_a_stuck_one_blocks_nobody() -> None:
     metadata = step(submit(with_setting(cluster(), "jobs.moves-max", "1"), DecommissionSpec((C,)), MOVE))
     assert ([D], WAITS_FOR_MOVE_SLOT) == (receivers(metadata), metadata.jobs[1].note)
     metadata = step(metadata, D)
-    assert ([E, D], "node n4 to answer") == (receivers(metadata), metadata.jobs[2].note)
+    assert ([E, D], "node n4 to respond") == (receivers(metadata), metadata.jobs[2].note)
 
 
 def test_moves_to_a_node_that_is_gone_are_given_up() -> None:
@@ -171,7 +171,7 @@ def test_build_that_trusts_a_queued_removal_is_caught() -> None:
 def test_a_shard_without_a_majority_waits() -> None:
     """A job waits, with a note, while its shard has no majority, and then moves the dead replica first."""
     metadata = step(submit(cluster(), DecommissionSpec((A, B))), B, C)
-    assert ([], "a majority of shard 0 to answer") == (receivers(metadata), metadata.jobs[1].note)
+    assert ([], "a majority of shard 0 to respond") == (receivers(metadata), metadata.jobs[1].note)
     assert [] == carried_out(step(metadata, B)).shards_on((B,))
 
 

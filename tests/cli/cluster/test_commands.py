@@ -61,7 +61,7 @@ def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, ad
     """The status names nodes that are down, lagging replicas, learners and blocked changes."""
     (cluster,) = admin.clusters
     cluster.healthy, cluster.failure_tolerance = False, 0
-    cluster.findings.add(severity="problem", text="node n3 does not answer")
+    cluster.findings.add(severity="problem", text="node n3 does not respond")
     cluster.findings.add(severity="notice", text="node n1: a certificate expires")
     cluster.nodes[2].alive = False
     shard = cluster.shards[1]
@@ -81,7 +81,7 @@ def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, ad
         "move, waits",
     ):
         assert text in result.stdout, text
-    assert "problems:\n  node n3 does not answer" in result.stdout
+    assert "problems:\n  node n3 does not respond" in result.stdout
     assert "soon:\n  node n1: a certificate expires" in result.stdout
     assert ExitCode.UNHEALTHY == run("status", "-o", "json", "--endpoint", admin.address).exit_code
 

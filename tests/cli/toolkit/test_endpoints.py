@@ -11,7 +11,7 @@ from raftcache.errors import DeadlineExpired, RaftCacheError, Unavailable
 from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run
 
-NO_MAJORITY = DeadlineExpired("the catalog (shard 0) did not answer in time")
+NO_MAJORITY = DeadlineExpired("the catalog (shard 0) did not respond in time")
 
 
 def view_of_a_minority(*alive: str) -> admin_pb2.GetClusterResponse:

@@ -26,7 +26,7 @@ def change(cluster: Cluster, shard: int, action: str, node: int, target: int | N
             cluster.admin(asked).ChangeReplicas(request, timeout=60)
         except grpc.RpcError as error:
             # On a busy machine a node may be silent for a moment, and is refused as one that is down.
-            if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN) or "does not answer" in str(
+            if error.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN) or "does not respond" in str(
                 error
             ):
                 return False

@@ -72,7 +72,7 @@ def test_join_and_status_report_the_refill_of_a_wiped_node() -> None:
     assert [
         (
             "lost_node_leaving",
-            "node n3.3 (3) does not answer; job 1 (replace n3.3 by n3) has 2 of its replicas left to rebuild",
+            "node n3.3 (3) does not respond; job 1 (replace n3.3 by n3) has 2 of its replicas left to rebuild",
         )
     ] == [(each.code, each.text) for each in problems(nodes)]
     configure(nodes, "jobs.moves-max 4")
@@ -103,7 +103,8 @@ def test_status_follows_the_healing_of_a_dead_node() -> None:
     nodes[3].crash()
     nodes.until(lambda: bool(planned(nodes)), "healing to begin")
     assert (
-        "node n3 (3) does not answer; its replicas are being rebuilt on other nodes (2 left)" == problems(nodes)[0].text
+        "node n3 (3) does not respond; its replicas are being rebuilt on other nodes (2 left)"
+        == problems(nodes)[0].text
     )
     configure(nodes, "jobs.moves-max 4")
     nodes.until(lambda: not nodes[1].engine.metadata.open_jobs(), "healing to end")

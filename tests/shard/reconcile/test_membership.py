@@ -564,7 +564,7 @@ def test_dead_node_gets_no_replica(action: str) -> None:
     nodes = four()
     nodes[4].crash()
     target = nodes[4] if action == "move" else None
-    with pytest.raises(PreconditionFailed, match="does not answer"):
+    with pytest.raises(PreconditionFailed, match="does not respond"):
         change(nodes, nodes[1], action, nodes[2] if action == "move" else nodes[4], target)
 
 
@@ -938,6 +938,6 @@ def test_status_says_how_to_forget_a_dead_node_without_replicas() -> None:
     empty = replace(metadata.nodes[NodeId(1)], node=NodeId(4), name="n4")
     metadata = replace(metadata, nodes={**metadata.nodes, empty.node: empty})
     assert [
-        "node n3 (3) does not answer",
-        "node n4 (4) does not answer; it holds no replicas: `raftcache node remove n4` if it is gone for good",
-    ] == [problem for problem in cluster_info(metadata, {}).problems if "does not answer" in problem][2:]
+        "node n3 (3) does not respond",
+        "node n4 (4) does not respond; it holds no replicas: `raftcache node remove n4` if it is gone for good",
+    ] == [problem for problem in cluster_info(metadata, {}).problems if "does not respond" in problem][2:]

@@ -6,8 +6,8 @@
 Rules of this file:
 - A *simple* put has a key and a value within the limits. Besides, it has at most a session stamp and a fixed TTL that
   all puts share. `try_put_batch` returns None for a batch with anything else, and the general path takes it.
-- Stamped puts take this path if this node leads their shard and their sequence numbers are consecutive. Each keeps its
-  own number. If they have no common result, each is retried alone, and the session applies none of them twice.
+- Stamped puts take this path if their sequence numbers are consecutive, and no other node is known to lead their shard.
+  Each keeps its own number. If they have no common result, each is retried alone, and the session applies none of them twice.
 - Each put gets the result that it would have got as a single request. A put whose slot has moved is retried as a single
   request, which the node routes.
 """
