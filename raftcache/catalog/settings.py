@@ -128,7 +128,8 @@ def with_changed_setting(settings: ClusterSettings, *, name: str, value: str) ->
     setting = SETTINGS.get(name)
     if setting is None:
         raise InvalidRequest(
-            f"there is no setting {name!r}; there are: {', '.join(SETTINGS)}", metadata={"field": "name"}
+            f"there is no setting {name!r}; there are: {', '.join(SETTINGS)} (CHANGELOG.md lists those that were renamed)",
+            metadata={"field": "name"},
         )
     parsed = setting.parse(name, value)
     return replace(settings, **{setting.field: parsed})

@@ -41,6 +41,9 @@ ENVIRONMENT_PREFIX = "RAFTCACHE_"
 Value = str | int | float | bool
 
 
+_SEE_CHANGES = "(CHANGELOG.md lists the settings that were renamed or removed)"
+
+
 @dataclass(frozen=True, slots=True)
 class RawSetting:
     """The unparsed value of a setting, and a description of its source for error messages."""
@@ -202,7 +205,7 @@ def _require_section(section: str, *, where: str) -> None:
         if not hint:
             # Somebody wrote `tick_ms = 100` above the first section, or in the wrong one.
             hint = _suggest_section(section) or f"; the valid names are {', '.join(names)}"
-        raise _error(section, where, f"there is no such section{hint}")
+        raise _error(section, where, f"there is no such section{hint} {_SEE_CHANGES}")
 
 
 def _require_key(section: str, key: str, *, where: str) -> None:
@@ -214,7 +217,7 @@ def _require_key(section: str, key: str, *, where: str) -> None:
         return
     path = f"{section}.{key}"
     hint = _suggest_section(key) or _suggest_similar(key, known) or f"; the valid names are {', '.join(known)}"
-    raise _error(path, where, f"there is no such setting{hint}")
+    raise _error(path, where, f"there is no such setting{hint} {_SEE_CHANGES}")
 
 
 def _suggest_section(key: str) -> str:

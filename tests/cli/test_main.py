@@ -237,3 +237,20 @@ def test_options_that_name_the_cluster_do_not_change_a_commands_own() -> None:
     from click.testing import CliRunner
 
     assert '["mine", "target"]' == CliRunner().invoke(command, ["--endpoints", "a:1"]).output.strip()
+
+
+def test_no_summary_of_a_subcommand_is_cut_off() -> None:
+    """A group's help shows the first sentence of each subcommand, in one line of a terminal with 80 columns."""
+    groups, cut = [main], []
+    for group in groups:
+        context = click.Context(group)
+        names = group.list_commands(context)
+        for name in names:
+            command = group.get_command(context, name)
+            assert command is not None
+            if isinstance(command, click.Group):
+                groups.append(command)
+            if group is not main and command.get_short_help_str(72 - max(map(len, names))).endswith("..."):
+                cut.append(f"{group.name} {name}")
+    assert len(groups) > 10
+    assert [] == cut

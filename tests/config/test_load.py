@@ -87,7 +87,7 @@ def test_the_clients_environment_is_not_looked_at() -> None:
 def test_an_unknown_name_is_refused_with_the_nearest_known_one(write: Write, text: str, expected: str) -> None:
     """A misspelt limit must not silently stay at its default."""
     path = write(text)
-    assert expected.format(path=path) == refusal(path=path)
+    assert expected.format(path=path) == refusal(path=path).partition(" (CHANGELOG.md")[0]
 
 
 def test_unknown_names_in_environment_and_flags_say_where_they_stand() -> None:
@@ -164,3 +164,12 @@ def test_no_text_in_a_file_does_anything_but_load_or_be_refused(
         load(path=path)
     except ConfigError:
         pass
+
+
+@pytest.mark.parametrize("text", ["[front]\n", "[limits]\npatience_ms = 5\n", "[storage]\ncommit_bytes_max = 5\n"])
+def test_a_setting_of_an_older_release_points_to_the_changelog(tmp_path: Path, text: str) -> None:
+    """The most similar name may be an unrelated setting, so the error also says where the new name is."""
+    path = tmp_path / "raftcache.toml"
+    path.write_text(text)
+    with pytest.raises(ConfigError, match=r"CHANGELOG\.md lists"):
+        load(path=path)

@@ -39,7 +39,9 @@ def _parse_event_name(text: str) -> str:
     if text not in JOURNALED_EVENTS:
         near = difflib.get_close_matches(text, JOURNALED_EVENTS, cutoff=0.5)
         hint = f"did you mean {' or '.join(near)}?" if near else "see docs/operating/metrics-and-events.md"
-        raise click.BadParameter(f"the cluster keeps no event {text!r}; {hint}")
+        raise click.BadParameter(
+            f"the cluster keeps no event {text!r}; {hint} (CHANGELOG.md lists those that were renamed)"
+        )
     return text
 
 

@@ -114,7 +114,9 @@ def list_(target: Target, output: str) -> None:
 @target_options
 @output_option
 def history(target: Target, output: str) -> None:
-    """List the jobs that have ended: the last 100 of operators, and the last 100 others.
+    """List the jobs that have ended.
+
+    The cluster keeps the last 100 jobs that operators submitted, and the last 100 others.
 
     \b
     raftcache jobs history -o json | jq '.jobs[] | select(.by == "planner") | .reason'

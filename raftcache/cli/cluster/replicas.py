@@ -65,7 +65,9 @@ def remove(shard: int, node: str, options: JobOptions) -> None:
 @click.argument("to")
 @job_options
 def move(shard: int, node: str, to: str, options: JobOptions) -> None:
-    """Move the replica of SHARD from NODE to another node, without losing fault tolerance meanwhile.
+    """Move the replica of SHARD from NODE to another node.
+
+    The shard loses no fault tolerance meanwhile.
 
     \b
     raftcache shard replicas move 3 n2 n4 --wait --timeout 5m

@@ -589,7 +589,9 @@ def kill(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None
 @output_option
 @click.pass_context
 def pause(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None:
-    """Pause nodes (SIGSTOP): they keep their connections and do not respond.
+    """Pause nodes (SIGSTOP).
+
+    They keep their connections and do not respond.
 
     \b
     raftcache dev pause 1
@@ -625,7 +627,9 @@ def resume(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> No
 @output_option
 @click.pass_context
 def start(ctx: click.Context, names: Nodes, tag: str | None, output: str) -> None:
-    """Start dead nodes again with their data; without NODE, all dead nodes.
+    """Start dead nodes again with their data.
+
+    Without NODE, all dead nodes start.
 
     \b
     raftcache dev start 2

@@ -24,7 +24,9 @@ def support() -> None:
 @target_options
 @output_option
 def bundle(file: Path | None, target: Target, output: str) -> None:
-    """Write status, events, checks, settings and metrics of all nodes into a ZIP file.
+    """Write what a bug report needs into a ZIP file.
+
+    It holds the status, events, checks, settings and metrics of all nodes.
 
     It holds no keys, values, private keys or environment variables. It does hold addresses, paths, and the names of nodes and
     namespaces. Nodes that do not respond are listed as missing; --timeout applies to each node. Nothing is uploaded.

@@ -66,7 +66,9 @@ def ca(directory: Path, days: int | None, force: bool, output: str) -> None:
 @_force_option
 @output_option
 def node(name: str, hosts: tuple[str, ...], directory: Path, days: int | None, force: bool, output: str) -> None:
-    """Create a certificate for a node, for its client port and its peer port.
+    """Create a certificate for a node.
+
+    It serves both the client port and the peer port.
 
     \b
     raftcache certs node n1 --host n1.example.com --host 10.0.0.5

@@ -46,7 +46,9 @@ def log() -> None:
 def dump(
     ctx: click.Context, directory: str, *, shard: int | None, first: int, last: int, values: bool, output: str
 ) -> None:
-    """Print the log's entries, shard by shard, including those after damage. It changes nothing.
+    """Print the log's entries, shard by shard.
+
+    It also prints those after damage, and changes nothing.
 
     One line per command: shard, index, term, status, command. The status is `committed`, `unknown` (this node had not
     recorded a commit yet) or `remnant` (after damage). JSON has one line per entry. Exit code 5: the log is damaged.

@@ -119,7 +119,10 @@ HttpHandler = Callable[[HttpRequest], HandlerResult]
 
 def not_found(request: HttpRequest) -> HttpResponse:
     """Returns the 404 response, which lists the paths that exist."""
-    return HttpResponse(404, b"there is /metrics /livez /readyz /readyz?verbose /version, and / with console.enabled\n")
+    return HttpResponse(
+        404,
+        b"there is no such path; there are /metrics, /livez, /readyz, /readyz?verbose and /version, and the console is at /\n",
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -79,7 +79,9 @@ LINGER_NS: Final = 30 * NS_PER_SECOND
 """How long a client may take to read its last responses on a connection that is closing."""
 _KEEPALIVE_PING: Final = b"alive?  "
 _GOAWAY_PING: Final = b"goaway  "
-_NOT_REDIS: Final = b"-ERR this is raftcache's gRPC port; Redis clients connect to listen.redis\r\n"
+_NOT_REDIS: Final = (
+    b"-ERR this is raftcache's gRPC port; Redis clients connect to listen.redis (raftcache dev --redis opens it)\r\n"
+)
 
 
 class GrpcConnection(asyncio.Protocol):
