@@ -1,1 +1,1 @@
-"""Generated packages of the operators' interface."""
+"""The generated protobuf code of the admin API. `v1` is its first version."""

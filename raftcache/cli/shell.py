@@ -66,7 +66,9 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
 
 
 def _close_clients() -> None:
-    """Closes the clients that the shell has kept open between its commands, and stops keeping any."""
+    """Closes the cluster connections that `raftcache shell`, the interactive mode, has reused between its commands.
+    Later commands open and close their own.
+    """
     connect.close_shell_clients()
     connect.shell_clients = None
 

@@ -283,7 +283,9 @@ class SyncMethods:
         """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
         slot: give them a common `{tag}`.
 
-        Raises: `Fenced` if `guard` is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
+        `guard` is the fencing token of a held lock (`lock.guard`).
+
+        Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
         `AmbiguousResult`.
         """
         return self._current_driver().run_operation(ops.txn(conditions, then, otherwise, guard=guard), timeout=timeout)
@@ -727,7 +729,9 @@ class AsyncMethods:
         """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
         slot: give them a common `{tag}`.
 
-        Raises: `Fenced` if `guard` is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
+        `guard` is the fencing token of a held lock (`lock.guard`).
+
+        Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
         `AmbiguousResult`.
         """
         return await self._current_driver().run_operation(
@@ -1125,7 +1129,9 @@ class PipelineMethods:
         """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
         slot: give them a common `{tag}`.
 
-        Raises: `Fenced` if `guard` is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
+        `guard` is the fencing token of a held lock (`lock.guard`).
+
+        Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
         `AmbiguousResult`.
         """
         return self._enqueue(ops.txn(conditions, then, otherwise, guard=guard))
@@ -1333,7 +1339,9 @@ class AsyncPipelineMethods:
         """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
         slot: give them a common `{tag}`.
 
-        Raises: `Fenced` if `guard` is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
+        `guard` is the fencing token of a held lock (`lock.guard`).
+
+        Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
         `AmbiguousResult`.
         """
         return await self._enqueue(ops.txn(conditions, then, otherwise, guard=guard))

@@ -142,7 +142,7 @@ def _choice(default: str, *choices: str, description: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class NodeSection:
-    """The node's name, data directory and failure domains. Its id is generated, and cannot be set."""
+    """The settings that identify a node: its name, data directory and failure domains. Its id is generated."""
 
     name: str = _text("", description="The node's name in lists and logs. If empty, the machine's host name is used.")
     data_dir: str = _text(
@@ -184,7 +184,7 @@ class NodeSection:
 
 @dataclass(frozen=True, slots=True)
 class ListenSection:
-    """The addresses on which the node listens, and those that it advertises to others."""
+    """The settings of the addresses on which the node listens, and of those that it advertises to others."""
 
     client: str = _address("127.0.0.1:7400", description="The address for gRPC clients. Port 0 takes any free port.")
     peer: str = _address("127.0.0.1:7401", description="The address for the other nodes.")
@@ -234,7 +234,7 @@ class ListenSection:
 
 @dataclass(frozen=True, slots=True)
 class TlsSection:
-    """The TLS certificates, as paths of PEM files. Without them a node listens on loopback addresses only."""
+    """The settings of TLS, as paths of PEM files. Without them a node listens on loopback addresses only."""
 
     client_cert: str = _text("", description="The certificate chain of the client ports.")
     client_key: str = _text("", description="The private key of client_cert.")
@@ -347,7 +347,7 @@ class StorageSection:
 
 @dataclass(frozen=True, slots=True)
 class RaftSection:
-    """The timing and the limits of Raft. The timing must be the same on all nodes."""
+    """The settings of Raft's timing and limits. The timing must be the same on all nodes."""
 
     tick_ms: int = _duration_ms(
         100, 5, 1_000, description="The length of a tick, which is the unit of the settings that end in _ticks."
@@ -461,7 +461,7 @@ class RaftSection:
 
 @dataclass(frozen=True, slots=True)
 class LimitsSection:
-    """The limits on requests and on the node's load. A request beyond a limit gets an error that names the limit."""
+    """The settings that limit requests and the node's load. A request beyond a limit gets an error that names it."""
 
     key_bytes_max: int = _size(
         400,
@@ -701,7 +701,7 @@ class TelemetrySection:
 
 @dataclass(frozen=True, slots=True)
 class ConsoleSection:
-    """The web console and its JSON API at `listen.admin`. Anybody who can reach that port can read them."""
+    """The settings of the web console and its JSON API. Anybody who can reach `listen.admin` can read both."""
 
     enabled: bool = _flag(
         True,
@@ -727,7 +727,7 @@ class ConsoleSection:
 
 @dataclass(frozen=True, slots=True)
 class LogSection:
-    """The level and format of the log messages that the node writes to standard error."""
+    """The settings of the log messages that the node writes to standard error."""
 
     level: str = _choice(
         "info", "debug", "info", "warning", "error", description="The least severe level of events that are logged."

@@ -93,9 +93,8 @@ def change_configuration(current: Configuration, change: ConfigurationChange) ->
     """Returns the configuration that results from applying `change` to `current`. It is joint if more than one voter
     changes.
 
-    Raises:
-        PreconditionFailed: definite; the change contradicts itself, changes nothing or leaves no voter, or `current` is
-            still joint.
+    Raises: `PreconditionFailed` if the change contradicts itself, changes nothing or leaves no voter, or if `current`
+    is still joint.
     """
     if is_joint(current):
         raise PreconditionFailed(

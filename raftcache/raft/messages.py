@@ -280,7 +280,8 @@ class Role(IntEnum):
 
 @dataclass(slots=True)
 class Ready:
-    """The output of the Raft core since the previous `Ready`: what its caller must persist, send, apply and serve.
+    """The output of the Raft core since the previous `Ready`: what its caller must persist, send and apply, and the
+    reads that are confirmed.
 
     The caller must:
 

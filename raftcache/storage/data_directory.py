@@ -417,7 +417,9 @@ def _next_identity(disk: Disk, path: str, new_node_id: Callable[[], NodeId]) -> 
 
 
 def _require_unused(disk: Disk, path: str) -> None:
-    """Raises `ConfigError` if a directory without an identity contains files that may belong to something else."""
+    """Checks that a directory without the file that holds a node's id may become a new data directory. Raises:
+    `ConfigError` if it contains files that may belong to something else.
+    """
     foreign = [name for name in disk.listdir(path) if name not in _HARMLESS]
     if foreign and (quarantine.QUARANTINE not in foreign or REPLICAS in foreign):
         names = ", ".join(foreign[:5]) + (", ..." if len(foreign) > 5 else "")

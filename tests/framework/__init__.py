@@ -17,5 +17,6 @@ Support for the tests of one part:
 - `storage`: drivers and models for the write-ahead log and the stored state.
 - `deploy_tools`: the paths of `deploy/`, and a way to run its linters.
 - `documents`: runs the code blocks of a document.
+- `sources`: the project's own files, for the tests that check its rules.
 - `spans`: a tracer that records its spans.
 """

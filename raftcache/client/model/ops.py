@@ -527,7 +527,9 @@ def txn(
     """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
     slot: give them a common `{tag}`.
 
-    Raises: `Fenced` if `guard` is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
+    `guard` is the fencing token of a held lock (`lock.guard`).
+
+    Raises: `Fenced` if that token is outdated, in which case neither branch runs; `CrossSlot`; `InvalidRequest`;
     `AmbiguousResult`.
     """
     message = kv_pb2.TransactionRequest()

@@ -377,11 +377,13 @@ class KeyTable:
     ) -> int:
         """Writes `values` under `keys`, in order, and returns how many it wrote.
 
-        None deletes the key, which must be there.
+        A value of None deletes the key, which must be there. `lifetimes` are the TTLs and leases that the written keys
+        get.
 
         With `together`, all writes share one revision and all are made. Otherwise each has its own revision, and the
-        call returns early in two cases: the work counter `work_bytes` has reached `pause_at`, or a write has found an
-        expired lease, which the caller must first end by running `pending_work`.
+        call returns early in two cases: `work_bytes`, the running total of record bytes that this table has read and
+        written, has reached `pause_at`; or a key's old value belongs to an expired lease, which the caller must first
+        end by running `pending_work`.
 
         `slots` are the slots of the keys, if they are known. The shard must own them.
 

@@ -276,9 +276,11 @@ class NamespaceTable:
         return evicts and added_bytes <= namespace.bytes_max
 
     def refuse(self, number: int, *, added_bytes: int, added_keys: int, now_ms: int) -> Failure:
-        """Returns the quota `Failure` for a write that does not fit.
+        """Returns the `Failure` for a write that would exceed this shard's share of the quota of the namespace with the
+        id `number`.
 
-        It also records the demand, so that the controller can move quota here from other shards.
+        It also records the demand, so that the cluster's quota allocator can give this shard a part of the other
+        shards' shares.
         """
         share, used, stats = self.shares[number], self.usage(number), self.stats[number]
         name = share.namespace.name

@@ -512,7 +512,11 @@ class SessionTable:
 
     @staticmethod
     def load(records: Records, shard: ShardId, last_number: int) -> "SessionTable":
-        """Loads the flushed sessions from `records`. Raises: `Corruption`, `UnsupportedVersion`."""
+        """Loads a shard's client sessions, which deduplicate retried writes, from its stored `records`. `last_number` is
+        the number in the newest session id that the shard has given out, so that no id is used twice.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         found: list[ShardSession] = []
         sessions = SessionTable(SessionLimits.load(records), shard, last_number)
         for key, record in records.scan(TABLE_SESSIONS, table_end(TABLE_SESSIONS)):

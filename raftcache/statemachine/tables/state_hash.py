@@ -208,12 +208,11 @@ class StateHash:
         self.flush_some(records, SLOT_COUNT)
 
     def delete_stored_pages(self, records: Records) -> None:
-        """Deletes all pages (records of per-slot key counts and hashes) from the store.
+        """Deletes the records that store the key count and the hash of each slot (the hash pages). The next flush
+        writes them again.
 
-        The next flush writes them again.
-
-        The pages sort right after the keys. New ascending keys would be inserted before them, which leaves LMDB's pages
-        a quarter full.
+        These records sort right after the keys. If a flush inserted many ascending keys before them, LMDB would leave
+        its B-tree pages only a quarter full.
         """
         for number in self._stored:
             records.delete(page_key(number))

@@ -712,9 +712,10 @@ class Wal:
             self._bytes_since_ends = 0
 
     def _opening(self, previous_end: WalPosition, number: int) -> WalBatchBuilder:
-        """Builds the first batch of the segment `number`.
+        """Builds the first batch of the write-ahead log's segment file `number`.
 
-        It describes all logs, so that recovery can start at this segment.
+        It records where the previous segment ended, and the state of the Raft log of every replica on this node, so
+        that recovery can start at this segment.
         """
         logs = [self._logs[replica] for replica in self.replicas()]
         oldest = [found for log in self._logs_and_remnants() if (found := log.oldest_segment()) is not None]

@@ -202,7 +202,10 @@ class _UnaryHandler:
         return encode_transaction_response(transaction, reply, hints, call.peer, values_max=values_max)
 
     def _submit_operation(self, call: GrpcCall, converter: Converter, deadline_ns: int) -> None:
-        """Decodes and checks a call that is one operation, and queues its request for the node."""
+        """Handles a gRPC call for a single operation, such as Get, Put or Txn, as opposed to a batch or a scan. It
+        decodes the message, checks limits and authorization, and adds the resulting `Request` to the list that this
+        node's router gets next.
+        """
         gateway = self._gateway
         decoded = _fast_decode(converter, call.message) or self._decode(converter, call.message)
         request = gateway.build_request(call.peer, converter.method, decoded, deadline_ns)

@@ -295,8 +295,9 @@ class LeaderExecutor:
         return True
 
     def _new_view(self, run: _RunningCall) -> SlotView:
-        """Returns a fresh in-memory view of the keys that were read for `run`, without any writes, on which its Redis
-        commands can run from the beginning.
+        """Returns a fresh in-memory copy of the keys that have been fetched from the shard for `run`, a transaction or
+        script in progress. The writes of earlier attempts are discarded, so its commands can run again from the
+        beginning.
         """
         call, gateway = run.call, self._gateway
         now_ms = self._relay.time_of_day_ms(call.shard)
