@@ -1,5 +1,6 @@
 """A change of the metadata is stored, sent and saved as a patch, and every node ends with the same metadata."""
 
+import errno
 from contextlib import suppress
 from dataclasses import replace
 
@@ -15,7 +16,8 @@ from raftcache.catalog.metadata import (
     with_node,
 )
 from raftcache.catalog.patch import apply_patch, patch_between
-from raftcache.errors import Corruption
+from raftcache.errors import Corruption, UnsupportedVersion
+from raftcache.feature_level import NEWEST
 from raftcache.ids import ClusterId, NodeId, ShardId
 from raftcache.server.node_files import read_metadata
 from raftcache.shard.reconcile import document_store, replicated_document
@@ -67,6 +69,22 @@ def test_patch_of_large_metadata_is_small_and_exact() -> None:
     assert old == apply_patch(new, patch_between(new, old), 1)
     with pytest.raises(ValueError, match="of cluster 7"):
         apply_patch(replace(old, cluster=ClusterId(8)), patch, 2)
+
+
+def test_patch_of_a_newer_release_is_refused() -> None:
+    """A patch carries the cluster's feature level even if it does not change that level."""
+    old = initial_metadata(ClusterId(7), [entry(1)], 1, feature_level=NEWEST + 1)
+    with pytest.raises(UnsupportedVersion):
+        apply_patch(old, patch_between(old, with_node(old, entry(2))), 2)
+
+
+def test_metadata_that_found_the_disk_full_is_saved_later() -> None:
+    """The node tries again by itself, without another change of the metadata."""
+    node = InProcessCluster(1).lead(CATALOG)
+    node.disk.inject("pwrite", errno.ENOSPC, path_part="metadata")
+    last = grow(node)
+    assert last != read_metadata(node.disk, DATA)
+    node.nodes.until(lambda: last == read_metadata(node.disk, DATA), "the metadata to be saved", ticks=20)
 
 
 def test_change_moves_few_bytes() -> None:

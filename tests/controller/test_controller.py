@@ -1,6 +1,10 @@
 """The controller starts and stops its parts with the catalog's term."""
 
+from dataclasses import replace
+
+from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.ids import CATALOG_SHARD
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from tests.framework.nodes.cluster import InProcessCluster, administer
 
 
@@ -41,3 +45,21 @@ def test_balancer_runs_only_while_it_is_needed() -> None:
     administer(nodes, leader.administration.change_setting("heal", "on"))
     nodes.tick()
     assert leader.engine.controller.parts.balancer is not None
+
+
+def test_quota_round_of_a_deposed_leader_allocates_nothing() -> None:
+    """The usage reports that it asked for arrive after its term has ended."""
+    nodes = InProcessCluster()
+    old, shard_leader = nodes.make_leader(nodes[1], CATALOG_SHARD), nodes.make_leader(nodes[3])
+    nodes.hold_calls = lambda call: call.kind == NAMESPACE_USAGE.number
+    namespaces = old.engine.metadata.namespaces.with_new("cache", NamespaceChange(keys_max=5))
+    old.engine.replicated_metadata.update(lambda metadata: replace(metadata, namespaces=namespaces), lambda _: None)
+    nodes.until(lambda: bool(nodes.held), "a round")
+    late = list(nodes.held)
+    nodes.make_leader(nodes[2], CATALOG_SHARD)
+    nodes.tick()
+    commit = shard_leader.replica().raft.commit
+    for call in late:
+        nodes.let_go(call)
+    nodes.run()
+    assert commit == shard_leader.replica().raft.commit

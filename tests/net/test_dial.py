@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -62,6 +63,45 @@ async def test_a_cancellation_while_the_losing_attempts_end_is_not_lost(monkeypa
     with pytest.raises(asyncio.CancelledError):
         await dialing
     assert {-1} == {each.fileno() for each in sockets}
+
+
+async def test_the_rotation_holds_across_address_families(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The rotated addresses are not interleaved a second time."""
+    tried: list[str] = []
+
+    async def resolve(loop: asyncio.AbstractEventLoop, host: str, port: int) -> list[Any]:
+        v4 = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (address, port)) for address in V4]
+        # The other family is one that every machine has, which IPv6 is not.
+        return [*v4, (socket.AF_UNIX, socket.SOCK_STREAM, 0, "", ("other", port))]
+
+    async def connect(sock: socket.socket, address: tuple[str, int]) -> None:
+        tried.append(address[0])
+        raise OSError("no route")
+
+    loop = fake_network(monkeypatch, connect)
+    monkeypatch.setattr(dial, "_resolve", resolve)
+    with pytest.raises(OSError, match="no route"):
+        await dial.dial(loop, "several.test", 1, failed_before=2)
+    assert [V4[1], V4[2], V4[0], "other"] == tried
+
+
+async def test_a_task_that_was_cancelled_earlier_can_dial(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Cleanup after a cancellation may need a connection, for example to release a lock."""
+
+    async def connect(sock: socket.socket, address: tuple[str, int]) -> None:
+        pass
+
+    async def clean_up() -> socket.socket:
+        task.cancel()
+        with suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        return await dial.dial(loop, "several.test", 1)
+
+    loop = fake_network(monkeypatch, connect)
+    task = loop.create_task(clean_up())
+    await asyncio.wait([task])
+    assert not task.cancelled()
+    task.result().close()
 
 
 async def test_a_runtime_error_of_the_event_loop_is_a_failed_attempt(monkeypatch: pytest.MonkeyPatch) -> None:

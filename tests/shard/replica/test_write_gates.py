@@ -6,6 +6,7 @@ from raftcache.errors import DeadlineExpired
 from raftcache.shard.replica.write_gates import WriteGate
 from raftcache.shard.request import Request
 from raftcache.shard.settings import MS
+from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import GetResult, Put, WriteResult
 from tests.framework.nodes.cluster import InProcessCluster
 
@@ -51,6 +52,30 @@ def test_blocked_write_fails_definitely_at_its_deadline() -> None:
     nodes.tick(3)
     assert isinstance(blocked.result, DeadlineExpired)
     assert isinstance(behind.result, WriteResult)
+
+
+@pytest.mark.interpreted
+def test_each_of_several_gates_holds_back_a_write() -> None:
+    """A write that the first and the last gate let pass still waits for the one between them."""
+    nodes = InProcessCluster(1)
+    leader = nodes.lead()
+    for key in (b"a", b"b", b"c"):
+        leader.replica().writes.add_gate(KeyGate(key))
+    assert [] == nodes.put(leader, b"b").replies
+
+
+def test_eviction_gate_is_listed_once_and_holds_back_a_put() -> None:
+    """The put waits until eviction has caught up, however often it was reported to be behind."""
+    nodes = InProcessCluster(1)
+    leader = nodes.lead()
+    writes = leader.replica().writes
+    for _ in range(2):
+        writes.set_evictions_only(True)
+    assert len(set(writes._gates)) == len(writes._gates)
+    writes.enqueue(Request(None, Put(b"k", b"v"), slot_of(b"k"), 0))
+    assert not writes.can_propose()
+    writes.set_evictions_only(False)
+    assert writes.can_propose()
 
 
 def test_gates_leave_the_list_when_they_are_lifted() -> None:

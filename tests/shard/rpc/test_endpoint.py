@@ -29,6 +29,7 @@ class Division(Struct):
 DIVIDE = Rpc(250, Division, int | None, timeout_ms=700, request_bytes_max=100_000)
 ECHO = Rpc(251, bytes, bytes, timeout_ms=700, request_bytes_max=None)
 SUM = Rpc(252, list[int], int, timeout_ms=700)
+RANGE = Rpc(253, int, list[int], timeout_ms=700, request_bytes_max=9)
 
 
 @dataclass
@@ -171,6 +172,32 @@ def test_handler_that_fails_on_a_request_leaves_the_outcome_unknown(deferred: bo
     serve_both_ways(pair, lambda request: [1][request.divisor], deferred=deferred)
     assert isinstance(pair.divide(1, 5), OutcomeUnknown)
     assert ["bad_request_from_node"] == pair.events.names()
+
+
+def test_error_after_a_deferred_response_is_reported() -> None:
+    """The caller keeps its response, so only the event shows that the handler failed."""
+    pair = Pair()
+
+    def respond_and_raise(from_node: NodeId, request: Division, respond: OnResponse[int | None]) -> None:
+        respond(divide(request))
+        raise PreconditionFailed("too late")
+
+    pair.server.serve_deferred(DIVIDE, respond_and_raise)
+    assert (3, ["bad_request_from_node"]) == (pair.divide(6, 2), pair.events.names())
+
+
+@both_ways
+def test_response_that_cannot_be_encoded_leaves_the_outcome_unknown(deferred: bool) -> None:
+    """The caller gets an error at once, and does not wait for its timeout."""
+    pair = Pair()
+    serve_both_ways(pair, lambda _: 2**64, deferred=deferred)
+    assert isinstance(pair.divide(1, 1), OutcomeUnknown)
+
+
+def test_limit_of_the_request_does_not_apply_to_the_response() -> None:
+    """A small request may ask for the whole cluster metadata."""
+    large = list(range(100))
+    assert large == RANGE.response.decode(RANGE.response.encode(large))
 
 
 def test_rpc_without_a_handler_is_refused_definitely() -> None:
