@@ -37,7 +37,7 @@ class JobOptions:
         """Whether the command must wait for its jobs to end: `--wait` was given, and `--dry-run` was not."""
         return self.wait and not self.dry_run
 
-    def report(self, schema: str, document: Document, description: str, job_ids: list[int]) -> None:
+    def show_outcome(self, schema: str, document: Document, description: str, job_ids: list[int]) -> None:
         """Prints `description` of the jobs that were submitted, and with `--wait` waits for them to end. `schema` and
         `document` are for JSON output.
 

@@ -170,7 +170,7 @@ def _submit_node_job(
             reason=options.reason,
         )
         submitted = admin.retry_during_startup(lambda: admin.change_nodes(request))
-    options.report(f"node-{action}", {}, submitted.description, [submitted.job])
+    options.show_outcome(f"node-{action}", {}, submitted.description, [submitted.job])
 
 
 def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, options: JobOptions) -> list[int]:
@@ -187,7 +187,7 @@ def _resolve_nodes(admin: "AdminClient", names: tuple[str, ...], action: str, op
     except CliError as failure:
         if failure.code != ExitCode.NOT_FOUND or not options.key or (job := admin.job(options.key).job).kind != action:
             raise
-    options.report(f"node-{action}", {}, f"job {job.id}: {job.what} ({job.state} already)", [job.id])
+    options.show_outcome(f"node-{action}", {}, f"job {job.id}: {job.what} ({job.state} already)", [job.id])
     raise click.exceptions.Exit
 
 
@@ -224,7 +224,7 @@ def replace(name: str, peer_address: str, force: bool, options: JobOptions) -> N
             reason=options.reason,
         )
         submitted = admin.retry_during_startup(partial(admin.replace_node, request), longer_seconds=ELECTION_SECONDS)
-    options.report("node-replace", {}, submitted.description, list(submitted.jobs))
+    options.show_outcome("node-replace", {}, submitted.description, list(submitted.jobs))
 
 
 @node.command()

@@ -111,4 +111,4 @@ def _submit_replica_job(action: str, shard: int, node: str, to: str | None, opti
         if to is not None:
             request.target_node = find_node(cluster, to).node
         submitted = admin.change_replicas(request)
-    options.report("replica-change", {"shard": shard, "action": action}, submitted.description, [submitted.job])
+    options.show_outcome("replica-change", {"shard": shard, "action": action}, submitted.description, [submitted.job])

@@ -18,9 +18,9 @@ KEYS = st.sampled_from([b"%d" % number for number in range(8)])
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", TRACES)
-@pytest.mark.parametrize(("policy", "kind", "points"), [("lru", EvictionPolicy, 0), ("lfu", TinyLfuPolicy, 2)])
+@pytest.mark.parametrize(("reference", "kind", "points"), [("lru", EvictionPolicy, 0), ("lfu", TinyLfuPolicy, 2)])
 def test_a_policy_hits_as_often_as_its_reference(
-    name: str, policy: str, kind: type[EvictionPolicy], points: int
+    name: str, reference: str, kind: type[EvictionPolicy], points: int
 ) -> None:
     """Each policy's hit rate matches its reference implementation, with a capacity of 1, 10 and 50 % of the keys."""
     requests = trace(name, keys=1000, requests=6000)
@@ -34,7 +34,7 @@ def test_a_policy_hits_as_often_as_its_reference(
             policy.on_write(key)
             if policy.queues.count > capacity:
                 policy.discard(*policy.victims(1))
-        assert 100 * abs(hits - sum(REFERENCES[policy](requests, capacity))) <= points * len(requests)
+        assert 100 * abs(hits - sum(REFERENCES[reference](requests, capacity))) <= points * len(requests)
 
 
 @given(st.lists(st.tuples(st.sampled_from(["on_write", "on_read", "discard"]), KEYS)), st.integers(0, 9))
