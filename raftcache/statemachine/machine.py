@@ -719,10 +719,8 @@ class StateMachine:
             self.store_some()
 
     def _mark_inconsistent(self) -> None:
-        """Deletes the stored `AppliedState` record, which marks the store as consistent, before buffered writes begin
-        to reach the store.
-
-        So a half-written store can never be loaded.
+        """Marks the store as inconsistent before buffered writes begin to reach it, so that a half-written store can
+        never be loaded. It does so by deleting the `AppliedState` record, which the end of a flush writes again.
         """
         self._records.stored.delete(STATE_KEY)
         self._keys.fingerprints.forget_removals()

@@ -110,8 +110,8 @@ def wait_gone(processes: Iterable[ProcessIdentity], seconds: float) -> list[Proc
 
 
 def _read_status(pid: int) -> tuple[str, str] | None:
-    """Returns the start time and the state letter of process `pid` from /proc, or None if it does not exist or is a
-    zombie.
+    """Returns a token for the start of process `pid`, which tells it from a later process with the same pid, and its
+    state letter. Returns None if it does not exist or is a zombie. It reads /proc, or asks `ps` where there is none.
     """
     try:
         stat = Path(f"/proc/{pid}/stat").read_text(errors="replace")

@@ -48,7 +48,12 @@ class SlotIndex:
         self._end = data_prefix(namespace + 1)
 
     def extend(self, records: Records, fingerprints: Fingerprints) -> bool:
-        """Adds the next stored keys to the index, and returns whether it now has all of them. Raises: `Corruption`."""
+        """Does one step of building the index: it adds up to `EXTEND_KEYS` more stored keys, and returns whether it now
+        has all.
+
+        Raises: `Corruption` if the keys that it finds disagree with `fingerprints`, the in-memory hashes of the keys
+        that exist.
+        """
         if self._next != self._end:
             found = records.keys(self._next, self._end, EXTEND_KEYS)
             reached = found[-1] + b"\0" if len(found) == EXTEND_KEYS else self._end

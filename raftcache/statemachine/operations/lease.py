@@ -65,7 +65,7 @@ class _LeaseIdOperation(LeaseOperation):
     @staticmethod
     def grows() -> bool:
         """Returns False: renewing, revoking or reading a lease adds no data, so it is accepted even when the disk or
-        the shard is full.
+        the shard is full. Once the log's reserved space runs low, every write is refused.
         """
         return False
 

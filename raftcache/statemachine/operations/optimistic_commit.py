@@ -165,7 +165,9 @@ class DeleteOnlyCommit(OptimisticCommit):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: this commit writes no values, so it is accepted even when the disk or the shard is full."""
+        """Returns False: this commit writes no values. So a full shard accepts it, and so does a full disk until the
+        log's reserved space runs low.
+        """
         return False
 
     @staticmethod

@@ -281,7 +281,8 @@ class Wal:
     def hard_state(self, replica: ReplicaId) -> HardState:
         """Returns a replica's term and vote as last written, which may not be synced yet.
 
-        If the replica's log has a higher term, it returns that term without a vote (Raft §5.1).
+        If the replica's log has a higher term, or had one before it was damaged, it returns that term without a vote
+        (Raft §5.1).
         """
         state = self._hard_state.get(replica)
         end = self._logs[replica].end()
@@ -528,8 +529,8 @@ class Wal:
             self.damage.append(damage)
 
     def mark_unreadable_damaged(self) -> None:
-        """Marks each segment in which the read of an entry has failed as damaged, so that `evacuate` moves its intact
-        entries out and the file is deleted.
+        """Marks as damaged, for each replica's log in which a read has failed, the segment file that holds its first
+        unreadable entry. `evacuate` then moves the file's intact entries out, and the file is deleted.
         """
         if self.cache.read_failed:
             unreadable = [log for log in self._logs_and_remnants() if log.unreadable]
@@ -680,11 +681,11 @@ class Wal:
         return [log for replica in self.replicas() for log in [self._logs[replica], *self.remnants(replica)]]
 
     def _cut(self, log: ReplicaLog) -> ReplicaLog:
-        """Truncates `log` before its first unreadable entry, and returns the intact entries behind the damage as a
-        separate log.
+        """Truncates one replica's `log` before its first unreadable entry, and returns the intact entries behind the
+        damage as a separate log.
 
-        The files of all current segments are then kept until the damage is repaired, because the lost entries may lie
-        in several of them.
+        All segment files of the node's write-ahead log are then kept until the damage is repaired, because the lost
+        entries may lie in several of them.
         """
         self._tail.suspects.update(self._tail.segments)
         return log.cut_at_damage()

@@ -48,7 +48,7 @@ class MaintenanceOperation(Operation):
     @staticmethod
     def grows() -> bool:
         """Returns False: expiring, renewing, evicting or purging keys adds no data, so it is accepted even when the
-        disk or the shard is full.
+        disk or the shard is full. Once the log's reserved space runs low, every write is refused.
         """
         return False
 

@@ -30,7 +30,7 @@ class SystemOperation(Operation):
     @staticmethod
     def grows() -> bool:
         """Returns False: a shard's own bookkeeping adds no user data, so it is accepted even when the disk or the shard
-        is full.
+        is full. Once the log's reserved space runs low, every write is refused.
         """
         return False
 

@@ -36,7 +36,9 @@ class Delete(ConditionalWrite):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: a delete adds no data, so it is accepted even when the disk or the shard is full."""
+        """Returns False: a delete adds no data. So a full shard accepts it, and so does a full disk until the log's
+        reserved space runs low.
+        """
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:

@@ -33,8 +33,8 @@ class Touch(TimedWrite):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: changing a TTL is accepted even when the disk or the shard is full, because it can free
-        space.
+        """Returns False: changing a TTL is accepted even when the disk or the shard is full, because it can free space.
+        Once the log's reserved space runs low, every write is refused.
         """
         # A TTL adds at most 24 bytes, and setting one is a way to free space in a full shard.
         return False

@@ -47,7 +47,9 @@ class DeleteMany(Operation):
 
     @staticmethod
     def grows() -> bool:
-        """Returns False: deleting keys adds no data, so it is accepted even when the disk or the shard is full."""
+        """Returns False: deleting keys adds no data. So a full shard accepts it, and so does a full disk until the
+        log's reserved space runs low.
+        """
         return False
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
