@@ -266,7 +266,7 @@ class LocalNode:
     tasks: asyncio.TaskGroup = field(init=False)
     """The task group for dials and outgoing snapshots. It is set when the network starts."""
     inbound_links: dict[NodeId, InboundLink] = field(default_factory=dict)
-    """The open inbound link of each peer."""
+    """For each peer node, the connection that it has opened to this node, on which its messages arrive."""
     refusals: dict[NodeId, str] = field(default_factory=dict)
     """For each node id, why the last handshake under that id was refused. A successful handshake removes the entry."""
     harmless_refusals: set[NodeId] = field(default_factory=set)

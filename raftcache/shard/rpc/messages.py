@@ -104,7 +104,7 @@ class DocumentChanges(Struct):
     patches: list[bytes] = []
     """Consecutive patches, of which the last leads to `epoch`."""
     whole: bytes = b""
-    """The encoded document, if there are no patches."""
+    """The whole replicated document, such as the cluster metadata, encoded. It is sent only if `patches` is empty."""
 
 
 PULL_METADATA: Final = Rpc(2, int, DocumentChanges | None, timeout_ms=2000)

@@ -103,7 +103,7 @@ class Memtable:
         self.active: dict[bytes, bytes | None] = {}
         """The records written since the last `freeze`, by key. None is the tombstone of a removed key."""
         self.active_bytes = 0
-        """The approximate memory of the active table, in bytes."""
+        """The approximate bytes of memory taken by the recent writes that are not yet frozen for a flush to disk."""
         self.removed = 0
         """The number of tombstones in the active table. Range reads have to skip each of them."""
         self.frozen: dict[bytes, bytes | None] = {}

@@ -145,7 +145,7 @@ def count_members(listed: bytes, joining: list[LeasedKey]) -> int:
 
 
 def with_member(listed: bytes, member: LeasedKey) -> bytes:
-    """Returns a lease's encoded key list with one more key, which it must not have yet."""
+    """Returns `listed`, the encoded list of a lease's keys, with `member` appended. `member` must be new to the list."""
     return listed + _encode_member(member)
 
 

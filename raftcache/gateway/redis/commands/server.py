@@ -105,7 +105,7 @@ def _set_info(client: RedisClient, arguments: list[bytes]) -> object:
     attribute = keyword(arguments[2]).lower()
     if attribute not in (b"lib-name", b"lib-ver"):
         raise CommandError(f"ERR Unrecognized option '{text(arguments[2])}'")
-    client.library[attribute] = _check_printable(arguments[3], text(attribute))
+    client.lib_info[attribute] = _check_printable(arguments[3], text(attribute))
     return "OK"
 
 
@@ -163,8 +163,8 @@ def _describe_client(client: ClientState) -> str:
         "user": "default",
         "redir": -1,
         "resp": client.protocol,
-        "lib-name": client.library.get(b"lib-name", b"").decode(),
-        "lib-ver": client.library.get(b"lib-ver", b"").decode(),
+        "lib-name": client.lib_info.get(b"lib-name", b"").decode(),
+        "lib-ver": client.lib_info.get(b"lib-ver", b"").decode(),
     }
     return " ".join([f"{name}={value}" for name, value in fields.items()]) + "\n"
 

@@ -41,7 +41,7 @@ class ClientState:
         self.protocol: int = 2
         self.name: bytes = b""
         self.last_command = "NULL"
-        self.library: dict[bytes, bytes] = {}
+        self.lib_info: dict[bytes, bytes] = {}
         """The `lib-name` and `lib-ver` that CLIENT SETINFO has set."""
         self.database = 0
         self.namespace: str = namespace_of_database(0)
