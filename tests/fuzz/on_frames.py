@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.net.http2 import frames, huffman
+from raftcache.net.http2 import frames
 from raftcache.net.http2 import headers as http2_headers
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import CANCEL
@@ -41,7 +41,6 @@ def run_frames(data: bytes) -> None:
     valid HTTP/2.
     """
     http2_headers._valid_fields.clear()
-    huffman._strings.clear()
     options, cut, pace = (data + bytes(_CIRCUMSTANCES))[:_CIRCUMSTANCES]
     server = Http2ServerConnection(LIMITS, 0)
     application = _Application(server)

@@ -10,6 +10,7 @@ from urllib.parse import unquote_to_bytes
 
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2 import headers as http2_headers
+from raftcache.net.http2.grpc_timeout import NO_TIMEOUT, parse_timeout_ns
 from raftcache.net.http2.grpc_wire import (
     INTERNAL,
     PREFIX_BYTES,
@@ -154,7 +155,8 @@ def _read_head(program: Program) -> None:
     if head.http_status == b"200":
         is_bad = encoding not in (b"identity", b"gzip") or bool(timeout and not _TIMEOUT.fullmatch(timeout))
         assert is_bad == (head.error is not None), f"{head.error} of {timeout!r} and {encoding!r}"
-        assert is_bad or (head.timeout_ns is not None) == bool(timeout), f"{timeout!r} was read as {head.timeout_ns}"
+        timeout_ns = parse_timeout_ns(timeout)
+        assert is_bad or (timeout_ns != NO_TIMEOUT) == bool(timeout), f"{timeout!r} was read as {timeout_ns}"
         assert head.gzip == (encoding == b"gzip"), encoding
     expected: dict[str, str | bytes] = {}
     for name, value in fields:

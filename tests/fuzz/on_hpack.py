@@ -34,7 +34,6 @@ def run_hpack(data: bytes) -> None:
 
 def run_huffman(data: bytes) -> None:
     """Decodes and encodes the input with the Huffman code, and compares the results with the `hpack` package."""
-    huffman._strings.clear()
     try:
         expected: bytes | None = bytes(decode_huffman(data))
     except oracle.HPACKDecodingError:

@@ -18,7 +18,7 @@ import h2.connection
 import h2.events
 import h2.settings
 
-from raftcache.net.http2 import frames, headers, huffman
+from raftcache.net.http2 import frames, headers
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import CANCEL
 from raftcache.net.http2.grpc_wire import OK_RESPONSE, OK_TRAILERS, RESPONSE_HEAD
@@ -55,7 +55,6 @@ def run_peer(data: bytes) -> None:
     outcomes = []
     for step in (0, cut + 1):
         headers._valid_fields.clear()
-        huffman._strings.clear()
         session = _Session(options, step)
         for action in script[:_ACTIONS_MAX]:
             session.act(action)

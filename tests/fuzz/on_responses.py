@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.net.http2 import frames, headers, huffman
+from raftcache.net.http2 import frames, headers
 from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import CANCEL, REFUSED_STREAM
@@ -55,7 +55,6 @@ def run_responses(data: bytes) -> None:
 
 def _played(data: bytes, client: Http2ClientConnection) -> object:
     headers._valid_fields.clear()
-    huffman._strings.clear()
     options, cut, pace = (data + bytes(_CIRCUMSTANCES))[:_CIRCUMSTANCES]
     calls = _Calls(client)
     step = cut * cut + 1

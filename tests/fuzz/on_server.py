@@ -20,7 +20,7 @@ from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.server.http2_calls import Http2Call, StreamCall, UnaryCall
 from raftcache.gateway.grpc.server.http2_server import Http2GrpcServer
 from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
-from raftcache.net.http2 import frames, headers, huffman
+from raftcache.net.http2 import frames, headers
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.hpack import HpackEncoder
 from tests.framework.network.raw_http2_client import request_fields
@@ -38,7 +38,6 @@ _STEPS_NS: Final = (0, NS_PER_MS, 600 * NS_PER_MS, 61_000 * NS_PER_MS)
 def run_server(data: bytes) -> None:
     """Plays the script in `data`, then hangs up."""
     headers._valid_fields.clear()
-    huffman._strings.clear()
     scene = _Scene()
     with (
         patch.object(http2_connection, "RESERVED_BYTES_MAX", 160_000),

@@ -12,7 +12,7 @@ from raftcache.gateway.grpc.server import http2_calls
 from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
 from raftcache.gateway.listener import ClientLimiter
 from raftcache.gateway.redis.protocol import parser
-from raftcache.net.http2 import frames, grpc_wire, hpack, huffman, sender
+from raftcache.net.http2 import frames, grpc_timeout, grpc_wire, hpack, huffman, sender
 from raftcache.net.http2.client import Http2ClientConnection
 from raftcache.net.http2.errors import HpackError
 from raftcache.net.http2.server import Http2ServerConnection
@@ -61,7 +61,7 @@ def _nothing(*arguments: object) -> None:
 class _Hoarder(hpack.HpackDecoder):
     """A broken decoder that keeps its cache of decoded blocks when the table changes."""
 
-    class Hoard(dict[bytes, hpack.HeaderList]):
+    class Hoard(dict[bytes, tuple[hpack.HeaderList, int]]):
         clear = _nothing
 
     def __init__(self, *arguments: int) -> None:
@@ -164,7 +164,7 @@ CANARIES: dict[str, tuple[str, object, str, Callable[..., Any] | object]] = {
         "_PERCENT_ENCODED",
         tuple(bytes((byte,)) for byte in range(256)),
     ),
-    "timeouts that nobody reads": ("grpc", grpc_wire, "_TIMEOUT_DIGITS_MAX", 0),
+    "timeouts that nobody reads": ("grpc", grpc_timeout, "_DIGITS_MAX", 0),
     "data before the acknowledgement that allows it": (
         "peer",
         Http2ServerConnection,
@@ -191,7 +191,7 @@ def test_a_target_notices(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     target, where, name, broken = CANARIES[what]
     monkeypatch.setattr(where, name, broken)
     if where is huffman:
-        monkeypatch.setattr(huffman, "_steps", {})
+        monkeypatch.setattr(huffman, "_steps", [None] * len(huffman._steps))
     with pytest.raises((AssertionError, LookupError, ValueError, HpackError, HPACKError, H2Error)):
         for data in (*TARGETS[target].seeds, *corpus.load(target)):
             TARGETS[target].run(data)

@@ -16,6 +16,7 @@ call. In this package a *head* is the header list that begins a request or a res
 - `hpack`: header compression (RFC 7541).
 - `hpack_static`: HPACK's static table.
 - `huffman`: HPACK's Huffman code.
+- `grpc_timeout`: the header that carries a call's deadline.
 - `grpc_wire`: gRPC's request headers, message framing and statuses.
 - `grpc_client`: the parts of gRPC that only a client needs.
 """

@@ -22,7 +22,7 @@ from raftcache.net.http2.connection import Http2Connection, Http2Limits, accept_
 from raftcache.net.http2.errors import NO_ERROR, PROTOCOL_ERROR, REFUSED_STREAM, ConnectionViolation, StreamViolation
 from raftcache.net.http2.frames import FRAME_HEADER, FRAME_HEADER_BYTES, WINDOW_MAX
 from raftcache.net.http2.headers import validate_response
-from raftcache.net.http2.hpack import HeaderList
+from raftcache.net.http2.hpack import HeaderList, HpackDecoder
 from raftcache.net.http2.stream import (
     GoawayReceived,
     HeadersReceived,
@@ -70,7 +70,8 @@ class Http2ClientConnection(Http2Connection):
             frames.INITIAL_WINDOW_SIZE: limits.stream_window,
             frames.MAX_HEADER_LIST_SIZE: limits.header_list_bytes_max,
         }
-        super().__init__(limits, now_ns, [frames.PREFACE, frames.settings(settings)])
+        decoder = HpackDecoder(limits.header_list_bytes_max)
+        super().__init__(limits, now_ns, [frames.PREFACE, frames.settings(settings)], decoder)
         self._pattern: _ResponsePattern | None = None
         self._blocks = (b"", b"")
         """The last two encoded header blocks that were received."""

@@ -95,16 +95,16 @@ class Http2Connection:
     on older ones count against a flood limit.
     """
 
-    def __init__(self, limits: Http2Limits, now_ns: int, preface: list[bytes]) -> None:
+    def __init__(self, limits: Http2Limits, now_ns: int, preface: list[bytes], decoder: HpackDecoder) -> None:
         """Creates one end of an HTTP/2 connection, which holds its peer to `limits`. It queues `preface`, the first
-        bytes that this end sends, which include its SETTINGS.
+        bytes that this end sends, which include its SETTINGS. `decoder` decodes the peer's header blocks.
         """
         self._limits = limits
         self._now_ns = now_ns
         self.sender = Http2Sender(self._on_local_ended)
         self.streams: dict[int, Http2Stream] = {}
         """The open streams, by id."""
-        self._decoder = HpackDecoder(limits.header_list_bytes_max)
+        self._decoder = decoder
         self._partial_frame = b""
         """The received bytes of a frame that is not complete yet."""
         self._events: list[Http2Event] = []

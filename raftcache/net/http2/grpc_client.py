@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.net.http2.grpc_timeout import TIMEOUT_FIELD
 from raftcache.net.http2.grpc_wire import (
     DETAILS_TRAILER,
     INTERNAL,
@@ -49,7 +50,7 @@ def build_request_headers(
     """Returns the HTTP/2 headers of a gRPC request for the method `path`. With `timeout_ms` None, the call has no
     deadline.
     """
-    timeout = () if timeout_ms is None else ((b"grpc-timeout", b"%dm" % timeout_ms),)
+    timeout = () if timeout_ms is None else ((TIMEOUT_FIELD, b"%dm" % timeout_ms),)
     return (
         (b":method", b"POST"),
         (b":scheme", scheme.encode()),

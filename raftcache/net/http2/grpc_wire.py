@@ -15,6 +15,7 @@ from base64 import b64decode, b64encode
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.net.http2.grpc_timeout import NO_TIMEOUT, TIMEOUT_FIELD, parse_timeout_ns
 from raftcache.net.http2.hpack import Fields, HeaderList
 from raftcache.net.http2.sender import ResponseTemplate
 
@@ -71,16 +72,6 @@ bytes.
 PREFIX_BYTES: Final = 5
 _PREFIX: Final = struct.Struct(">BL")
 
-_TIMEOUT_UNITS_NS: Final = {
-    b"H": 3_600_000_000_000,
-    b"M": 60_000_000_000,
-    b"S": 1_000_000_000,
-    b"m": 1_000_000,
-    b"u": 1_000,
-    b"n": 1,
-}
-_TIMEOUT_DIGITS_MAX: Final = 8
-
 ACCEPTED_ENCODINGS: Final = b"identity,gzip"
 
 RESPONSE_HEAD: Final[Fields] = (
@@ -130,10 +121,9 @@ class MessageTooLarge(WireError):
 
 @dataclass(slots=True, eq=False)
 class RequestHead:
-    """The parsed headers of a gRPC request. Identical header lists share one object."""
+    """The parsed headers of a gRPC request, without its timeout. Requests that differ only in that share one object."""
 
     method: str
-    timeout_ns: int | None
     gzip: bool
     """Whether the request's compressed messages use gzip. If not, it must have no compressed messages."""
     fields: Fields
@@ -161,7 +151,7 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
             method = value
         elif name == b"content-type":
             content_type = value
-        elif name == b"grpc-timeout":
+        elif name == TIMEOUT_FIELD:
             timeout = value
         elif name == b"grpc-encoding":
             encoding = value
@@ -169,7 +159,6 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
             cluster = value
     head = RequestHead(
         path.decode("ascii", "replace"),
-        None,
         encoding == b"gzip",
         headers.fields,
         cluster=cluster.decode("ascii", "replace"),
@@ -185,11 +174,10 @@ def parse_request_head(headers: HeaderList) -> RequestHead:
         head.error = ErrorStatus(
             UNIMPLEMENTED, f"messages compressed by {named!r} are not understood; identity and gzip are"
         )
-    elif timeout:
-        try:
-            head.timeout_ns = parse_timeout_ns(timeout)
-        except WireError as error:
-            head.error = error.error_status
+    elif timeout and parse_timeout_ns(timeout) == NO_TIMEOUT:
+        head.error = ErrorStatus(
+            INTERNAL, f"grpc-timeout is {timeout!r}: up to eight digits and one of H M S m u n are expected"
+        )
     return head
 
 
@@ -197,14 +185,6 @@ def is_grpc(content_type: bytes) -> bool:
     """Returns whether `content_type` is one of gRPC's content types."""
     # gRPC-Web ("application/grpc-web") is another protocol.
     return content_type == b"application/grpc" or content_type.startswith((b"application/grpc+", b"application/grpc;"))
-
-
-def parse_timeout_ns(text: bytes) -> int:
-    """Converts the value of a `grpc-timeout` header to nanoseconds. Raises: `WireError` if it is malformed."""
-    digits, unit_ns = text[:-1], _TIMEOUT_UNITS_NS.get(text[-1:])
-    if unit_ns is None or not digits.isdigit() or len(digits) > _TIMEOUT_DIGITS_MAX:
-        raise WireError(INTERNAL, f"grpc-timeout is {text!r}: up to eight digits and one of H M S m u n are expected")
-    return int(digits) * unit_ns
 
 
 def metadata_of(fields: Fields) -> dict[str, str | bytes]:

@@ -6,15 +6,20 @@ Rules of this file:
 - For any input, the work is linear in the size of the block. Memory is bounded by the table's size, and by
   `fields_bytes_max` for a decoded list.
 
-A client sends the same few header blocks again and again. A block that does not change the dynamic table decodes to the
-same list until the table changes. The decoder caches a few such blocks and returns the same `HeaderList` object, on
-which the layers above cache their own results.
+A client sends the same few header lists again and again. The decoder returns the same `HeaderList` object for them, on
+which the layers above cache their own results. It finds that object in two ways:
+
+- A block that does not change the dynamic table means the same until the table changes, so it is not decoded again.
+- Any other block is decoded, and its headers are looked up among the recent lists. This is the way of every call from
+  grpc-go that has a deadline: it adds each `grpc-timeout` to the table, which shifts the indexes of all other headers
+  and evicts them every 70 calls. A server's decoder reports the timeout separately, so that the lists are equal.
 """
 
 from typing import Any, Final
 
 from raftcache.net.http2 import huffman
 from raftcache.net.http2.errors import HpackError
+from raftcache.net.http2.grpc_timeout import NO_TIMEOUT, TIMEOUT_FIELD, parse_timeout_ns
 from raftcache.net.http2.hpack_static import STATIC_INDEX, STATIC_NAME_INDEX, STATIC_TABLE
 
 Field = tuple[bytes, bytes]
@@ -39,13 +44,24 @@ _CACHED_BLOCKS_MAX: Final = 8
 full cache is cleared.
 """
 _CACHED_BLOCK_BYTES_MAX: Final = 512
+_CACHED_LISTS_MAX: Final = 16
+"""The number of header lists cached per connection, enough for the methods that a client uses often. A full cache is
+cleared.
+"""
+_CACHED_LIST_BYTES_MAX: Final = 2_048
+"""The size of the largest header list that is cached. A gRPC request has about 500 bytes without a token."""
+
+TIMEOUT_PLACEHOLDER: Final = b"0n"
+"""The value that stands for every well-formed `grpc-timeout` in the header lists of a decoder that separates
+timeouts.
+"""
 
 NEVER_INDEXED: Final = frozenset({b"authorization", b"cookie", b"set-cookie", b"proxy-authorization"})
 """The headers that hold secrets. Neither this encoder nor an intermediary may put them into a table, where compression
 could reveal them (RFC 7541 §7.1.3).
 """
 _NOT_INDEXED: Final = frozenset(
-    {b"grpc-timeout", b"grpc-message", b"grpc-status-details-bin", b"content-length", b"traceparent"}
+    {TIMEOUT_FIELD, b"grpc-message", b"grpc-status-details-bin", b"content-length", b"traceparent"}
 )
 """The headers whose values differ from call to call. They are kept out of the dynamic table, where they would evict
 those that repeat.
@@ -53,7 +69,7 @@ those that repeat.
 
 
 class HeaderList:
-    """A decoded HTTP/2 header block. The decoder returns the same object for repeated blocks, so validation and parsing
+    """A decoded HTTP/2 header block. The decoder returns the same object for repeated lists, so validation and parsing
     results are cached on it.
     """
 
@@ -102,23 +118,33 @@ class DynamicTable:
 
     def _evict(self) -> None:
         """Removes the oldest entries of the HPACK table until the rest fits its capacity."""
-        gone = 0
         while self._bytes > self.bytes_max:
-            name, value = self.entries[gone]
+            name, value = self.entries.pop(0)
             self._bytes -= len(name) + len(value) + ENTRY_OVERHEAD_BYTES
-            gone += 1
-        del self.entries[:gone]
 
 
 class HpackDecoder:
     """Decodes the HPACK header blocks that one connection receives."""
 
-    def __init__(self, fields_bytes_max: int, table_bytes_max: int = TABLE_BYTES_DEFAULT) -> None:
+    def __init__(
+        self, fields_bytes_max: int, table_bytes_max: int = TABLE_BYTES_DEFAULT, *, separates_timeouts: bool = False
+    ) -> None:
+        """Creates a decoder with an empty dynamic table, for header lists of up to `fields_bytes_max` bytes.
+
+        With `separates_timeouts`, a well-formed `grpc-timeout` has the value `TIMEOUT_PLACEHOLDER` in the decoded list,
+        and its real value is in `timeout_ns`.
+        """
+        self._separates_timeouts = separates_timeouts
+        self.timeout_ns = NO_TIMEOUT
+        """The separated `grpc-timeout` of the block that was decoded last, or `NO_TIMEOUT` if there was none."""
         self._fields_bytes_max = fields_bytes_max
         self._table_bytes_max = table_bytes_max
         """The largest dynamic table that the peer may ask for, according to this end's settings."""
         self._table = DynamicTable()
-        self._cache: dict[bytes, HeaderList] = {}
+        self._cache: dict[bytes, tuple[HeaderList, int]] = {}
+        """The header list and the `timeout_ns` of recent blocks that did not change the dynamic table."""
+        self._lists: dict[tuple[bytes, ...], HeaderList] = {}
+        """The recent header lists, by their names and values in alternation."""
         self.table_version = 0
         """A counter that grows whenever the dynamic table changes. A block that was decoded under another version may
         mean something else now.
@@ -127,31 +153,35 @@ class HpackDecoder:
     def decode(self, block: bytes) -> HeaderList:
         """Returns the header list that a complete header block encodes. Raises: `HpackError` if it is malformed."""
         cached = self._cache.get(block)
-        return self._decode(block) if cached is None else cached
+        if cached is None:
+            return self._decode(block)
+        headers, self.timeout_ns = cached
+        return headers
 
     def cached(self, block: bytes) -> HeaderList | None:
         """Returns the cached header list for `block`, or None if it is not cached. Blocks that change the dynamic table
         never are.
         """
-        return self._cache.get(block)
+        cached = self._cache.get(block)
+        return None if cached is None else cached[0]
 
     def _decode(self, block: bytes) -> HeaderList:
         """Decodes a header block that is not cached, and updates the dynamic table as it says. A small block that
         leaves the table unchanged is then cached. Raises: `HpackError` if it is malformed.
         """
         table, end = self._table, len(block)
-        fields: list[Field] = []
+        strings: list[bytes] = []
         free_bytes = self._fields_bytes_max
         position, changed = 0, False
+        self.timeout_ns = NO_TIMEOUT
         while position < end:
             first = block[position]
             if first & 0x80:  # §6.1: indexed
-                if 0x80 < first <= 0x80 + _STATIC_COUNT:  # the shortest way for the most frequent
-                    field = STATIC_TABLE[first - 0x81]
-                    position += 1
+                if first < 0xFF:  # the shortest way for the most frequent
+                    index, position = first - 0x80, position + 1
                 else:
                     index, position = _decode_integer(block, position, 7)
-                    field = self._entry(index)
+                name, value = self._entry(index)
             elif first & 0xE0 == 0x20:  # §6.3: the table's size; §4.2: only where a block begins
                 if free_bytes < self._fields_bytes_max:
                     raise HpackError("a table size update inside of a header block")
@@ -168,16 +198,16 @@ class HpackDecoder:
                 else:
                     name, position = _decode_string(block, position)
                 value, position = _decode_string(block, position)
-                field = (name, value)
                 if first & 0x40:
-                    table.add(field)
+                    table.add((name, value))
                     changed = True
             # RFC 9113 §6.5.2: the size of a list counts 32 bytes for each field. Past the limit the block is decoded to its
             # end, because the table must stay in step, but nothing more is kept: what a small block unfolds to is bounded.
-            free_bytes -= len(field[0]) + len(field[1]) + ENTRY_OVERHEAD_BYTES
+            free_bytes -= len(name) + len(value) + ENTRY_OVERHEAD_BYTES
             if free_bytes >= 0:
-                fields.append(field)
-        headers = HeaderList(tuple(fields), free_bytes < 0)
+                strings.append(name)
+                strings.append(self._separate_timeout(value) if name == TIMEOUT_FIELD else value)
+        headers = self._header_list(strings, self._fields_bytes_max - free_bytes)
         if changed:
             # Indexes mean something else from now on.
             self._cache.clear()
@@ -185,7 +215,32 @@ class HpackDecoder:
         elif end <= _CACHED_BLOCK_BYTES_MAX:
             if len(self._cache) >= _CACHED_BLOCKS_MAX:
                 self._cache.clear()
-            self._cache[block] = headers
+            self._cache[block] = (headers, self.timeout_ns)
+        return headers
+
+    def _separate_timeout(self, value: bytes) -> bytes:
+        """Returns what the header list gets for this value of `grpc-timeout`. If the decoder separates timeouts and the
+        value is well-formed, that is `TIMEOUT_PLACEHOLDER`, and `timeout_ns` is set.
+        """
+        if self._separates_timeouts:
+            self.timeout_ns = parse_timeout_ns(value)
+        return value if self.timeout_ns == NO_TIMEOUT else TIMEOUT_PLACEHOLDER
+
+    def _header_list(self, strings: list[bytes], size: int) -> HeaderList:
+        """Returns the header list with the names and values that alternate in `strings`: the object of an equal recent
+        list, or else a new one. `size` is the bytes of the whole list, including headers that exceeded the limit.
+        """
+        too_large = size > self._fields_bytes_max
+        may_cache = not too_large and size <= _CACHED_LIST_BYTES_MAX
+        key = tuple(strings)
+        headers = self._lists.get(key) if may_cache else None
+        if headers is None:
+            fields = [(strings[at], strings[at + 1]) for at in range(0, len(strings), 2)]
+            headers = HeaderList(tuple(fields), too_large)
+            if may_cache:
+                if len(self._lists) >= _CACHED_LISTS_MAX:
+                    self._lists.clear()
+                self._lists[key] = headers
         return headers
 
     def _entry(self, index: int) -> Field:

@@ -79,9 +79,9 @@ def _padding_nodes() -> frozenset[int]:
 
 _PADDING_NODES: Final = _padding_nodes()
 
-_steps: dict[int, tuple[int, bytes]] = {}
-"""The cache of decoding steps. It maps `node << 8 | byte` to the next node (shifted left by 8) and the symbols that the
-byte completes.
+_steps: Final[list[tuple[int, bytes] | None]] = [None] * (len(_TREE) << 8)
+"""The cache of decoding steps. At the index `node << 8 | byte` it has the next node (shifted left by 8) and the symbols
+that the byte completes, or None until they are needed.
 """
 
 
@@ -105,31 +105,19 @@ def _step(key: int) -> tuple[int, bytes]:
     return step
 
 
-_strings: dict[bytes, bytes] = {}
-"""The cache of recently decoded short strings, by their encoding. Values such as timeouts repeat often."""
-_STRINGS_MAX: Final = 1_024
-_STRING_BYTES_MAX: Final = 32
-
-
 def decode(data: bytes) -> bytes:
     """Returns the string that the Huffman-coded `data` stands for. Raises: `HpackError` if it is malformed."""
-    known = _strings.get(data)
-    if known is not None:
-        return known
     node = 0
     parts = []
-    for byte in data:
-        key = node | byte
-        node, symbols = _steps.get(key) or _step(key)
+    # By index, because compiled code then needs no iterator.
+    for at in range(len(data)):
+        key = node | data[at]
+        step = _steps[key]
+        node, symbols = _step(key) if step is None else step
         parts.append(symbols)
     if node >> 8 not in _PADDING_NODES:
         raise HpackError("a Huffman string is padded with something else than the first bits of EOS")
-    string = b"".join(parts)
-    if len(data) <= _STRING_BYTES_MAX:
-        if len(_strings) >= _STRINGS_MAX:
-            _strings.clear()
-        _strings[data] = string
-    return string
+    return b"".join(parts)
 
 
 def encode(data: bytes) -> bytes:

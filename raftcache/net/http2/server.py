@@ -16,7 +16,7 @@ from raftcache.net.http2.errors import (
 )
 from raftcache.net.http2.frames import WINDOW_MAX
 from raftcache.net.http2.headers import validate_request
-from raftcache.net.http2.hpack import HeaderList
+from raftcache.net.http2.hpack import HeaderList, HpackDecoder
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream, StreamReset
 
 
@@ -31,7 +31,8 @@ class Http2ServerConnection(Http2Connection):
             frames.INITIAL_WINDOW_SIZE: limits.stream_window,
             frames.MAX_HEADER_LIST_SIZE: limits.header_list_bytes_max,
         }
-        super().__init__(limits, now_ns, [frames.settings(settings)])
+        decoder = HpackDecoder(limits.header_list_bytes_max, separates_timeouts=True)
+        super().__init__(limits, now_ns, [frames.settings(settings)], decoder)
         self._accepted_max = WINDOW_MAX
         """The highest stream id that is accepted. The final GOAWAY lowers it, and later streams are ignored."""
 
@@ -85,6 +86,7 @@ class Http2ServerConnection(Http2Connection):
             raise StreamViolation(stream_id, REFUSED_STREAM, "too many streams")
         stream = Http2Stream(stream_id, self.sender.initial_window, self._limits.stream_window, ended)
         stream.headers_received = True
+        stream.timeout_ns = self._decoder.timeout_ns
         expect_content_length(stream, headers, ended)
         self.streams[stream_id] = stream
         self._events.append(HeadersReceived(stream, headers, b"", ended))

@@ -4,6 +4,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
+from raftcache.net.http2.grpc_timeout import NO_TIMEOUT
 from raftcache.net.http2.hpack import Fields, HeaderList
 
 
@@ -24,6 +25,7 @@ class Http2Stream:
         "remote_ended",
         "scheduled",
         "send_window",
+        "timeout_ns",
         "trailers",
     )
 
@@ -38,6 +40,10 @@ class Http2Stream:
         self.remote_ended = remote_ended
         self.headers_received = False
         """Whether the peer has sent the headers that begin its request or response."""
+        self.timeout_ns = NO_TIMEOUT
+        """On a server, the request's `grpc-timeout`, or `NO_TIMEOUT`. The request's header list has only a placeholder
+        for it, because requests share that list.
+        """
         self.length_left: int | None = None
         """The bytes of DATA that the peer's `content-length` still announces, or None without that header, as is usual
         in gRPC.

@@ -12,6 +12,7 @@ from raftcache.net.http2.grpc_client import (
     status_of,
     timeout_ms,
 )
+from raftcache.net.http2.grpc_timeout import NO_TIMEOUT, parse_timeout_ns
 from raftcache.net.http2.grpc_wire import ErrorStatus, percent_encode, trailers_of
 from raftcache.net.http2.grpc_wire import parse_request_head as head_of_request
 from raftcache.net.http2.headers import validate_request
@@ -33,9 +34,9 @@ def test_our_server_understands_the_head(ms: int | None) -> None:
     fields = build_request_headers("/a/B", ms, authority="n1:7400", scheme="http", agent="x")
     assert "" == validate_request(HeaderList(fields, False))
     head = head_of_request(HeaderList(fields, False))
-    assert ("/a/B", None if ms is None else ms * 1_000_000, None, b"200") == (
+    assert ("/a/B", NO_TIMEOUT if ms is None else ms * 1_000_000, None, b"200") == (
         head.method,
-        head.timeout_ns,
+        parse_timeout_ns(dict(fields).get(b"grpc-timeout", b"")),
         head.error,
         head.http_status,
     )

@@ -27,15 +27,6 @@ def head_of(*more: tuple[bytes, bytes], fields: Fields | None = None) -> grpc_wi
     return parse_request_head(HeaderList((fields or request_fields()) + more, too_large=False))
 
 
-@pytest.mark.parametrize(
-    ("text", "ns"),
-    [(b"1n", 1), (b"2u", 2_000), (b"3m", 3_000_000), (b"4S", 4 * 10**9), (b"99999999H", 99999999 * 3600 * 10**9)],
-)
-def test_timeouts_are_parsed(text: bytes, ns: int) -> None:
-    """`grpc-timeout` is parsed in every unit, up to the maximum number of digits."""
-    assert ns == head_of((b"grpc-timeout", text)).timeout_ns
-
-
 @pytest.mark.parametrize("text", [b"S", b"1", b"1s", b"-1S", b"123456789S", b"1.5S"])
 def test_bad_timeouts_fail_the_call(text: bytes) -> None:
     """A malformed `grpc-timeout` fails the call with INTERNAL instead of meaning no deadline."""

@@ -165,3 +165,21 @@ def test_secrets_never_enter_a_table() -> None:
     assert 0x10 == block[0] & 0xF0
     decoded: HeaderList = decoder().decode(block)
     assert ((b"authorization", b"Bearer x"),) == decoded.fields
+
+
+def test_a_list_beyond_the_limit_is_not_taken_for_its_beginning() -> None:
+    """A list that was cut at the size limit is not mistaken for an earlier or later list of just the headers kept."""
+    ours, encoder = HpackDecoder(100), HpackEncoder()
+    short: Fields = ((b"x-a", b"1"),)
+    lists = [short, (*short, (b"x-b", b"v" * 100)), short]
+    assert [False, True, False] == [ours.decode(encoder.encode(fields)).too_large for fields in lists]
+
+
+def test_the_cache_of_lists_is_bounded() -> None:
+    """Neither many header lists nor large ones stay in a decoder."""
+    ours, encoder = decoder(), HpackEncoder()
+    for number in range(100):
+        ours.decode(encoder.encode(((b"x-a", b"%d" % number),)))
+    ours.decode(encoder.encode(((b"x-a", b"v" * 3_000),)))
+    assert 0 < len(ours._lists) <= 16
+    assert max(len(value) for _, value in ours._lists) == 2

@@ -24,6 +24,7 @@ from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.gateway.caller import BUG, NO_DEADLINE
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamHandler
 from raftcache.net.http2 import grpc_wire
+from raftcache.net.http2.grpc_timeout import NO_TIMEOUT
 from raftcache.net.http2.grpc_wire import (
     INTERNAL,
     MessageReader,
@@ -107,8 +108,8 @@ class Http2Call:
     @property
     def deadline_ns(self) -> int:
         """The call's deadline by the node's monotonic clock, or `NO_DEADLINE` if the client set none."""
-        timeout_ns = self.head.timeout_ns
-        return NO_DEADLINE if timeout_ns is None else self.started_ns + timeout_ns
+        timeout_ns = self.stream.timeout_ns
+        return NO_DEADLINE if timeout_ns == NO_TIMEOUT else self.started_ns + timeout_ns
 
     def on_data(self, data: bytes, ended: bool) -> None:
         """Handles request bytes that arrived on the call's stream. `ended` says that the client has sent everything."""
