@@ -8,13 +8,17 @@ measured: the generator shares no code with it, and is the same for etcd. It doe
 Rules of this file:
 - every response's gRPC status is read and reported: a load that fails fast must not look fast;
 - the peer is trusted to speak HTTP/2 correctly; what it does that is not understood raises `ProtocolError`;
+- every unary call has a deadline that differs from the last one's, encoded as grpc-go encodes it (`unary_blocks`);
 - frames are written into one list, which leaves in one write.
 
 RFC 9113; the gRPC mapping is grpc's `doc/PROTOCOL-HTTP2.md`.
 """
 
+import functools
+import itertools
 import struct
 from collections import deque
+from collections.abc import Iterator
 from typing import TypeAlias
 
 import hpack
@@ -29,6 +33,10 @@ WINDOW_DEFAULT = 65_535
 WINDOW_MAX = (1 << 31) - 1
 """Our receive window: the largest that HTTP/2 allows, so that flow control never holds the server up."""
 TABLE_DEFAULT = 4_096
+TIMEOUT_US = 10_000_000
+"""The timeout of a unary call, which is also what a node gives to a call without one."""
+DISTINCT_TIMEOUTS = 1_200
+"""The number of calls after which the timeouts repeat. It is far more than an HPACK table holds."""
 STATUS_NONE = -1
 """The stream was reset, or ended without a `grpc-status`."""
 
@@ -54,9 +62,10 @@ class Connection:
     out.
     """
 
-    def __init__(self, authority: str, path: str) -> None:
-        self._first_block, self._later_block = request_blocks(authority, path)
-        self._block = self._first_block
+    def __init__(self, authority: str, path: str, *, deadlines: bool = True) -> None:
+        """Creates a connection that calls the method `path`. Without `deadlines`, its unary calls have none."""
+        self._unary_blocks = unary_blocks(authority, path, deadlines=deadlines)
+        self._stream_block = stream_block(authority, path)
         self._next_stream = 1
         self._buffer = b""
         self._messages: dict[int, bytearray] = {}
@@ -92,10 +101,8 @@ class Connection:
         """Starts a stream with a framed message; returns its number. `end`: there will be no other message."""
         stream = self._next_stream
         self._next_stream += 2
-        block = self._block
+        block = next(self._unary_blocks) if end else self._stream_block
         self._outgoing.append(_FRAME.pack(len(block) << 8 | HEADERS, END_HEADERS, stream) + block)
-        if block is self._first_block:
-            self._block = self._later_block
         size = len(data)
         if (
             end
@@ -248,21 +255,47 @@ class Connection:
         self._send_blocked()
 
 
-def request_blocks(authority: str, path: str) -> tuple[bytes, bytes]:
-    """Returns the header block of the first gRPC request on a connection, and the block of every later one.
+def unary_blocks(authority: str, path: str, *, deadlines: bool = True) -> Iterator[bytes]:
+    """Yields the header blocks of the unary calls on one connection, without end. They must be sent in this order.
 
-    The first block adds its fields to the server's HPACK table. The later one names them by index, as any gRPC client does.
+    They are encoded as grpc-go does it: every header is Huffman-coded and added to the server's HPACK table, even
+    `grpc-timeout`, which has microseconds and differs in each call. So the indexes of the other headers shift with each
+    call, and after about 70 calls those headers are evicted and sent again.
     """
-    fields = [
+    if deadlines:
+        # The first block refers to no earlier one, so the sequence may begin again.
+        return itertools.cycle(_blocks_with_deadlines(authority, path))
+    encoder, fields = hpack.Encoder(), _request_fields(authority, path)
+    return itertools.chain([encoder.encode(fields)], itertools.repeat(encoder.encode(fields)))
+
+
+def stream_block(authority: str, path: str) -> bytes:
+    """Returns the header block of a streaming call. It has no deadline, and does not use the server's HPACK table."""
+    fields = [hpack.NeverIndexedHeaderTuple(*field) for field in _request_fields(authority, path)]
+    return hpack.Encoder().encode(fields)
+
+
+@functools.cache
+def _blocks_with_deadlines(authority: str, path: str) -> list[bytes]:
+    """Returns the header blocks of `DISTINCT_TIMEOUTS` consecutive calls. They are encoded before the load begins,
+    because that takes longer than a call.
+    """
+    encoder, fields = hpack.Encoder(), _request_fields(authority, path)
+    timeouts_us = range(TIMEOUT_US - DISTINCT_TIMEOUTS, TIMEOUT_US)
+    return [encoder.encode([*fields, ("grpc-timeout", f"{timeout_us}u")]) for timeout_us in timeouts_us]
+
+
+def _request_fields(authority: str, path: str) -> list[tuple[str, str]]:
+    """Returns the headers that grpc-go sends with every call of the method `path`, in its order."""
+    return [
         (":method", "POST"),
         (":scheme", "http"),
         (":path", path),
         (":authority", authority),
         ("content-type", "application/grpc"),
+        ("user-agent", "raftcache-load"),
         ("te", "trailers"),
     ]
-    encoder = hpack.Encoder()
-    return encoder.encode(fields, huffman=False), encoder.encode(fields, huffman=False)
 
 
 def _status_of(block: bytes) -> int | None:

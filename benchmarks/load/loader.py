@@ -58,9 +58,14 @@ class Target(asyncio.Protocol):
     """The load generator's connection to one server."""
 
     def __init__(
-        self, authority: str, path: str, on_events: "Callable[[Target, list[tuple[int, bytes | None, int]]], None]"
+        self,
+        authority: str,
+        path: str,
+        on_events: "Callable[[Target, list[tuple[int, bytes | None, int]]], None]",
+        *,
+        deadlines: bool = True,
     ):
-        self.core = Connection(authority, path)
+        self.core = Connection(authority, path, deadlines=deadlines)
         self.started_ns: dict[int, int] = {}
         """When each open stream was sent."""
         self._on_events = on_events
@@ -258,13 +263,15 @@ class StreamLoad:
         self._sent_ns.append(now_ns)
 
 
-async def connected(load: UnaryLoad | StreamLoad, addresses: Sequence[str], path: str, seconds: float) -> LoadResult:
-    """Runs a load on one connection to each address."""
+async def connected(
+    load: UnaryLoad | StreamLoad, addresses: Sequence[str], path: str, seconds: float, *, deadlines: bool = True
+) -> LoadResult:
+    """Runs a load on one connection to each address. Without `deadlines`, its unary calls have none."""
     loop = asyncio.get_running_loop()
     async with contextlib.AsyncExitStack() as stack:
         for address in addresses:
             host, _, port = address.rpartition(":")
-            target = Target(address, path, load.on_events)
+            target = Target(address, path, load.on_events, deadlines=deadlines)
             await loop.create_connection(lambda target=target: target, host, int(port))  # type: ignore[misc]
             stack.push_async_callback(_close, target)
             load.targets.append(target)
@@ -301,12 +308,15 @@ def run_unary(
     outstanding: int,
     seconds: float,
     keep_responses: int = 0,
+    deadlines: bool = True,
 ) -> LoadResult:
-    """A closed loop of unary requests for `seconds`, and then until the last of them is answered."""
+    """A closed loop of unary requests for `seconds`, and then until the last of them is answered. Each has a deadline
+    of its own, unless `deadlines` is false.
+    """
 
     async def run() -> LoadResult:
         load = UnaryLoad(requests, outstanding, keep_responses=keep_responses)
-        return await connected(load, addresses, path, seconds)
+        return await connected(load, addresses, path, seconds, deadlines=deadlines)
 
     return measured(run())
 

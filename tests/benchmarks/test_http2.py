@@ -6,11 +6,13 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import grpc
+import hpack
 import pytest
 
 from benchmarks.load.http2 import (
     ACK,
     DATA,
+    DISTINCT_TIMEOUTS,
     END_HEADERS,
     END_STREAM,
     GOAWAY,
@@ -66,6 +68,20 @@ def test_a_unary_call_is_a_header_block_and_a_frame_of_data(connection: Connecti
         (HEADERS, END_HEADERS, 3, second),
         (DATA, END_STREAM, 3, 2),
     ] == kinds
+
+
+def test_each_unary_call_has_a_deadline_of_its_own(connection: Connection) -> None:
+    """Unary calls have distinct timeouts that enter the HPACK table, also when they repeat, and a stream has none."""
+    for number in range(DISTINCT_TIMEOUTS + 100):
+        connection.open(b"", end=number != 50)
+    decoder = hpack.Decoder()
+    calls = [dict(decoder.decode(block)) for kind, _, _, block in sent(connection) if kind == HEADERS]
+    assert "grpc-timeout" not in calls[50]
+    del calls[50]
+    timeouts = [call.pop("grpc-timeout") for call in calls]
+    assert DISTINCT_TIMEOUTS == len(set(timeouts[:DISTINCT_TIMEOUTS]))
+    assert all(call == calls[0] for call in calls)
+    assert (b"grpc-timeout", timeouts[-1].encode()) == decoder.header_table.dynamic_entries[0]
 
 
 def response_frames(stream: int, message: bytes, status: bytes = STATUS_0) -> bytes:
