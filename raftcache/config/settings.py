@@ -267,7 +267,7 @@ class StorageSection:
         32 * MIB,
         1 * MIB,
         1 * GIB,
-        description="The size of one log segment, which is filled with zeros before use (etcd: 64 MB, preallocated). "
+        description="The size of one log segment, which is allocated before use (etcd: 64 MB). "
         "Smaller segments free disk space sooner; larger ones are replaced less often.",
     )
     log_bytes_per_checkpoint: int = _size(

@@ -9,7 +9,8 @@ Rules of this file:
   because the loop accepts no requests while it syncs. Otherwise it runs in a thread;
 - it also runs in a thread while a checkpoint is written (some syncs then take fifty times the mean), and while
   `LogLatency` remembers that the disk hung, because a sync that hangs on the loop stops the whole node;
-- new segments are filled with zeros in a thread. If the next one is not ready, the batch waits for it;
+- the next segment is created in a thread as soon as the log has entered the last one. If it is not ready in time, the
+  batch waits for it;
 - work that needs the log to itself (opening or removing a replica, deleting segments) runs *between* two syncs. It gets
   its chance after every sync, because under load there is always a next batch;
 - a full disk holds back only what needs space. Votes need none, and go on (`log_reserve`).
@@ -216,6 +217,10 @@ class LogWriter:
         self.backlogged = backlogged_replicas(self._batch, self._settings.backlog_bytes_max)
         if self.full_reason and not self.syncing:
             self._retry_full_log()
+        self._maybe_preallocate()
+
+    def _maybe_preallocate(self) -> None:
+        """Starts to create the log's next segment file in a thread, unless it exists or is being created."""
         if self.wal.wants_spare and not self._preallocating:
             self._preallocating = True
             self._scheduler.run_blocking(self._preallocate, self._on_preallocated)
@@ -356,6 +361,9 @@ class LogWriter:
         self._on_persisted(batch)
         # Flush now: a leader waits for these acknowledgements, and nobody waits for what this turn applies next.
         self._network.flush()
+        if not (self._closed or self.wal.full):
+            # Large writes can use up a segment before the next tick. A full disk is tried again only at ticks.
+            self._maybe_preallocate()
 
     def _run_between_syncs(self) -> None:
         """Runs the queued actions that need the write-ahead log to themselves, in order, for as long as no write or
@@ -372,7 +380,7 @@ class LogWriter:
             self.wal.relocate_oldest()
 
     def _preallocate(self) -> None:
-        """Creates the zero-filled file for the log's next segment, which blocks. A full disk is ignored here."""
+        """Creates the file for the log's next segment, which blocks. A full disk is ignored here."""
         # The next write reports that the disk is full.
         with contextlib.suppress(StorageFull):
             self.wal.preallocate()

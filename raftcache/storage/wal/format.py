@@ -193,7 +193,7 @@ def is_damaged_batch(content: bytes, offset: int) -> bool:
     """Whether the invalid bytes at `offset` of a segment's content are a batch that reached the disk completely.
 
     Such a batch may have been synced and acknowledged, and was damaged afterwards. False means that the bytes may be the
-    result of a crash. Segments are filled with zeros, so a crash leaves zeros in each sector that was not written. A write
+    result of a crash. New segments read as zeros, so a crash leaves zeros in each sector that was not written. A write
     that was interrupted also lacks its end. So a batch is complete if it has its header, its last byte, and no more sectors of
     zeros than its header counts.
 

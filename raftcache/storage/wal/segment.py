@@ -1,8 +1,11 @@
 """Creates and opens segments, the files of the write-ahead log.
 
-A segment appears complete or not at all: `N.wal.tmp` is filled with zeros, gets its header, is synced, and is then
-renamed durably. So a `N.wal` without a valid header always means damage and never a crash, and a batch in it needs only
-its own fdatasync. No file is ever reused.
+A segment appears complete or not at all: `N.wal.tmp` is allocated, gets its header, is synced, and is then renamed
+durably. So a `N.wal` without a valid header always means damage and never a crash, and a batch in it needs only its own
+fdatasync.
+
+Whatever has not been written reads as zeros, and recovery tells a torn batch from a damaged one by them. That is why no
+file is ever reused: a torn batch would have old records in its gaps, and look like a damaged one.
 """
 
 import re
@@ -59,10 +62,14 @@ def unfinished_segments(disk: Disk, directory: str) -> list[str]:
     return [f"{directory}/{name}" for name in disk.listdir(directory) if name.endswith(_TEMPORARY_SUFFIX)]
 
 
-def create_segment(disk: Disk, directory: str, number: int, *, size: int, cluster: ClusterId, node: NodeId) -> Segment:
-    """Durably creates a zero-filled WAL segment of `size` bytes, and returns it open.
+def create_segment(
+    disk: Disk, directory: str, number: int, *, size: int, cluster: ClusterId, node: NodeId, write_zeros: bool
+) -> Segment:
+    """Durably creates a WAL segment of `size` bytes that reads as zeros after its header, and returns it open. It
+    blocks.
 
-    It blocks while it writes and syncs them.
+    With `write_zeros` the zeros are really written, which makes each later sync faster. Otherwise the space is only
+    allocated.
 
     Raises: `OSError`. On a full disk it leaves no file behind.
     """
@@ -70,7 +77,10 @@ def create_segment(disk: Disk, directory: str, number: int, *, size: int, cluste
     temporary = path + ".tmp"
     file = disk.open(temporary, create=True)
     try:
-        zero_fill(file, size)
+        if write_zeros:
+            zero_fill(file, size)
+        else:
+            file.allocate(size)
         file.pwrite(encode_segment_header(cluster, node, number, size), 0)
         file.fdatasync()
         disk.rename(temporary, path)

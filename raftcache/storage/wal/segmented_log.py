@@ -1,4 +1,4 @@
-"""The lower half of the write-ahead log: it appends batches to zero-filled segment files, without knowing their
+"""The lower half of the write-ahead log: it appends batches to preallocated segment files, without knowing their
 records.
 
     append(batch) append(batch) ... sync()
@@ -10,6 +10,7 @@ Rules of this file:
 - Space is reserved for all batches of a write before the first is written. So a full disk refuses the whole write
   (`StorageFull`), and accepted batches still fit. The last `RESERVED_TAIL_BYTES` of a segment are kept for batches that
   free space.
+- Zeros are written into a spare only while syncs are small (`LARGE_SYNC_BYTES`).
 - Any other I/O error ends the process, because after a failed fsync the page cache shows data that the disk lacks.
 
 Invariants: `durable_watermark <= synced <= end`.
@@ -40,6 +41,13 @@ from raftcache.storage.wal.segment import Segment, create_segment
 RESERVED_TAIL_BYTES = 4096
 """The bytes kept free at the end of each segment for records that remove replicas or release segments, so a full disk
 can be freed.
+"""
+
+LARGE_SYNC_BYTES = 64 << 10
+"""While the recent syncs average at least this many bytes, a new segment is allocated but not filled with zeros.
+
+Filling saves each sync about 0.1 ms, and writes the whole log twice. Here the two cost about the same: 64 KiB of zeros
+take 0.1 ms of CPU time, and as long on a disk of 600 MB/s.
 """
 
 SMALL_SEGMENTS = 8
@@ -155,6 +163,9 @@ class SegmentedLog:
         self._last_crc = recovered.last_crc
         self._sequence = recovered.sequence
         self._unsynced: list[Segment] = []
+        self._unsynced_bytes = 0
+        self._sync_bytes_mean = 0
+        """The running mean of the bytes that one sync makes durable, over about 16 syncs."""
         self._last_watermark = NO_POSITION
         """The synced position that the last written batch records."""
 
@@ -275,12 +286,15 @@ class SegmentedLog:
             except OSError as error:
                 self._fatal(f"{segment.path}: fdatasync: {error}")
             self.stats.fdatasyncs += 1
+        if self._unsynced:
+            self._sync_bytes_mean += (self._unsynced_bytes - self._sync_bytes_mean) // 16
         self._unsynced.clear()
+        self._unsynced_bytes = 0
         self.synced = end
         self.durable_watermark = max(self.durable_watermark, watermark)
 
     def preallocate(self) -> None:
-        """Creates a spare segment (the zero-filled file in which the WAL continues next) unless there is one.
+        """Creates a spare segment (the empty file in which the WAL continues next) unless there is one.
 
         It may run in a thread.
 
@@ -356,6 +370,7 @@ class SegmentedLog:
         except OSError as error:
             self._fatal(f"{segment.path}, offset {offset}: write of {len(framed)} bytes: {error}")
         self.offset = segment.used = offset + len(framed)
+        self._unsynced_bytes += len(framed)
         self.stats.batches += 1
         self.stats.bytes += len(framed)
 
@@ -401,6 +416,7 @@ class SegmentedLog:
                 size=size or self._config.segment_bytes,
                 cluster=self.cluster,
                 node=self._node,
+                write_zeros=self._sync_bytes_mean < LARGE_SYNC_BYTES,
             )
         except OSError as error:
             self._refuse(error)

@@ -586,9 +586,9 @@ class Wal:
         return not self._tail.spares and not self._tail.full and self.is_low_on_space
 
     def preallocate(self) -> None:
-        """Creates a zero-filled spare segment unless there is one.
+        """Creates an empty spare segment unless there is one.
 
-        It takes tens of milliseconds, and may run in a thread.
+        It takes up to tens of milliseconds, and may run in a thread.
 
         Raises: `StorageFull`, and sets `full`. The WAL can still use the space that it has.
         """

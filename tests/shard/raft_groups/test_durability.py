@@ -540,3 +540,15 @@ def test_replica_that_lost_what_it_acknowledged_is_reported() -> None:
     nodes.until(lambda: {"shard": SHARD, "leads": True, "times": 1} in leader.observer.of("log_regressed"), "its word")
     nodes.tick(30)
     assert 1 == leader.observer.of("log_regressed").count({"shard": SHARD, "leads": True, "times": 1}), "once is enough"
+
+
+def test_the_next_segment_is_created_without_waiting_for_a_tick() -> None:
+    """A log that fills several segments between two ticks has a spare one after each write."""
+    nodes = InProcessCluster(1, segment_bytes=64 << 10)
+    leader = nodes.lead()
+    wal = leader.engine.wal
+    created = wal.stats.segments_created
+    for number in range(30):
+        assert isinstance(nodes.put(leader, b"k%d" % number, b"x" * 8000).result, WriteResult)
+        assert not wal.wants_spare
+    assert wal.stats.segments_created >= created + 3

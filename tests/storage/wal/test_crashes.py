@@ -7,8 +7,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption
-from raftcache.ids import ReplicaId, ShardId, Term
+from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.messages import HardState
+from raftcache.storage.wal.segmented_log import LARGE_SYNC_BYTES, WalConfig
 from tests.framework.fakes.disk import SimulatedCrash
 from tests.framework.storage.log_model import Workload, disk_of, entries, simulated_machine, write
 
@@ -128,3 +129,23 @@ def test_a_disk_that_lies_about_fdatasync_is_caught(monkeypatch: pytest.MonkeyPa
 
     with pytest.raises((AssertionError, Corruption)):
         some_seed_fails()
+
+
+def test_a_torn_write_into_a_segment_that_was_only_allocated_is_cut() -> None:
+    """A crash that tears a batch in a segment without written zeros loses only that batch, and counts as no damage."""
+    torn = 0
+    for seed in range(8):
+        machine = simulated_machine(seed, WalConfig(segment_bytes=1 << 20))
+        wal = machine.open()
+        wal.create(ReplicaId(1), ShardId(1), None)
+        for index in range(1, 9):
+            wal.write([write(1, entries(index, index + 1, size=4 * LARGE_SYNC_BYTES))])
+            if index < 8:
+                wal.sync()
+        disk_of(machine).crash(Random(seed))
+        wal = machine.open(create=False)
+        log = wal.log(ReplicaId(1))
+        assert ([], None) == (wal.damage, wal.floor(ReplicaId(1)))
+        assert entries(1, 8, size=4 * LARGE_SYNC_BYTES) == log.entries(Index(1), Index(8), 1 << 30)
+        torn += log.last_index() == 7
+    assert torn

@@ -17,6 +17,7 @@ from raftcache.raft.messages import EntryKind, HardState, SnapshotMeta
 from raftcache.storage.wal.commit_hints import COMMIT_HINTS_FILE, save_commit_hints
 from raftcache.storage.wal.hard_state import HardStateFiles
 from raftcache.storage.wal.wal import Wal, WalConfig
+from tests.framework.fakes.disk import SimulatedFile
 from tests.framework.storage.log_model import (
     CLUSTER,
     NODE,
@@ -531,3 +532,31 @@ def test_what_was_committed_is_remembered_where_the_log_bears_it_out() -> None:
     save_commit_hints(machine.disk, machine.log_directory, CLUSTER, {R1: (Index(7), Term(1))})
     machine.disk.open(path).pwrite(b"?", 20)
     assert machine.open().log(R1).committed == 0
+
+
+def test_zeros_are_written_only_while_syncs_are_small(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Large writes reach the disk once, and small ones find the zeros of their segment written, also after large ones."""
+    written: list[int] = []
+    pwrite = SimulatedFile.pwrite
+
+    def counted(file: SimulatedFile, data: bytes, offset: int) -> None:
+        written.append(len(data))
+        pwrite(file, data, offset)
+
+    monkeypatch.setattr(SimulatedFile, "pwrite", counted)
+    wal = simulated_machine(0, WalConfig(segment_bytes=1 << 20)).open()
+    wal.create(R1, ShardId(1), None)
+
+    def bytes_per_byte(size: int, count: int) -> float:
+        written.clear()
+        for _ in range(count):
+            index = wal.log(R1).last_index() + 1
+            wal.write([write(1, entries(index, index + 1, size=size))])
+            wal.sync()
+            wal.sync()  # A sync of nothing says nothing about the size of writes.
+        return sum(written) / (size * count)
+
+    bytes_per_byte(100_000, 25)
+    assert bytes_per_byte(100_000, 40) < 1.05
+    bytes_per_byte(10_000, 20)
+    assert bytes_per_byte(10_000, 200) > 1.5
