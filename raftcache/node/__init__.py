@@ -5,6 +5,7 @@ talk to.
 - `engine`: builds the parts of a member, and steps all its replicas in each event-loop iteration.
 - `status`: what a node reports about itself and its replicas.
 - `relay`: carries messages between the protocol servers, such as the Redis server, of different nodes.
+- `leader_reader`: lets a protocol server read the keys of a shard that this node leads, without waiting.
 - `namespaces`: lets a protocol server change the list of namespaces for its clients.
 - `admin`: the calls of operators, which any node answers for the whole cluster.
 """

@@ -46,7 +46,6 @@ class Relay:
         self._network = env.network
         self._rpc = env.rpc
         self._rpc.serve_deferred(RELAY, self._on_request)
-        self._clock = env.clock
         self.require_engine = running
         """A function that returns this node's engine, and raises `Unavailable` outside a cluster."""
 
@@ -67,18 +66,6 @@ class Relay:
         """Reports that the believed leader of the shard does not serve it. A node without a replica then asks who leads."""
         engine = self.require_engine()
         engine.registry.update_leader_hint(shard, None, engine.router.retry_soon)
-
-    def time_of_day_ms(self, shard: ShardId) -> int:
-        """Returns the time of day by the wall clocks of a majority of the shard's voters, in milliseconds since 1970.
-
-        The shard's leader judges by this time whether a key with an absolute expiry time has expired.
-
-        Raises: `Unavailable` unless this node leads the shard and has asked the voters in its term.
-        """
-        replica = self.require_engine().local(shard)
-        if replica is None or not replica.is_leader or replica.clock.synced_term != replica.raft.term:
-            raise Unavailable(f"node {self.node} does not lead shard {shard}, or has only just been elected")
-        return replica.clock.time_of_day(self._clock.monotonic_ns())[0]
 
     def is_connected(self, node: NodeId) -> bool:
         """Returns whether this node has a connection to `node`."""

@@ -38,6 +38,7 @@ from raftcache.errors import (
     InvalidRequest,
     LeaseExpired,
     PreconditionFailed,
+    SessionWindow,
     Unavailable,
     WrongShard,
 )
@@ -67,12 +68,14 @@ from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
+    CheckUnchanged,
     CloseSession,
     Command,
     DeleteMany,
     Failure,
     Get,
     GetResult,
+    KeyEntry,
     KeyOperation,
     KeyspaceRead,
     LeaseOperation,
@@ -454,6 +457,9 @@ class StateMachine:
                 results.append(self._execute_once(command, stamp, index, position))
             elif type(operation) is PutMany:
                 yield from self._apply_puts(operation, results)
+            elif isinstance(operation, OptimisticCommit) and operation.replies:
+                results.append(self._commit_once(command, operation, index, position))
+                position += len(operation.replies) - 1
             else:
                 results.append(self._execute(command, index, position))
             if keys.pending_work is not None:
@@ -487,8 +493,38 @@ class StateMachine:
             self._keys.work_bytes += value_bytes(admitted)
             return admitted
         result = self._execute(command, index, position)
-        if _is_final(command.operation, result):
+        if _is_final(result):
             self._sessions.cache_reply(admitted, stamp.sequence, result)
+        return result
+
+    def _commit_once(self, command: Command, commit: OptimisticCommit, index: Index, position: int) -> Result:
+        """Executes the `commit` of a batch of transactions if none of them has been executed before, and caches the
+        reply of each under its session stamp.
+
+        `index` and `position` locate the command in the log. Each stamp takes a position of its own from there on,
+        because the positions keep the order of the sessions across a restart.
+        """
+        alone = len(commit.replies) == 1
+        sessions: list[ShardSession] = []
+        for stamp, _ in commit.replies:
+            admitted = self._sessions.admit(stamp, index, position + len(sessions))
+            self._keys.work_bytes += RECORD_WORK_BYTES
+            if not isinstance(admitted, ShardSession):
+                self._keys.work_bytes += value_bytes(admitted)
+                return admitted if alone else _STAMP_NOT_NEW
+            sessions.append(admitted)
+        for at, session in enumerate(sessions):
+            # A later stamp of the commit may have acknowledged an earlier one.
+            if commit.replies[at][0].sequence < session.first_unacked:
+                return _STAMP_NOT_NEW
+        result = self._execute(command, index, position)
+        if type(result) is WriteResult and result.succeeded:
+            for at, session in enumerate(sessions):
+                stamp, reply = commit.replies[at]
+                cached = WriteResult(result.revision, True, KeyEntry(b"", reply, 0, Revision(0), Revision(0)))
+                self._sessions.cache_reply(session, stamp.sequence, cached)
+        elif alone and type(result) is Failure and _is_final(result):
+            self._sessions.cache_reply(sessions[0], commit.replies[0][0].sequence, result)
         return result
 
     def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
@@ -799,6 +835,10 @@ class StateMachine:
             result = operation.evaluate(WriteSet(self._keys, namespace))
             result.revision = self._keys.revision
             return result
+        if type(operation) is CheckUnchanged:
+            if not self._keys.owned[slot]:
+                return self._wrong_shard(slot)
+            return self.namespaces.failure_if_missing(operation.namespace) or operation.read(self._keys)
         if isinstance(operation, (PickKey, KeyspaceRead)):
             return self.namespaces.failure_if_missing(operation.namespace) or operation.read(self._keys)
         if isinstance(operation, LeaseOperation):
@@ -973,17 +1013,17 @@ class StateMachine:
         raise AssertionError(f"{type(operation).__name__} was refused, and the check finds nothing")
 
 
-def _is_final(operation: Operation, result: Result) -> bool:
-    """Returns whether `result` is cached in the client's session as the reply to all retries of this write.
+def _is_final(result: Result) -> bool:
+    """Returns whether `result` is cached in the client's session as the reply to all retries of a write.
 
-    It is not if another attempt with the same sequence number may succeed: after a wrong or unavailable shard, or a
-    conflict of an optimistic commit.
+    It is not if another attempt with the same sequence number may succeed: after a wrong or unavailable shard.
     """
-    if type(result) is Failure:
-        return result.reason not in (WrongShard.reason, Unavailable.reason)
-    return not (isinstance(operation, OptimisticCommit) and type(result) is WriteResult and not result.succeeded)
+    return type(result) is not Failure or result.reason not in (WrongShard.reason, Unavailable.reason)
 
 
+_STAMP_NOT_NEW = Failure(
+    SessionWindow.reason, "a session has executed or refuses one transaction of the commit; nothing was changed"
+)
 _KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another slot: a defect of the sender")
 
 

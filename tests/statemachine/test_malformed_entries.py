@@ -72,7 +72,7 @@ def test_damaged_and_invalid_batches_stop_or_apply_alike(commands: list[Command]
 
 def test_misrouted_command_without_keys_is_refused() -> None:
     """A command for the wrong slot is refused even if it has no key that the error could name."""
-    command = Command(OptimisticCommit(slot_of(b"a"), [], [], b""), slot_of(b"b"))
+    command = Command(OptimisticCommit(slot_of(b"a"), [], [], []), slot_of(b"b"))
     (result,) = prepared().apply(encode_batch([command], proposed_ms=0))
     assert isinstance(result, Failure)
     assert "another slot" in result.message

@@ -107,3 +107,4 @@ class RedisServer:
         self.dispatcher.turn()
         self._executor.turn()
         self._interpreter.turn()
+        self._executor.submit()

@@ -4,7 +4,7 @@
 - `fields`: the binary layout that all operations share.
 - `conditions`: the comparisons on which writes and transactions can depend.
 - `transaction`: an if-then-else transaction, as in etcd.
-- `optimistic_commit`: the commit of a Redis transaction or script.
+- `optimistic_commit`: the commit of a batch of Redis transactions and scripts.
 - `lease`: the operations on leases and locks.
 - `keys`: the operations on one key, such as get, put and delete.
 - `ranges`: the operations on many keys, such as scans.
@@ -54,7 +54,7 @@ from raftcache.statemachine.operations.lease import (
     RevokeLease,
 )
 from raftcache.statemachine.operations.operation import Command, KeyAccess, KeyOperation, Operation, register_operations
-from raftcache.statemachine.operations.optimistic_commit import DeleteOnlyCommit, OptimisticCommit
+from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, DeleteOnlyCommit, OptimisticCommit
 from raftcache.statemachine.operations.ranges.delete_many import DeleteMany
 from raftcache.statemachine.operations.ranges.keyspace import CountKeys, KeyspaceRead, ListKeys, PickKey
 from raftcache.statemachine.operations.ranges.scan import Scan
@@ -65,6 +65,7 @@ __all__ = [
     "DEFAULT_NAMESPACE",
     "SYSTEM_NAMESPACE",
     "Append",
+    "CheckUnchanged",
     "CloseSession",
     "Command",
     "CompareAndSwap",
@@ -157,5 +158,6 @@ register_operations(
         66: CountKeys,
         67: ListKeys,
         68: DeleteOnlyCommit,
+        69: CheckUnchanged,
     }
 )

@@ -1,10 +1,12 @@
-"""`OptimisticCommit`: the commit of a transaction that a gateway has computed from reads, such as a Redis MULTI or
-script.
+"""`OptimisticCommit` commits a batch of transactions that a leader has computed from its keys, such as Redis scripts.
+`CheckUnchanged` is the read that takes its place if the batch has changed nothing.
 
-It differs from a `Transaction` in four ways:
+A commit differs from a `Transaction` in four ways:
 - Its conflict check also notices a changed TTL.
-- A conflict leaves the session's sequence number free. So all attempts share one number, and at most one succeeds.
-- It carries the gateway's reply, which the session caches. So a retry gets the reply of the attempt that succeeded.
+- It carries the session stamp and the reply of each transaction, which the sessions cache. So a retry gets the reply of
+  the attempt that succeeded.
+- A conflict leaves the sequence numbers free. So all attempts of a transaction share one number, and at most one
+  succeeds.
 - Only its size in bytes is limited, not its number of operations.
 """
 
@@ -13,14 +15,15 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import BatchTooLarge, InvalidRequest
-from raftcache.ids import Revision, Slot
+from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
 from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace, limit_metadata
 from raftcache.statemachine.model.results import KeyEntry, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
-from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.fields import EXTENDED, STAMP, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import (
+    KEY_OVERHEAD_BYTES,
     REQUEST_OVERHEAD_BYTES,
     KeyAccess,
     KeyOperation,
@@ -28,10 +31,13 @@ from raftcache.statemachine.operations.operation import (
     read_operation,
     write_operation,
 )
+from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.sessions import SessionStamp
 from raftcache.statemachine.tables.write_set import WriteSet
 
 _HEAD = Struct(">HIII")
-"""The head of an encoded commit: slot, number of keys read, number of changes, and length of the reply."""
+"""The head of an encoded commit: slot, and the numbers of keys read, of changes and of replies."""
+_COUNT = Struct(">I")
 _KEY_BYTES = Struct(">H")
 _VERSION_TAG = Struct(">QQ")
 
@@ -56,19 +62,26 @@ class OptimisticCommit(Operation):
 
     `seen` pairs each key with its `version_tag_of` at the time of the read.
 
-    Result: a `WriteResult`. If it `succeeded`, `previous.value` holds `reply`.
+    `replies` pairs the session stamp of each transaction in the commit with its reply. Unless the sessions accept all
+    stamps as new, nothing is applied. A commit with one stamp then gets its session's result, which for a retry is the
+    cached one. A commit with several gets a `Failure`, and the sessions cache none of its failures: its transactions
+    must be committed one by one.
+
+    Result: a `WriteResult`, which has not `succeeded` after a conflict. In a cached result, `previous.value` holds the
+    reply of the attempt that succeeded.
     """
 
     slot: Slot
     seen: list[tuple[bytes, bytes]]
     changes: list[KeyOperation]
-    reply: bytes = b""
+    replies: list[tuple[SessionStamp, bytes]]
     namespace: int = DEFAULT_NAMESPACE
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Validates the commit's size and keys, and returns its slot.
 
-        All keys must lie in that slot, and each may be changed only once and without conditions.
+        All keys must lie in that slot, and each may be changed only once and without conditions. No two replies
+        may have the same session and sequence number.
 
         Raises: `InvalidRequest`.
         """
@@ -88,62 +101,75 @@ class OptimisticCommit(Operation):
         plain = {each.key for each in self.changes if each.namespace == self.namespace and not each.has_conditions()}
         if len(plain) != len(self.changes):
             raise InvalidRequest("a commit changes each key once, in its own namespace, without further conditions")
+        if len(self.replies) > 1 and len({(s.session, s.sequence) for s, _ in self.replies}) != len(self.replies):
+            raise InvalidRequest("a commit has two replies for one sequence number of a session")
         return self.slot
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns the key ranges of the keys that the transaction has read, followed by those of its changes."""
-        accesses = [KeyAccess(key, key + b"\0", reads=True, writes=False) for key, _ in self.seen]
+        accesses = _reads_of(self.seen)
         for change in self.changes:
             accesses += change.accesses()
         return accesses
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: the keys that were read, the changes, and the
-        prepared reply to the client.
+        prepared replies to the clients.
         """
-        size = sum([CONDITION_OVERHEAD_BYTES + len(key) for key, _ in self.seen])
-        return REQUEST_OVERHEAD_BYTES + size + len(self.reply) + sum([each.request_bytes() for each in self.changes])
+        size = REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen)
+        for change in self.changes:
+            size += change.request_bytes()
+        for _, reply in self.replies:
+            size += KEY_OVERHEAD_BYTES + len(reply)
+        return size
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
-        """Returns the bytes of values in the result, which are those of the prepared reply to the client that the
-        commit carries.
+        """Returns the expected bytes of values in the result. Only a commit of one transaction can have any: the reply
+        of an earlier attempt, which is taken to be as large as the reply of this one.
         """
-        return len(self.reply)
+        return len(self.replies[0][1]) if len(self.replies) == 1 else 0
+
+    def write_count(self) -> int:
+        """Returns the number of transactions in the commit, and at least 1. Each counts as one write in statistics."""
+        return max(1, len(self.replies))
 
     def evaluate(self, state: WriteSet) -> WriteResult:
         """Buffers the changes in `state` if all keys that were read are unchanged, and returns whether that was so.
 
         Raises: `InvalidRequest`; then nothing takes effect.
         """
-        if any(version_tag_of(state.get(key)) != tag for key, tag in self.seen):
-            return WriteResult(state.revision, False)
+        for key, tag in self.seen:
+            if version_tag_of(state.get(key)) != tag:
+                return WriteResult(state.revision, False)
         for change in self.changes:
             change.evaluate(state)
-        return WriteResult(state.revision, True, KeyEntry(b"", self.reply, 0, Revision(0), Revision(0)))
+        return WriteResult(state.revision)
 
     def encode(self, writer: FieldWriter) -> None:
-        """Writes the slot, the prepared reply, the keys that were read with their version tags, and the changes to
-        `writer`, for the Raft log or for another node.
+        """Writes the slot, the prepared replies with their session stamps, the keys that were read with their version
+        tags, and the changes to `writer`, for the Raft log or for another node.
         """
-        body = [_HEAD.pack(self.slot, len(self.seen), len(self.changes), len(self.reply)), self.reply]
-        body += [_KEY_BYTES.pack(len(key)) + key + tag for key, tag in self.seen]
-        writer.write(body=body, namespace=self.namespace)
+        body = [_HEAD.pack(self.slot, len(self.seen), len(self.changes), len(self.replies))]
+        for stamp, reply in self.replies:
+            body += [STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked), _COUNT.pack(len(reply)), reply]
+        writer.write(body=body + _encode_seen(self.seen), namespace=self.namespace)
         inner = FieldWriter(writer.parts)
         for change in self.changes:
             write_operation(inner, change)
 
     @staticmethod
     def decode(reader: FieldReader) -> "OptimisticCommit":
-        """Reads the encoded commit of an optimistic transaction, such as a Redis MULTI, from `reader`.
+        """Reads the encoded commit of a batch of optimistic transactions, such as Redis scripts, from `reader`.
 
         Raises: `MalformedBytes`, `struct.error`.
         """
         reader.allow(STAMPED | EXTENDED)
-        slot, seen_count, change_count, reply_bytes = reader.unpack(_HEAD)
-        commit = OptimisticCommit(Slot(slot), [], [], reader.take(reply_bytes), reader.namespace)
-        for _ in range(seen_count):
-            key = reader.take(reader.unpack(_KEY_BYTES)[0])
-            commit.seen.append((key, reader.take(_VERSION_TAG.size)))
+        slot, seen_count, change_count, reply_count = reader.unpack(_HEAD)
+        replies: list[tuple[SessionStamp, bytes]] = []
+        for _ in range(reply_count):
+            session, sequence, first_unacked = reader.unpack(STAMP)
+            replies.append((SessionStamp(session, sequence, first_unacked), reader.take(reader.unpack(_COUNT)[0])))
+        commit = OptimisticCommit(Slot(slot), _read_seen(reader, seen_count), [], replies, reader.namespace)
         for _ in range(change_count):
             inner = FieldReader(reader.data, reader.at)
             change = read_operation(inner, KeyOperation)
@@ -177,4 +203,77 @@ class DeleteOnlyCommit(OptimisticCommit):
         Raises: `MalformedBytes`, `struct.error`.
         """
         commit = OptimisticCommit.decode(reader)
-        return DeleteOnlyCommit(commit.slot, commit.seen, commit.changes, commit.reply, commit.namespace)
+        return DeleteOnlyCommit(commit.slot, commit.seen, commit.changes, commit.replies, commit.namespace)
+
+
+@dataclass(slots=True)
+class CheckUnchanged(Operation):
+    """A read that tells whether every key in `seen` is unchanged. `seen` pairs each key with its `version_tag_of` at an
+    earlier time, and all keys lie in the slot of the request.
+
+    Without keys it only waits until the replica's state is fresh enough for a linearizable read.
+
+    Result: a `WriteResult`, which has `succeeded` if no key has changed.
+    """
+
+    seen: list[tuple[bytes, bytes]]
+    namespace: int = DEFAULT_NAMESPACE
+
+    @staticmethod
+    def writes() -> bool:
+        """Returns False: this operation is a read, which does not go through the Raft log."""
+        return False
+
+    @staticmethod
+    def grows() -> bool:
+        """Returns False: a read adds no data, so it is accepted even when the disk or the shard is full."""
+        return False
+
+    def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one read key range for each key that is compared."""
+        return _reads_of(self.seen)
+
+    def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its keys with their tags, and a fixed overhead."""
+        return REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen)
+
+    def read(self, keys: KeyTable) -> WriteResult:
+        """Compares the version tags with those of the shard's `keys`, and returns whether all are equal.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        unchanged = all(version_tag_of(keys.get(key, self.namespace)) == tag for key, tag in self.seen)
+        return WriteResult(keys.revision, unchanged)
+
+    def encode(self, writer: FieldWriter) -> None:
+        """Writes the keys with their version tags to `writer`, for another node."""
+        writer.write(body=[_COUNT.pack(len(self.seen)), *_encode_seen(self.seen)], namespace=self.namespace)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "CheckUnchanged":
+        """Reads an encoded comparison of version tags from `reader`. Raises: `MalformedBytes`, `struct.error`."""
+        reader.allow(EXTENDED)
+        return CheckUnchanged(_read_seen(reader, reader.unpack(_COUNT)[0]), reader.namespace)
+
+
+def _reads_of(seen: list[tuple[bytes, bytes]]) -> list[KeyAccess]:
+    """Returns one read key range for each pair of a key and its version tag."""
+    return [KeyAccess(key, key + b"\0", reads=True, writes=False) for key, _ in seen]
+
+
+def _seen_bytes(seen: list[tuple[bytes, bytes]]) -> int:
+    """Returns the approximate memory in bytes of pairs of a key and its version tag."""
+    size = 0
+    for key, _ in seen:
+        size += CONDITION_OVERHEAD_BYTES + len(key)
+    return size
+
+
+def _encode_seen(seen: list[tuple[bytes, bytes]]) -> list[bytes]:
+    """Returns the encoding of each pair of a key and its version tag."""
+    return [_KEY_BYTES.pack(len(key)) + key + tag for key, tag in seen]
+
+
+def _read_seen(reader: FieldReader, count: int) -> list[tuple[bytes, bytes]]:
+    """Reads `count` pairs of a key and its version tag from `reader`. Raises: `struct.error` if they are cut short."""
+    return [(reader.take(reader.unpack(_KEY_BYTES)[0]), reader.take(_VERSION_TAG.size)) for _ in range(count)]

@@ -5,6 +5,7 @@ from hypothesis import strategies as st
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.operations import (
     Append,
+    CheckUnchanged,
     CloseSession,
     Command,
     CompareAndSwap,
@@ -86,8 +87,10 @@ SAVED_KEYS = st.builds(SavedKey, KEYS, VALUES, U64, RESERVED, RESERVED)
 SYSTEM |= st.builds(Restore, U64, st.lists(SAVED_KEYS, max_size=3), NAMESPACES)
 SEEN = st.lists(st.tuples(KEYS, st.binary(min_size=16, max_size=16)), max_size=3)
 CHANGES = st.lists(PUTS | DELETES | TOUCHES, max_size=3)
+STAMPS = st.builds(SessionStamp, U64, U64, U64)
+REPLIES = st.lists(st.tuples(STAMPS, VALUES), max_size=3)
 TRANSACTIONS |= st.one_of(
-    st.builds(kind, st.integers(0, 65535), SEEN, CHANGES, VALUES, NAMESPACES)
+    st.builds(kind, st.integers(0, 65535), SEEN, CHANGES, REPLIES, NAMESPACES)
     for kind in (OptimisticCommit, DeleteOnlyCommit)
 )
 
@@ -104,8 +107,7 @@ WRITES = (
     | SYSTEM
     | MAINTENANCE
 )
-OPERATIONS: st.SearchStrategy[Operation] = WRITES | GETS | SCANS | PICKS
-STAMPS = st.builds(SessionStamp, U64, U64, U64)
+OPERATIONS: st.SearchStrategy[Operation] = WRITES | GETS | SCANS | PICKS | st.builds(CheckUnchanged, SEEN, NAMESPACES)
 COMMANDS = st.builds(Command, WRITES, SLOTS, st.none() | STAMPS)
 
 ENTRIES = st.builds(KeyEntry, KEYS, VALUES, U64, REVISIONS, REVISIONS, RESERVED, RESERVED)

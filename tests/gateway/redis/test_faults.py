@@ -137,21 +137,19 @@ def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
     assert ([b"OK", "UNCERTAIN", "TRYAGAIN"], b"1") == ([each.split()[0] for each in replies], wire.call("GET n"))
 
 
-def test_reads_of_a_slot_in_several_rounds_see_one_snapshot() -> None:
-    """An MSET falls between the rounds."""
-    servers = RedisServers()
-    leader, wire = servers.nodes.lead(), servers.connect()
-    executor, rounds = servers.by_node[leader]._executor, []
-    gateway = executor._gateway
-    executor._gateway = replace(gateway, node=SimpleNamespace(submit=lambda *asked: rounds.append(asked)))
-    wire.send("MGET " + " ".join(f"{{t}}{number}" for number in range(130)))
-    servers.nodes.run()
-    leader.server.submit(*rounds.pop())
-    servers.nodes.run()
-    executor._gateway = gateway
-    servers.connect().call("MSET {t}0 new {t}129 new")
-    leader.server.submit(*rounds.pop())
-    assert [b"new", b"new"] == wire.replies(1)[0][::129]
+def test_reads_of_a_slot_in_several_turns_see_one_snapshot() -> None:
+    """An MSET falls between the two reads of an MGET."""
+    servers = RedisServers(1, settings=replace(LONG_DEADLINE, turn_ns=0))
+    node = servers.nodes.lead()
+    wire, executor = servers.connect(node), servers.by_node[node]._executor
+    wire.send("MGET {t}0 {t}1")
+    while not (executor._due and executor._due[0].view):
+        assert node.scheduler.step()
+    paused = executor._due.pop()
+    assert 1 == len(paused.unfinished[0].replies)
+    servers.connect(node).call("MSET {t}0 new {t}1 new")
+    executor._make_due(paused)
+    assert [[b"new", b"new"]] == wire.replies(1)
 
 
 @pytest.mark.slow

@@ -23,7 +23,7 @@ from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, RedisCommand, parse_integer
-from raftcache.gateway.redis.execution.slot_view import KeyNotLoaded, SlotView
+from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, is_error, keyword, refusal, text
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
@@ -82,12 +82,9 @@ class _ScriptBridge:
         except RaftCacheError as refused:
             self._refusal = refused
             return []
-        except KeyNotLoaded:
-            return []
 
     def _call(self, arguments: list[bytes]) -> object:
         """Runs one `redis.call` of the script, and returns its reply or its `CommandError`."""
-        self._view.require_loaded([])
         try:
             self._check(arguments)
         except CommandError as error:
@@ -155,7 +152,6 @@ class ScriptCommands:
         """
         keys = _eval_keys(arguments)
         code, flags = _split_shebang(arguments[1])
-        view.require_loaded(keys)
         # The client's node has authorized only the declared keys.
         allowed = None if self._gateway.authorizer is ALLOW_ALL else set(keys)
         calls = _ScriptBridge(
@@ -165,11 +161,11 @@ class ScriptCommands:
             allowed,
             writes=keyword(arguments[0]) == b"EVAL" and b"no-writes" not in flags,
         )
-        request = [code, b"%d" % view.protocol, *arguments[2:]]
+        request = [code, b"%d" % view.call.protocol, *arguments[2:]]
 
         def start(done: Callable[[object], None]) -> None:
             self._interpreter.run(
-                ScriptRun(request, view.sender, view.deadline_ns, calls.respond, partial(calls.end, done))
+                ScriptRun(request, view.call.sender, view.call.deadline_ns, calls.respond, partial(calls.end, done))
             )
 
         return DeferredReply(start)

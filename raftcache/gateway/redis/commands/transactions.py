@@ -38,7 +38,6 @@ from raftcache.gateway.redis.protocol.replies import (
 )
 from raftcache.gateway.redis.state.multi import MultiState, execabort_error
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
 
@@ -276,8 +275,7 @@ def _key_version(view: SlotView, arguments: list[bytes]) -> object:
     """Runs WATCH of one key at the leader. Returns the key's version tag, a value that changes with every write. For an
     absent key it returns the shard's revision instead, so that EXEC can check whether the key was created since.
     """
-    entry = view.stored(arguments[1])
-    return view.revision if entry is None else version_tag_of(entry)
+    return view.watch_version(arguments[1])
 
 
 _FLAGS: Final = "noscript loading stale fast"

@@ -1,11 +1,14 @@
 """Defines what a Redis command is, and runs the commands of one slot atomically at the slot's leader.
 
-The leader reads the keys, runs the commands in memory, and proposes their changes as one commit, on the condition that
-the keys are unchanged. Nothing here knows about connections.
+The leader runs the commands in memory, on the keys of its own state machine. It proposes the changes of all commands
+that waited for a slot as one commit, on the condition that the keys which they read are unchanged. Nothing here knows
+about connections.
 
-- `executor`: runs leader calls, and runs them again after a conflict.
+- `executor`: runs leader calls in batches, and runs them again after a conflict.
+- `batch`: which calls commit together, and the operation that commits or confirms them.
+- `running_call`: the progress of one leader call through its commands.
 - `command_table`: the definition of a command, and the lookup by name.
-- `slot_view`: the keys of a slot, overlaid with the commands' uncommitted writes.
+- `slot_view`: the keys of a slot, overlaid with the uncommitted writes of a batch and of one call.
 - `leader_call`: the list of commands that a node sends to a leader, and its result.
 - `limits`: the limits on the memory and work of a call.
 - `slot_sizes`: estimates before anything is sent whether commands will fit those limits.

@@ -206,8 +206,7 @@ class CommandTable:
         """Looks up and runs a Redis command on `view`, the in-memory copy of one slot's keys, and returns its reply. An
         error that Redis would give too is returned as a `CommandError`.
 
-        Raises: `KeyNotLoaded` if a key must be fetched from the shard first; `InvalidRequest` for a refusal that Redis
-        does not have, after which the view must not be committed.
+        Raises: `RaftCacheError` for a refusal that Redis does not have, after which the view must not be committed.
         """
         try:
             command = self.find(arguments)

@@ -92,14 +92,10 @@ class CostMeter:
             self._reserve_memory()
         return encode(reply, protocol)
 
-    def restart(self, *, keep_reads: bool) -> None:
-        """Resets the counts because the commands will run again. With `keep_reads`, the bytes that were read stay
-        counted.
-        """
-        self._written_bytes = self._reply_bytes = self._copied_bytes = 0
-        if not keep_reads:
-            self._read_bytes = 0
-        self._set_held_bytes(self._request_bytes + self._read_bytes)
+    def restart(self) -> None:
+        """Resets the counts because the commands will run again."""
+        self._read_bytes = self._written_bytes = self._reply_bytes = self._copied_bytes = 0
+        self._set_held_bytes(self._request_bytes)
 
     def close(self) -> None:
         """Stops counting the memory of a finished list of Redis commands against the node's limit on bytes in

@@ -1,38 +1,32 @@
-"""The keys of one slot as Redis commands see them: the values read from the shard, overlaid with the commands'
-uncommitted writes.
+"""The keys of one slot as Redis commands see them, in three layers. A leader call is a list of commands that run
+atomically, and a batch is a series of calls that commit together.
+
+    `SlotView`       the writes of the call that is running
+    `BatchView`      the writes of the batch's earlier calls, and the keys that they have read
+    `LeaderReader`   the leader's state machine
 
 Rules of this file:
-- Nothing waits. Access to a key that is not loaded raises `KeyNotLoaded`; the executor then reads the key, and runs all
-  commands again on a new view.
+- Nothing waits. A key is read from the state machine when a command first looks at it, and only once in a batch.
+- A call changes the `BatchView` only when it has ended well. So a call that is refused or stopped leaves nothing there.
 - A key becomes a condition of the commit only if a command has looked at its stored state.
-- Every write is counted by the `CostMeter`, which raises a `RaftCacheError` beyond a limit.
-- Time stands still, as in a Redis script.
+- The call's `CostMeter` counts every read and write, also of a key that an earlier call has read. It raises a
+  `RaftCacheError` beyond a limit.
+- Time stands still for the whole batch, as in a Redis script.
 """
 
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
 from raftcache.ids import Slot
+from raftcache.node.leader_reader import LeaderReader
 from raftcache.statemachine.model.limits import KvLimits, check_value
-from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind
-from raftcache.statemachine.operations import (
-    Delete,
-    DeleteOnlyCommit,
-    KeyEntry,
-    KeyOperation,
-    OptimisticCommit,
-    Put,
-    Touch,
-)
+from raftcache.statemachine.model.results import RESULT_OVERHEAD_BYTES
+from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
+from raftcache.statemachine.operations import Delete, KeyEntry, KeyOperation, Put, Touch
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
-
-
-class KeyNotLoaded(Exception):
-    """Raised when a command needs keys that have not been read from the shard yet. They are listed in
-    `SlotView.missing_keys`.
-    """
 
 
 @dataclass(slots=True)
@@ -77,89 +71,122 @@ class ViewEntry:
     expiry: KeyExpiry
 
 
-class SlotView:
-    """The keys of one slot as a list of Redis commands sees them: the values read from the shard, overlaid with the
-    commands' own writes.
+class BatchView:
+    """The keys of one slot and namespace as the leader calls of a batch have left them so far. A leader call is a list
+    of Redis commands that run atomically.
 
-    The writes stay in memory. `build_commit` turns them into one conditional operation for the Raft log.
+    The changes stay in memory. `seen` and `changes` describe their net effect for the Raft log.
     """
 
-    def __init__(
-        self,
-        limits: KvLimits,
-        meter: CostMeter,
-        slot: Slot,
-        read: dict[bytes, KeyEntry | None],
-        *,
-        now_ms: int,
-        protocol: int,
-    ) -> None:
+    def __init__(self, reader: LeaderReader, slot: Slot, namespace: int) -> None:
+        self.reader = reader
+        self.slot = slot
+        self.namespace = namespace
+        self.stored: dict[bytes, KeyEntry | None] = {}
+        """The keys whose stored state a call has looked at; None stands for an absent key."""
+        self.changed: dict[bytes, ViewEntry | None] = {}
+        """The new state of each key that a call has changed; None stands for a deleted key."""
+        self.written: set[bytes] = set()
+        """The changed keys that got a new value, and not just a new TTL."""
+
+    def seen(self) -> list[tuple[bytes, bytes]]:
+        """Returns each key that was read from the shard with its version tag. The replies and changes of the calls are
+        valid only while these tags are.
+        """
+        return [(key, version_tag_of(entry)) for key, entry in self.stored.items()]
+
+    def changes(self) -> list[KeyOperation]:
+        """Returns the net effect of the calls, as at most one operation for each key. It includes the renewal of the
+        sliding TTLs of the keys that they have only read.
+        """
+        namespace = self.namespace
+        changes: list[KeyOperation] = []
+        for key, item in self.changed.items():
+            if item is None:
+                changes.append(Delete(key, namespace=namespace))
+            elif key in self.written:
+                expiry = item.expiry
+                changes.append(Put(key, item.value, ttl_ms=expiry.ttl_ms, ttl_kind=expiry.kind, namespace=namespace))
+            else:
+                changes.append(Touch(key, item.expiry.ttl_ms, item.expiry.kind, namespace=namespace))
+        for key, entry in self.stored.items():
+            if entry is not None and entry.sliding_ms and needs_renewal(entry) and key not in self.changed:
+                changes.append(Touch(key, 0, TtlKind.KEEP, namespace=namespace))
+        return changes
+
+
+class SlotView:
+    """The keys of one slot as a list of Redis commands sees them: the state that earlier commands have left in `batch`,
+    overlaid with the commands' own writes, which `merge` adds to `batch`.
+
+    Every method that looks at a key may raise a `RaftCacheError`, which must end the commands without effect: beyond a
+    limit on their keys or memory, or if this node no longer serves the slot.
+    """
+
+    def __init__(self, batch: BatchView, call: LeaderCall, meter: CostMeter, limits: KvLimits) -> None:
         self.limits = limits
         self.meter = meter
-        self.slot = slot
-        self.now_ms = now_ms
+        self.call = call
+        self.slot = batch.slot
+        self.now_ms = batch.reader.time_of_day_ms
         """The Unix time in milliseconds, by the wall clocks of a majority of the shard's voters. It does not advance
         while the commands run.
         """
-        self.protocol = protocol
-        """The client's RESP version, 2 or 3."""
-        self.revision = 0
-        """The shard's revision at the first read of these commands."""
-        self.missing_keys: list[bytes] = []
-        """The keys that commands needed and that are not loaded. Once there is one, this run of the commands is void,
-        even if `KeyNotLoaded` was caught.
-        """
-        self.deadline_ns = 0
-        """The monotonic time by which the commands must have finished."""
-        self.sender = 0
-        """A number that identifies the client's connection. The scripts of different connections take turns."""
         self.messages: list[bytes] = []
         """The pub/sub messages to publish after the commit, in the format of `PubSub.publish`."""
         self.hits = 0
         """The number of calls of `look_up` that found their key. `misses` counts the others."""
         self.misses = 0
-        self._loaded = read
-        """The keys that have been read from the shard; None stands for an absent key."""
-        self._read_set: dict[bytes, KeyEntry | None] = {}
-        """The keys whose stored state a command has looked at. The commit succeeds only if they are unchanged."""
+        self._batch = batch
+        self._stored: dict[bytes, KeyEntry | None] = {}
+        """The keys that these commands were the first of their batch to read from the shard; None stands for an absent
+        key.
+        """
+        self._before: dict[bytes, ViewEntry | None] = {}
+        """The keys that the commands have looked at, as they were when the commands began."""
         self._changed: dict[bytes, ViewEntry | None] = {}
         """The new state of each key that the commands have changed; None stands for a deleted key."""
         self._written: dict[bytes, int] = {}
         """The changed keys that got a new value and not just a new TTL, each with the size of that value."""
 
-    def require_loaded(self, keys: list[bytes]) -> None:
-        """Makes sure that `keys` have been read from the shard before a command uses them. It raises `KeyNotLoaded` if
-        one has not, or if an earlier command has missed a key; the caller then reads them and runs the commands again.
+    def watch_version(self, key: bytes) -> bytes | int:
+        """Returns what WATCH notes for a key and EXEC compares: the key's version tag, or the shard's revision if the
+        key is absent. For a key that an earlier call of the batch has changed it is empty, which equals no noted value.
         """
-        self.missing_keys += [key for key in keys if key not in self._loaded]
-        if self.missing_keys:
-            raise KeyNotLoaded
-
-    def stored(self, key: bytes) -> KeyEntry | None:
-        """Returns the key as the shard stores it, ignoring the commands' writes, or None if it is absent. The commit
-        then requires the key to be unchanged.
-
-        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
-        """
-        self.require_loaded([key])
-        entry = self._read_set[key] = self._loaded[key]
-        return entry
+        if key in self._batch.changed:
+            return b""
+        return self._batch.reader.revision if self.get(key) is None else version_tag_of(self._stored_entry(key))
 
     def get(self, key: bytes) -> ViewEntry | None:
-        """Returns the key's value and expiry after the commands so far, or None if the key is absent.
-
-        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
-        """
+        """Returns the key's value and expiry after the commands so far, or None if the key is absent."""
         if key in self._changed:
             return self._changed[key]
-        entry = self.stored(key)
-        return None if entry is None else ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, entry.ttl_ms))
+        if key in self._before:
+            return self._before[key]
+        check_call_size(keys=len(self._before) + 1)
+        item: ViewEntry | None = None
+        if key in self._batch.changed:
+            item = self._batch.changed[key]
+        elif (entry := self._stored_entry(key)) is not None:
+            left_ms = entry.sliding_ms if entry.sliding_ms and needs_renewal(entry) else entry.ttl_ms
+            item = ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms))
+        self.meter.count_read(RESULT_OVERHEAD_BYTES + (0 if item is None else len(item.value)))
+        self._before[key] = item
+        return item
+
+    def _stored_entry(self, key: bytes) -> KeyEntry | None:
+        """Returns the key as the shard stores it, or None if it is absent. The commit then requires it to be
+        unchanged.
+        """
+        batch = self._batch
+        if key in batch.stored:
+            return batch.stored[key]
+        if key not in self._stored:
+            self._stored[key] = batch.reader.get(key, batch.namespace, batch.slot)
+        return self._stored[key]
 
     def look_up(self, key: bytes) -> ViewEntry | None:
-        """Returns the key's value and expiry, or None if the key is absent, and counts a keyspace hit or miss for INFO.
-
-        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
-        """
+        """Returns the key's value and expiry, or None if the key is absent, and counts a keyspace hit or miss for INFO."""
         item = self.get(key)
         if item is None:
             self.misses += 1
@@ -170,8 +197,6 @@ class SlotView:
     def value(self, key: bytes, *, counted: bool = False) -> bytes | None:
         """Returns the value of `key`, or None if the key is absent. With `counted`, the lookup counts as a keyspace hit
         or miss in INFO.
-
-        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
         """
         item = self.look_up(key) if counted else self.get(key)
         return None if item is None else item.value
@@ -179,32 +204,27 @@ class SlotView:
     def put(self, key: bytes, value: bytes, expiry: KeyExpiry | None = None) -> None:
         """Sets the key's value in this view. Without `expiry`, the key keeps its TTL.
 
-        Raises: `ValueTooLarge`; `KeyNotLoaded` if the old TTL must be fetched first; `BatchTooLarge` or `Overloaded`
-        beyond a limit.
+        Raises: `ValueTooLarge`; `BatchTooLarge` or `Overloaded` beyond a limit.
         """
         check_value(value, self.limits)
         if expiry is None:
             item = self.get(key)
             expiry = DEFAULT_EXPIRY if item is None else item.expiry
+        if expiry is DEFAULT_EXPIRY and (ttl_ms := self._batch.reader.default_ttl_ms(self._batch.namespace)):
+            expiry = KeyExpiry(TtlKind.FIXED, 0, ttl_ms)
         self.meter.count_write(len(value), replaced=self._written.get(key, 0))
         self._written[key] = len(value)
         self._changed[key] = None if expiry.left_ms < 0 else ViewEntry(value, expiry)
         check_call_size(keys=len(self._changed))
 
     def set_expiry(self, key: bytes, expiry: KeyExpiry) -> None:
-        """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key.
-
-        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
-        """
+        """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key."""
         item = self.get(key)
         if item is not None:
             self._changed[key] = None if expiry.left_ms < 0 else ViewEntry(item.value, expiry)
 
     def delete(self, key: bytes) -> bool:
-        """Deletes the key in this view, and returns whether it existed.
-
-        Raises: `KeyNotLoaded` if the key must be fetched from the shard first.
-        """
+        """Deletes the key in this view, and returns whether it existed."""
         if self.get(key) is None:
             return False
         self.meter.count_write(0, replaced=self._written.pop(key, 0))
@@ -218,22 +238,23 @@ class SlotView:
         self.meter.count_write(len(message) + REQUEST_OVERHEAD_BYTES, replaced=0)
         self.messages.append(message)
 
-    def build_commit(self, namespace: int) -> OptimisticCommit:
-        """Returns one operation that applies all changes of this view, on the condition that the keys which the
-        commands have read are unchanged.
-
-        If no change adds data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.
+    def undoes_creation(self) -> bool:
+        """Returns whether the commands delete a key that an earlier call of the batch has created. The net effect of the
+        batch would then lack both changes, and a WATCH of the absent key would miss them.
         """
-        changes: list[KeyOperation] = []
-        for key, item in self._changed.items():
-            if item is None:
-                changes.append(Delete(key, namespace=namespace))
-            elif key in self._written:
-                expiry = item.expiry
-                changes.append(Put(key, item.value, ttl_ms=expiry.ttl_ms, ttl_kind=expiry.kind, namespace=namespace))
-            else:
-                changes.append(Touch(key, item.expiry.ttl_ms, item.expiry.kind, namespace=namespace))
-        seen = [(key, version_tag_of(entry)) for key, entry in self._read_set.items()]
-        if any(change.grows() for change in changes):
-            return OptimisticCommit(self.slot, seen, changes, b"", namespace)
-        return DeleteOnlyCommit(self.slot, seen, changes, b"", namespace)
+        earlier = self._batch.changed
+        if earlier:
+            for key, item in self._changed.items():
+                if item is None and earlier.get(key) is not None and self._stored_entry(key) is None:
+                    return True
+        return False
+
+    def merge(self) -> None:
+        """Adds the reads and writes of the commands to their batch, so that its later calls see them and its commit
+        contains them.
+        """
+        batch = self._batch
+        batch.stored.update(self._stored)
+        batch.changed.update(self._changed)
+        for key in self._written:
+            batch.written.add(key)

@@ -87,7 +87,7 @@ def test_scripts_count_once_when_their_leader_dies() -> None:
 
 
 def test_undeclared_keys_must_share_the_slot() -> None:
-    """The run that found one unread leaves nothing behind, even if it catches the error."""
+    """A script may use a key that it has not declared, but only in the slot of those that it has."""
     wire = RedisServers().connect()
     wire.call("SET {k}2 v")
     source = "return {redis.call('incr', 'k'), pcall(redis.call, 'get', '{k}2')}"

@@ -1,53 +1,55 @@
 """Transactions against plain writes that never pause."""
 
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 
 from raftcache.gateway.redis.execution import executor
-from raftcache.shard.request import CallbackSink, Latch, Request
+from raftcache.shard.request import CallbackSink, Latch, ReplySink, Request
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import Append, KeyOperation, OptimisticCommit, Put, Touch
-from tests.framework.gateway.redis_servers import RedisServers, Wire
+from raftcache.statemachine.operations import Append, Increment, KeyOperation, OptimisticCommit, Put, Touch
+from tests.framework.gateway.redis_servers import RedisServers
 
 WRITES_MAX = 100
 PAIR = (b"{t}a", b"{t}b")
 
 
-def keep_writing(writer: Wire, command: str, other: Wire, sent: list[str]) -> None:
-    """Sends the next command after each reply, until `other` has the replies of its EXEC."""
-
-    def again(_: bytes) -> None:
-        if b"*" not in other.received and len(sent) < WRITES_MAX:
-            sent.append(command)
-            writer.send(command)
-
-    writer.write = again
-    again(b"")
-
-
-def race(command: str) -> tuple[int, object]:
-    """Returns the number of plain writes until a transaction committed, and the key's value."""
+def race(operation: type[Increment | Put]) -> tuple[int, object]:
+    """Returns the number of plain writes until a transaction committed, and the key's value. One such write reaches the
+    leader just before each commit of the transaction.
+    """
     servers, sent = RedisServers(), []
-    wire = servers.connect()
+    wire, leader = servers.connect(), servers.nodes.lead()
     wire.call("SET n 0")
-    for node in [*servers.nodes] * 2:
-        keep_writing(servers.connect(node), command, wire, sent)
+    leaders_executor = servers.by_node[leader]._executor
+    namespace = leaders_executor._gateway.routes.namespace("redis-0")
+    write = Increment(b"n", 1, namespace=namespace) if operation is Increment else Put(b"n", b"5", namespace=namespace)
+
+    def submit(requests: list[Request], sink: ReplySink) -> None:
+        if len(sent) < WRITES_MAX:
+            sent.append(Request(None, write, requests[0].slot, requests[0].deadline_ns))
+            leader.server.submit(sent[-1:], CallbackSink(lambda _: None))
+        leader.server.submit(requests, sink)
+
+    leaders_executor._gateway = replace(leaders_executor._gateway, node=SimpleNamespace(submit=submit))
     assert 2 == len(wire.pipeline("MULTI", "GET n", "INCRBY n 1000", "EXEC")[-1])
     return len(sent), wire.call("GET n")
 
 
-@pytest.mark.parametrize("command", ["INCR n", "SET n 5"])
-def test_a_transaction_commits_despite_constant_writes(command: str) -> None:
+@pytest.mark.parametrize("operation", [Increment, Put])
+def test_a_transaction_commits_despite_constant_writes(operation: type[Increment | Put]) -> None:
     """The writes that waited for it are not lost."""
-    count, value = race(command)
+    count, value = race(operation)
     assert count < WRITES_MAX
-    assert (b"%d" % (1000 + count) if command == "INCR n" else b"5") == value
+    assert (b"%d" % (1000 + count) if operation is Increment else b"5") == value
 
 
 @pytest.mark.interpreted
 def test_without_latches_a_transaction_starves(monkeypatch: pytest.MonkeyPatch) -> None:
     """This is the canary: without latches, the transaction loses the race."""
-    monkeypatch.setattr(executor, "LATCH_NS", 0)
-    assert WRITES_MAX == race("INCR n")[0]
+    monkeypatch.setattr(executor, "Latch", lambda *_: None)
+    assert WRITES_MAX == race(Increment)[0]
 
 
 def test_a_latch_that_is_not_released_expires() -> None:
@@ -57,7 +59,7 @@ def test_a_latch_that_is_not_released_expires() -> None:
     wire.call("SET n 0")
     ends_ns = leader.clock.monotonic_ns() + executor.LATCH_NS
     request = Request(
-        None, OptimisticCommit(slot, [], []), slot, ends_ns, local_only=True, latch=Latch({b"n"}, ends_ns)
+        None, OptimisticCommit(slot, [], [], []), slot, ends_ns, local_only=True, latch=Latch({b"n"}, ends_ns)
     )
     leader.server.submit([request], CallbackSink(lambda _: None))
     assert [b"0", 1] == wire.pipeline("GET n", "INCR other")
@@ -85,7 +87,7 @@ def test_reads_between_the_steps_of_an_entry_see_no_half_of_a_transaction(read: 
         Put(key, b"new", namespace=namespace) if read == b"GET" else Touch(key, 10**6, namespace=namespace)
         for key in PAIR
     ]
-    commit = Request(None, OptimisticCommit(slot_of(PAIR[0]), [], changes, b"", namespace), slot_of(PAIR[0]), 1 << 62)
+    commit = Request(None, OptimisticCommit(slot_of(PAIR[0]), [], changes, [], namespace), slot_of(PAIR[0]), 1 << 62)
     node.server.submit([commit], CallbackSink(lambda _: None))
     for _ in range(50):
         servers.nodes.ask(node, Append(large[0], b"x", namespace=namespace), run=False)

@@ -71,9 +71,14 @@ def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
 
 
 def test_a_call_that_runs_again_is_charged_once() -> None:
-    """The script writes 30,000 of 50,000 allowed bytes, and starts over because it reads a key that it has not declared."""
-    text = "redis.call('set', KEYS[1], ('x'):rep(30000)) return redis.call('strlen', '{t}page')"
-    assert len(PAGE) == small_limits().call(script(text, "{t}large"))
+    """The script writes 30,000 of 50,000 allowed bytes, and starts over because a plain write has changed its key."""
+    wire = small_limits()
+    other = wire.servers.connect(wire.servers.nodes.lead())
+    wire = wire.servers.connect(wire.servers.nodes.lead())
+    wire.call(script("redis.call('set', KEYS[1], 1)", "{t}session"))
+    other.send("APPEND {t}page x")
+    wire.send(script("redis.call('set', KEYS[1], ('x'):rep(30000)) return redis.call('strlen', '{t}page')", "{t}large"))
+    assert [len(PAGE) + 1] == wire.replies(1)
 
 
 def test_a_value_that_moves_from_key_to_key_is_charged_once() -> None:

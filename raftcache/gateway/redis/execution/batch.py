@@ -1,0 +1,174 @@
+"""Decides which leader calls commit together, and builds the operation that commits or confirms them. A leader call is
+a list of Redis commands on one slot that run atomically.
+
+Rules of this file:
+- A batch takes the calls that wait when it begins. No timer holds it back, and no later call joins it: the time and the
+  read index of a batch must be later than the arrival of each of its calls.
+- Its calls run one after the other, and each sees the writes of those before it. So no response is valid before the
+  whole batch is committed or confirmed.
+- A batch is bounded by its calls, its memory and its time. The calls that do not fit return to the head of the queue.
+- A retried call is alone in its batch and always commits, because only the log knows whether an earlier attempt did,
+  and with which replies.
+"""
+
+from collections import deque
+from typing import Final
+
+from raftcache.clock import NS_PER_MS
+from raftcache.errors import InvalidRequest
+from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult, encode_leader_result
+from raftcache.gateway.redis.execution.running_call import RunningCall
+from raftcache.gateway.redis.execution.slot_view import BatchView
+from raftcache.gateway.redis.protocol.replies import error_text
+from raftcache.node.leader_reader import LeaderReader
+from raftcache.shard.request import Latch, Reply
+from raftcache.statemachine.operations import (
+    CheckUnchanged,
+    DeleteOnlyCommit,
+    KeyOperation,
+    Operation,
+    OptimisticCommit,
+    SessionStamp,
+)
+
+BATCH_CALLS_MAX: Final = 256
+"""The most calls in one batch. Each replica caches their replies in one step, which takes about a millisecond."""
+BATCH_BYTES: Final = 1 << 20
+"""A batch starts no further call once its finished calls hold this much memory, which is a quarter of the default
+`limits.transaction_bytes_max`.
+"""
+BATCH_KEYS: Final = 1024
+"""A batch starts no further call once it has read and changed this many keys, because every replica applies its commit
+in one step.
+"""
+BATCH_NS: Final[int] = 50 * NS_PER_MS
+"""After this time a batch with a finished call starts no further command, so that slow calls do not delay the
+responses of the quick ones before them.
+"""
+
+
+class CallBatch:
+    """Leader calls (lists of Redis commands that run atomically) on one slot and namespace that run one after the other
+    on a shared view, and take effect by one commit. A call that cannot write is a batch by itself.
+    """
+
+    def __init__(self, first: LeaderCall, queue: deque[RunningCall]) -> None:
+        """Creates an empty batch, which takes its calls from `queue` when it begins. `first` is any call with the same
+        shard, slot and namespace.
+        """
+        self.shard = first.shard
+        self.slot = first.slot
+        self.namespace = first.namespace
+        self.writes = first.stamp is not None
+        """Whether the calls may write."""
+        self.queue = queue
+        """The calls that wait for a later batch of the slot, oldest first."""
+        self.unfinished: deque[RunningCall] = deque()
+        """The calls of this batch that have not run to their end. Only the first may be running."""
+        self.finished: list[RunningCall] = []
+        """The calls that have run to their end on `view`, in order."""
+        self.view: BatchView | None = None
+        """The keys as the finished calls have left them, or None before the calls run."""
+        self.has_read_index = False
+        """Whether the leader's state is known to hold every write that was acknowledged before the calls arrived."""
+        self.conflicts = 0
+        """How often the calls had to run again although their state was fresh, or their commit had been proposed."""
+        self.latch: Latch | None = None
+        self.reply: Reply | None = None
+        """The node's reply to the batch's last operation, until the executor has handled it."""
+        self.is_committing = False
+        """Whether the batch's last operation is a write."""
+        self.is_refusing = False
+        """Whether the batch's last operation commits the refusal of its only call."""
+        self._held_bytes = 0
+        self._ends_ns = 0
+
+    def take_calls(self) -> None:
+        """Moves the oldest calls of the queue into the batch, as many as may commit together."""
+        queue, calls = self.queue, self.unfinished
+        calls.append(queue.popleft())
+        if not calls[0].alone:
+            while queue and not queue[0].alone and len(calls) < BATCH_CALLS_MAX:
+                calls.append(queue.popleft())
+
+    def begin(self, reader: LeaderReader, now_ns: int) -> BatchView:
+        """Starts a run of the batch's calls on the keys that `reader` reads, and returns its empty view."""
+        view = self.view = BatchView(reader, self.slot, self.namespace)
+        self._held_bytes, self._ends_ns = 0, now_ns + BATCH_NS
+        return view
+
+    def is_full(self, view: BatchView, now_ns: int) -> bool:
+        """Returns whether the finished calls should commit now, because the batch has reached a limit on its memory, its
+        keys or its time. A batch without a finished call is never full.
+        """
+        return bool(self.finished) and (
+            self._held_bytes >= BATCH_BYTES
+            or len(view.stored) + len(view.changed) >= BATCH_KEYS
+            or now_ns >= self._ends_ns
+        )
+
+    def finish_call(self) -> None:
+        """Moves the call that was running, and has ended well, to the finished ones."""
+        run = self.unfinished.popleft()
+        self.finished.append(run)
+        self._held_bytes += run.meter.held_bytes
+
+    def postpone_unfinished(self) -> None:
+        """Returns the unfinished calls to the head of the queue, in order. One that has begun will begin again."""
+        while self.unfinished:
+            run = self.unfinished.pop()
+            run.reset()
+            self.queue.appendleft(run)
+
+    def discard_run(self) -> None:
+        """Discards the view and the responses, so that all calls of the batch run again."""
+        for run in reversed(self.finished):
+            run.reset()
+            self.unfinished.appendleft(run)
+        self.finished, self.view = [], None
+
+    def final_operation(self, view: BatchView) -> Operation | None:
+        """Returns the operation that must succeed before the responses of the finished calls are valid, or None if they
+        are valid already.
+
+        That is a commit if they have changed something, are a retry or hold a latch. Otherwise it is a linearizable read
+        that compares their keys, unless they have read none, or have read one state that is known to be fresh.
+        """
+        changes = view.changes()
+        needs_stamps = bool(view.changed) or self.finished[0].call.is_retry
+        if needs_stamps or changes or self.latch is not None:
+            return self.commit_of(view.seen(), changes, stamped=needs_stamps)
+        if not view.stored or (self.has_read_index and view.reader.is_snapshot):
+            return None
+        return CheckUnchanged(view.seen(), self.namespace)
+
+    def commit_of(
+        self, seen: list[tuple[bytes, bytes]], changes: list[KeyOperation], *, stamped: bool
+    ) -> OptimisticCommit:
+        """Returns the commit that applies `changes` if the keys in `seen` still have their version tags. If it is
+        `stamped`, it also carries the session stamp and the response of each finished call.
+
+        If no change adds data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.
+        """
+        replies: list[tuple[SessionStamp, bytes]] = []
+        if stamped:
+            for run in self.finished:
+                assert run.call.stamp is not None, "a command writes, and its flags do not say so"
+                replies.append((run.call.stamp, run.response))
+        for change in changes:
+            if change.grows():
+                return OptimisticCommit(self.slot, seen, changes, replies, self.namespace)
+        return DeleteOnlyCommit(self.slot, seen, changes, replies, self.namespace)
+
+    def refusal_commit(self, refusal: InvalidRequest) -> OptimisticCommit:
+        """Finishes the batch's only call with `refusal` as its response, and returns the commit that carries that
+        response and changes nothing.
+        """
+        self.unfinished[0].response = encode_leader_result(LeaderResult([], [], error_text(refusal)))
+        self.finish_call()
+        self.is_refusing = True
+        return self.commit_of([], [], stamped=True)
+
+    def calls(self) -> list[RunningCall]:
+        """Returns all calls of the batch that have no response yet, in order."""
+        return self.finished + list(self.unfinished) if self.unfinished else self.finished

@@ -1,0 +1,93 @@
+"""The progress of one leader call through its commands. A leader call is a list of Redis commands on one slot that the
+slot's leader runs atomically.
+"""
+
+from typing import Final
+
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult, encode_leader_result
+from raftcache.gateway.redis.execution.limits import CostMeter, commands_memory
+from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
+from raftcache.node.relay import RelayCallback
+
+CALL_OVERHEAD_BYTES: Final = 2048
+"""The memory that is counted for a call at the leader in addition to its commands."""
+
+
+class RunningCall:
+    """One list of Redis commands on one slot (a `LeaderCall`), from its arrival at the slot's leader to its response.
+    It may run several times, and counts as memory in flight until `respond` is called.
+    """
+
+    def __init__(self, gateway: Gateway, call: LeaderCall, done: RelayCallback) -> None:
+        self.call = call
+        self.meter = CostMeter(gateway, commands_memory(call.commands) + CALL_OVERHEAD_BYTES)
+        self.alone = call.is_retry
+        """Whether the call must be the only one of its batch: it is a retry, or was in a batch that was refused."""
+        self.view: SlotView | None = None
+        """The view on which the commands are running, or None before and after a run."""
+        self.replies: list[bytes] = []
+        """The encoded replies of the commands that have run on `view`."""
+        self.failure: RaftCacheError | None = None
+        """The error with which a command that finished asynchronously has ended the call, or None."""
+        self.response = b""
+        """The encoded result of the last run, which is valid only once its batch is committed or confirmed."""
+        self._limits = gateway.kv_limits
+        self._done = done
+        self._aborted = False
+        """Whether this run has found that a key under WATCH has changed."""
+
+    def begin(self, batch: BatchView) -> SlotView:
+        """Starts a run of the commands on top of `batch`, and returns its view."""
+        call = self.call
+        view = self.view = SlotView(batch, call, self.meter, self._limits)
+        if call.watch_versions:
+            absent_since = {
+                call.commands[place][1]: int(version[1:])
+                for place, version in enumerate(call.watch_versions)
+                if _is_absent_version(version)
+            }
+            self._aborted = bool(absent_since) and batch.reader.may_have_put(call.namespace, absent_since)
+        return view
+
+    def has_next_command(self) -> bool:
+        """Returns whether the run has another command. It has not after the last one, or once a key under WATCH turns
+        out to have changed.
+        """
+        return not self._aborted and len(self.replies) < len(self.call.commands)
+
+    def add_reply(self, reply: object) -> None:
+        """Encodes the reply of the next command and appends it to `replies`. Raises: `BatchTooLarge` or `Overloaded` if
+        it exceeds a memory limit.
+        """
+        data = self.meter.encode(reply, self.call.protocol, kept=True)
+        place, expected = len(self.replies), self.call.watch_versions
+        if place < len(expected):
+            if _is_absent_version(data) and _is_absent_version(expected[place]):
+                data = expected[place]
+            self._aborted = data != expected[place]
+        self.replies.append(data)
+
+    def end(self, view: SlotView) -> None:
+        """Ends a run that has no further command: adds the effect of `view` to its batch, and encodes `response`."""
+        view.merge()
+        self.response = encode_leader_result(LeaderResult(self.replies, view.messages, "", view.hits, view.misses))
+        self.view, self.replies = None, []
+
+    def reset(self) -> None:
+        """Discards the last run and frees its memory, so that the commands can run again."""
+        self.view, self.replies, self.failure, self.response = None, [], None, b""
+        self.meter.restart()
+
+    def respond(self, outcome: bytes | RaftCacheError) -> None:
+        """Sends the encoded result or the error to the node that sent the call, and stops counting its memory."""
+        self.meter.close()
+        self._done(outcome)
+
+
+def _is_absent_version(version: bytes) -> bool:
+    """Returns whether the version that WATCH has noted for a key says that the key was absent. Such a version is the
+    shard's revision, encoded as a RESP integer.
+    """
+    return version.startswith(b":")
