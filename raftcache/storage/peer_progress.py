@@ -65,8 +65,11 @@ class PeerProgressFile:
         if node not in self._offsets:
             self._offsets[node] = max(self._offsets.values(), default=-_RECORD_BYTES) + _RECORD_BYTES
         fields = _FIELDS.pack(node, *progress)
-        with suppress(OSError):
+        # Not `suppress`, which takes as long as the write.
+        try:
             self._file.pwrite(fields + _CRC.pack(crc32c(fields)), self._offsets[node])
+        except OSError:
+            pass
 
     def sync(self) -> None:
         """Makes the written records durable. It uses a descriptor of its own, so it may run in a thread beside `close`."""

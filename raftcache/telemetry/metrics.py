@@ -97,7 +97,7 @@ class Metrics:
         self.wal_fsync_seconds = self._add_histogram(names.WAL_FSYNC_SECONDS)
         self.wal_fsync_entries = self._add_histogram(names.WAL_FSYNC_ENTRIES)
         self.wal_fsync_commands = self._add_histogram(names.WAL_FSYNC_COMMANDS)
-        self.wal_write_bytes = _counter(names.WAL_WRITE_BYTES, registry)
+        self.wal_write_bytes = 0
         self.apply_seconds = self._add_histogram(names.APPLY_SECONDS)
         self.raft_commit_seconds = self._add_histogram(names.RAFT_COMMIT_SECONDS)
         self.read_index_seconds = self._add_histogram(names.READ_INDEX_SECONDS)
@@ -139,13 +139,14 @@ class Metrics:
         return self.collect()
 
     def collect(self) -> Iterator[MetricFamily]:
-        """Yields the histograms and the call counters as metric families. The registry calls it once for each
-        scrape.
+        """Yields the histograms and the counters of calls and of written bytes as metric families. The registry calls
+        it once for each scrape.
         """
         for metric, histogram in self._histograms:
             family = _histogram_family(metric)
             histogram.add_to(family, [])
             yield family
+        yield CounterMetricFamily(names.WAL_WRITE_BYTES.name, names.WAL_WRITE_BYTES.help, self.wal_write_bytes)
         handled = CounterMetricFamily(names.RPC_HANDLED.name, names.RPC_HANDLED.help, labels=names.RPC_HANDLED.labels)
         for labels, count in self._rpc_handled.items():
             handled.add_metric(labels, count)

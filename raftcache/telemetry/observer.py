@@ -52,7 +52,7 @@ class TelemetryObserver:
         """Records how many entries, commands and bytes one sync of the write-ahead log made durable."""
         self._metrics.wal_fsync_entries.observe(entries)
         self._metrics.wal_fsync_commands.observe(commands)
-        self._metrics.wal_write_bytes.inc(written_bytes)
+        self._metrics.wal_write_bytes += written_bytes
 
     def applied(self, took_ns: int, commands: int) -> None:
         """Records how long the state machine took to apply a batch. `commands` is unused, because the scrape reads that

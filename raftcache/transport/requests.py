@@ -63,6 +63,10 @@ class ResponseStatus(IntEnum):
     """The node responded with an error, and the payload is its reason, message and metadata."""
 
 
+_STATUSES = list(ResponseStatus)
+"""Each status at the index of its value. Calling the enumeration instead would run interpreted code."""
+
+
 def encode_request(request_id: int, rpc_number: int, payload: bytes) -> RpcFrame:
     """Returns the REQUEST frame that asks a peer to run the RPC `rpc_number` on `payload`. The response will carry the
     same `request_id`.
@@ -94,7 +98,7 @@ def decode_response(payload: Payload) -> tuple[int, ResponseStatus, bytes]:
     request_id, number = _RESPONSE.unpack_from(payload)
     if number > ResponseStatus.ERROR:
         raise ProtocolError(f"a response has the unknown status {number}")
-    return request_id, ResponseStatus(number), bytes(payload[_RESPONSE.size :])
+    return request_id, _STATUSES[number], bytes(payload[_RESPONSE.size :])
 
 
 def encode_error(error: RaftCacheError) -> bytes:

@@ -91,7 +91,8 @@ SAMPLE_BYTES = 32 << 10
 RETRIED_FAILURE = "the first attempt of this command was refused for this reason; nothing was changed"
 
 
-@dataclass(slots=True, frozen=True)
+# Not frozen: the constructor of a frozen dataclass stays interpreted, and every replica calls this one for each write.
+@dataclass(slots=True)
 class SessionStamp:
     """The session id and sequence number of a write.
 
