@@ -323,7 +323,7 @@ async def test_the_deadline_is_sent_and_enforced_locally(kind: Any) -> None:
     async with both(silent, kind=kind) as pair:
         failure = await pair.ask(seconds=0.05)
         assert (WHO_KNOWS, True) == (outcome(failure), failure.timed_out)
-        assert b"51m" == dict(pair.node.heads[0])[b"grpc-timeout"]
+        assert [51_000_000] == pair.node.timeouts_ns
         await until(lambda: pair.node.peers[0].resets)
         assert [CANCEL] == pair.node.peers[0].resets
 

@@ -51,6 +51,7 @@ class Peer(asyncio.Protocol):
                 count += event.ended
                 if isinstance(event, HeadersReceived):
                     self.node.heads.append(event.headers.fields)
+                    self.node.timeouts_ns.append(event.stream.timeout_ns)
                 self.node.on_event(self, event)
         self.reads.append(count)
         self.flush()
@@ -87,6 +88,8 @@ class WireNode:
         """The bytes to send instead of speaking HTTP/2, or None for a normal connection."""
         self.peers: list[Peer] = []
         self.heads: list[Fields] = []
+        self.timeouts_ns: list[int] = []
+        """The `grpc-timeout` of each request, for which `heads` has only a placeholder."""
         self.endpoint = ""
 
 
