@@ -113,7 +113,7 @@ class Http2ClientConnection(Http2Connection):
             and pattern.table_version == self._decoder.table_version
         ):
             position = self._on_matching_responses(data, position, pattern)
-        return super()._on_frames(data, position)
+        return position if position == len(data) else super()._on_frames(data, position)
 
     def _on_matching_responses(self, data: bytes, position: int, pattern: _ResponsePattern) -> int:
         """Handles the complete responses at `position` whose header and trailer bytes equal those of an earlier
@@ -129,17 +129,13 @@ class Http2ClientConnection(Http2Connection):
             first = second + FRAME_HEADER_BYTES
             third = first + length
             stop = third + last_bytes
-            stream = streams.get(stream_id)
+            stream, id_bytes = streams.get(stream_id), data[second + 5 : first]
             if (
                 stream is None
-                or stop > end
                 or kind != frames.DATA
                 or flags
-                or not data.startswith(before, position)
-                or not data.startswith(block, position + FRAME_HEADER_BYTES)
-                or not data.startswith(before_last, third)
-                or not data.startswith(block_last, third + FRAME_HEADER_BYTES)
-                or not data[position + 5 : position + 9] == data[second + 5 : first] == data[third + 5 : third + 9]
+                or data[position:second] != before + id_bytes + block
+                or data[third:stop] != before_last + id_bytes + block_last
                 or stream.headers_received
                 or not stream.local_ended
                 or not 0 < length <= min(frames.FRAME_BYTES_DEFAULT, stream.receive_window, self._window)

@@ -65,12 +65,15 @@ class BlockingConnection(ConnectionState):
 
     def write(self) -> None:
         """Writes as much as the socket takes without blocking."""
+        sender = self.http2.sender
         try:
             while self._is_usable() and (data := self.unsent or self.data_to_send()):
                 self.unsent = data
                 sent = self.socket.send(data)
                 self.unsent = b"" if sent == len(data) else memoryview(data)[sent:]
                 if not sent:  # gevent's TLS sockets do not raise when they would block
+                    return
+                if not (self.unsent or sender.out or sender.unsent):
                     return
         except self._would_block:
             pass

@@ -98,8 +98,9 @@ class BlockingPool:
 
     # --- Checked-out connections --------------------------------------------------------------------------------------
 
-    def checkout(self) -> BlockingConnection | None:
+    def checkout(self, now_ns: int) -> BlockingConnection | None:
         """Returns an idle connection for the exclusive use of the calling thread, which must return it with `checkin`.
+        `now_ns` is the monotonic time.
 
         Returns None if no connection is idle or too many are checked out. The caller then uses `submit`.
         """
@@ -111,7 +112,7 @@ class BlockingPool:
                 self._checked_out.add(connection)
             usable = False
             try:
-                usable = self._is_usable(connection)
+                usable = self._is_usable(connection, now_ns)
             finally:
                 if not usable:
                     connection.close("the connection was closed")
@@ -217,7 +218,7 @@ class BlockingPool:
         """
         while self._idle:
             connection = self._idle.pop()
-            if not self._is_usable(connection):
+            if not self._is_usable(connection, self._clock.monotonic_ns()):
                 connection.close("the connection was closed")
                 continue
             try:
@@ -292,16 +293,17 @@ class BlockingPool:
         if self._waiting:
             self._dispatch()
 
-    def _is_usable(self, connection: BlockingConnection) -> bool:
-        """Returns whether an idle connection can take calls. It first reads what has arrived, because the node may have
-        closed it.
+    def _is_usable(self, connection: BlockingConnection, now_ns: int) -> bool:
+        """Returns whether an idle connection can take calls at the monotonic time `now_ns`. It first reads what has
+        arrived, because the node may have closed it.
         """
-        now_ns = self._clock.monotonic_ns()
-        if connection.last_received_ns < max(self._context.silence_ns, now_ns - IDLE_SECONDS_MAX * NS_PER_SECOND):
+        received_ns = connection.last_received_ns
+        if received_ns < self._context.silence_ns or now_ns - received_ns > IDLE_SECONDS_MAX * NS_PER_SECOND:
             return False
         while connection.read():
             pass
-        connection.check_silence(now_ns)
+        if connection.waiting_since_ns is not None:
+            connection.check_silence(now_ns)
         return connection.http2.streams_available > 0
 
     def _on_silent(self, connection: BlockingConnection) -> None:

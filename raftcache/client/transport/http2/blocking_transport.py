@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 WAITING_CHECK_SECONDS: Final = 0.1
 """How often a call without a connection checks whether it has waited too long for one."""
+_INTERRUPTED: Final = "the caller was interrupted"
+"""Why a connection is closed after a signal handler or a gevent timeout has raised, perhaps in the middle of a frame."""
 
 
 class BlockingTransport:
@@ -51,7 +53,27 @@ class BlockingTransport:
         While a write is slow, `run` is used to execute `call.recheck`, which ends the wait if the shard's leader has
         changed.
         """
-        return self.call_all([call], run)[0]
+        now_ns = self._clock.monotonic_ns()
+        pool = self._pool(call.endpoint)
+        connection = pool.checkout(now_ns) if call.timeout > 0 else None
+        if connection is None:
+            return self.call_all([call], run)[0]
+        # Nearly all calls are alone on their connection, and need none of the bookkeeping of `call_all`.
+        try:
+            one = _BlockingCall(call, pool, now_ns)
+            try:
+                connection.open(one)
+                while one.outcome is None:
+                    self._exchange([connection], min(PING_AFTER_SECONDS, (one.due_ns - now_ns) / NS_PER_SECOND))
+                    if one.outcome is None:
+                        self._check_timeout(one, run)
+                        now_ns = self._clock.monotonic_ns()
+            except BaseException:
+                connection.close(_INTERRUPTED)
+                raise
+        finally:
+            pool.checkin(connection)
+        return parse_response(call, one.outcome)
 
     def call_all(self, calls: list[ClientCall], run: RunFlow | None = None) -> list[Any]:
         """Sends several gRPC requests concurrently, blocks until all have ended, and returns the response message or
@@ -62,14 +84,13 @@ class BlockingTransport:
         checked_out: dict[BlockingPool, BlockingConnection] = {}
         try:
             for one in started:
-                _start(one, checked_out)
+                _start(one, checked_out, now_ns)
             waiting = started
             while waiting := [one for one in waiting if one.outcome is None]:
                 self._wait(waiting, checked_out, run)
         except BaseException:
-            # A signal handler or a gevent timeout has raised, perhaps in the middle of a frame.
             for connection in checked_out.values():
-                connection.close("the caller was interrupted")
+                connection.close(_INTERRUPTED)
             for one in started:
                 one.pool.update_call(one, one.abandon)
             raise
@@ -124,7 +145,7 @@ class BlockingTransport:
         busy = [connection for connection in checked_out.values() if connection.http2.streams]
         if busy:
             self._exchange(busy, seconds)
-        else:
+        elif waiting[0].settled is not None:
             waiting[0].settled.acquire(timeout=max(seconds, 0.0))
         for one in waiting:
             if one.outcome is None:
@@ -168,7 +189,7 @@ class BlockingTransport:
             one.pool.update_call(one, one.expire)
 
 
-def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnection]) -> None:
+def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnection], now_ns: int) -> None:
     """Sends the call `one` on a pooled connection that this thread takes for its exclusive use and records in
     `checked_out`. If none is free, the call goes to a connection that threads share.
     """
@@ -176,12 +197,12 @@ def _start(one: _BlockingCall, checked_out: dict[BlockingPool, BlockingConnectio
         one.expire()
         return
     connection = checked_out.get(one.pool)
-    if connection is None and (connection := one.pool.checkout()) is not None:
+    if connection is None and (connection := one.pool.checkout(now_ns)) is not None:
         checked_out[one.pool] = connection
     if connection is not None and connection.http2.streams_available > 0:
         connection.open(one)
     else:
-        one.pool.submit(one)
+        one.submit()
 
 
 def _disconnect(pools: dict[str, BlockingPool], process_id: int) -> None:
@@ -208,14 +229,22 @@ class _BlockingCall(PendingCall):
         if call.recheck is not None:
             self.due_ns = min(self.due_ns, now_ns + int(RECHECK_AFTER_SECONDS * NS_PER_SECOND))
         self.outcome: CallOutcome | None = None
+        self.settled: threading.Lock | None = None
+        """For a call on a shared connection, a lock that is released when the call has an outcome, so that the caller
+        can wait for it.
+        """
+
+    def submit(self) -> None:
+        """Sends the call on a connection that threads share, and whose I/O a background thread does."""
         self.settled = threading.Lock()
-        """A lock that is released when the call has an outcome, so that the caller can wait for it."""
         self.settled.acquire()
+        self.pool.submit(self)
 
     def settle(self, outcome: CallOutcome) -> None:
         """Stores the response bytes or the failure of the call, and wakes the thread that waits for it."""
         self.outcome = outcome
-        self.settled.release()
+        if self.settled is not None:
+            self.settled.release()
 
     def expire(self) -> None:
         """Fails the call as timed out, unless it has already ended."""
