@@ -204,20 +204,27 @@ mutants: setup ## Check that the tests notice small changes of the code (mutmut)
 ##@ Measure
 
 # Results go to this tree, because the compiled copy is replaced by the next build.
-BENCH = $(PIP) install --require-hashes -r requirements/plots.txt && $(RUN) -m benchmarks.run \
-	--output $(CURDIR)/benchmarks/results/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
-bench bench-sizes soak: NATIVE ?= 1
+WITH_PLOTS = $(PIP) install --require-hashes -r requirements/plots.txt &&
+RESULTS := $(CURDIR)/benchmarks/results
+DETAILS = $(WITH_PLOTS) $(RUN) -m benchmarks.run \
+	--output $(RESULTS)/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
+bench bench-details soak: NATIVE ?= 1
 
-# make bench BENCH_ARGS="--runs 5 --only one-key"
-bench: native-tree ## Benchmark the compiled build beside etcd.
-	$(BENCH)
+# make bench BENCH_ARGS="--only grpc set-50"           repeats a part and a workload; the other results stay
+# make bench BENCH_ARGS="--only set-50 --profile"      shows where the CPU time of a workload goes
+bench: native-tree ## Measure the compiled build beside etcd and Valkey (15 minutes).
+	$(WITH_PLOTS) $(RUN) -m benchmarks.overview --output $(RESULTS)/latest.json $(BENCH_ARGS)
 
-bench-sizes: native-tree ## Measure throughput and latency as the data grows (15 minutes).
-	$(BENCH) --only sizes
+bench-publish: setup ## Write the figures of the last `make bench` into the documents.
+	$(WITH_PLOTS) $(BIN)/python -m benchmarks.report.published
+
+# make bench-details BENCH_ARGS="--runs 5 --only batches"
+bench-details: native-tree ## Measure batches, transactions, many shards, latency under load and more.
+	$(DETAILS)
 
 # make soak MINUTES=30
 soak: native-tree ## Check that memory and latency stay flat under a long load (30 minutes).
-	$(BENCH) --only soak --minutes $(or $(MINUTES),30)
+	$(DETAILS) --only soak --minutes $(or $(MINUTES),30)
 
 ##@ Build and maintain
 

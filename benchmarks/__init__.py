@@ -1,6 +1,7 @@
-"""Benchmarks of raftcache, most of them against a fresh etcd on the same machine. `README.md` says how to run them.
+"""Benchmarks of raftcache, most of them beside etcd or Valkey on the same machine. `README.md` says how to run them.
 
-- `run`: the program behind `make bench`.
+- `overview`: the program behind `make bench`, whose results the documents show.
+- `run`: the program behind `make bench-details`.
 - `suite`: the parts that `run` runs.
 - `features`: programs that each measure one feature.
 - `operations`: programs that each measure a repair or an operator's task.

@@ -1,4 +1,4 @@
-"""The benchmark: `make bench`, or `python -m benchmarks.run --help`.
+"""The detailed benchmarks of the gRPC port: `make bench-details`, or `python -m benchmarks.run --help`.
 
 Compares a cluster of three raftcache nodes with a fresh cluster of three etcd members on this machine, one alive at a time,
 with all load generators on the same processors and all data on the same disk. Ratios are what counts: figures of one machine
@@ -17,7 +17,6 @@ import shutil
 import signal
 import sys
 import tempfile
-import time
 import traceback
 from collections.abc import Callable, Iterator
 from dataclasses import asdict
@@ -32,6 +31,7 @@ from benchmarks.measure import (
 from benchmarks.measure.measurement import Measurement, summarise
 from benchmarks.measure.systems import etcd_cluster, etcd_installed, raftcache_cluster
 from benchmarks.report import (
+    drawing,
     plots,
     tables,
     targets,
@@ -40,7 +40,6 @@ from benchmarks.suite import (
     clients,
     failures,
     footprint,
-    growth,
     lag,
     open_loop,
     routing,
@@ -56,7 +55,6 @@ EXIT_INTERRUPTED = 130
 
 COMPARED: dict[str, Callable[[systems.System, Plan], None]] = {
     "one-key": throughput.one_key,
-    "many-keys": throughput.many_keys,
     "by-lease": throughput.by_lease,
     "batches": throughput.batches,
     "transactions": throughput.transactions,
@@ -65,34 +63,29 @@ COMPARED: dict[str, Callable[[systems.System, Plan], None]] = {
 """The parts that measure both raftcache and etcd, in every run."""
 REPEATED = ("shards", "hop", "client")
 """The parts that measure only raftcache, in every run."""
-ONCE = ("lag", "openloop", "failover", "leader-transfer", "footprint", "idle", "costs")
-ASKED_FOR = ("sizes", "soak")
+ONCE = ("lag", "openloop", "leader-transfer", "footprint", "idle", "costs")
+ASKED_FOR = ("soak",)
 """The long parts, which run only if `--only` names them."""
 PARTS = (*COMPARED, *REPEATED, *ONCE, *ASKED_FOR)
 
 SHARDS = (1, 16, 64)
 IDLE_SHARDS = 64
 IDLE_SECONDS = 20.0
-KILLS = 20
 TOP = Path(__file__).resolve().parents[1]
 STOPS = 5
 LAG_SECONDS = 120.0
 """Long enough for some checkpoints, and for 2,000 probes of the event loop on each node."""
 SOAK_MINUTES = 30
 FOOTPRINT_KEYS = 1_000_000
-QUICK_KILLS = 3
 QUICK_STOPS = 2
 QUICK_KEYS = 100_000
 QUICK_LAG_SECONDS = 10.0
 QUICK_WINDOWS = 6
-QUICK_KEY_STEPS = growth.KEY_STEPS[:2]
-QUICK_VALUE_STEPS = growth.VALUE_STEPS[:2]
 QUICK_SECONDS = 1.5
 SECONDS = 5.0
 WARM_UP_SHARE = 0.3
 PROBLEM_CHARACTERS_MAX = 500
 """The length of an error in the final list of problems. It was printed in full when it happened."""
-MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
 
 
 class Bench:
@@ -118,12 +111,10 @@ class Bench:
         once: dict[str, Callable[[], None]] = {
             "lag": self._lag,
             "openloop": self._openloop,
-            "failover": self._failover,
             "leader-transfer": self._leader_transfer,
             "footprint": self._footprint,
             "idle": self._idle,
             "costs": self._costs,
-            "sizes": self._sizes,
             "soak": self._soak,
         }
         for run in range(1, self.options.runs + 1):
@@ -218,31 +209,12 @@ class Bench:
         if self.compared:
             self._compare(open_loop.curve, 1)
 
-    def _sizes(self) -> None:
-        deadline = time.monotonic() + growth.SECONDS_MAX
-        series = (QUICK_KEY_STEPS, QUICK_VALUE_STEPS) if self.options.quick else (growth.KEY_STEPS, growth.VALUE_STEPS)
-
-        def grow(system: systems.System, steps: tuple[growth.Step, ...]) -> None:
-            self.absolute.sizes_skipped += growth.measure(system, self._plan(1), steps, deadline, say)
-
-        for steps in series:
-            with self._ours() as ours:
-                grow(ours, steps)
-        for steps in series if etcd_installed() else ():
-            with etcd_cluster(self._directory()) as theirs:
-                grow(theirs, steps)
-
     def _soak(self) -> None:
         with self._ours() as ours:
             if self.options.quick:
                 soak.minutes(ours, self._plan(1), QUICK_WINDOWS)
             else:
                 soak.minutes(ours, self._plan(1, 60.0), self.options.minutes)
-
-    def _failover(self) -> None:
-        with self._ours() as ours:
-            times = QUICK_KILLS if self.options.quick else KILLS
-            self.absolute.new_leader_seconds = failures.new_leader(ours, times, say)
 
     def _leader_transfer(self) -> None:
         with self._ours() as ours:
@@ -298,8 +270,6 @@ class Bench:
             )
         if verdicts:
             say("\n" + tables.verdict_table(verdicts))
-        if self.absolute.sizes_skipped:
-            say("\nNot measured:\n" + "\n".join(f"- {each}" for each in self.absolute.sizes_skipped))
         if problems:
             say("\nProblems:\n" + "\n".join(f"- {problem}" for problem in problems))
         self._write(
@@ -326,7 +296,7 @@ class Bench:
             return EXIT_SKIPPED
         return 0
 
-    def _write(self, results: dict[str, object], charts: dict[str, plots.Chart]) -> None:
+    def _write(self, results: dict[str, object], charts: dict[str, drawing.Chart]) -> None:
         path = self.options.output
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(json.dumps(results, indent=1) + "\n")
@@ -334,9 +304,9 @@ class Bench:
         for name, chart in charts.items():
             beside = path.with_name(f"{path.stem}-{name}.svg")
             try:
-                plots.write_svg(chart, beside)
+                drawing.write_svg([chart], beside)
             except ImportError:
-                say("No charts were drawn, because matplotlib is missing. `make bench` installs it.")
+                say("No charts were drawn, because matplotlib is missing. `make bench-details` installs it.")
                 return
             say(f"chart: {beside}")
 
@@ -408,7 +378,7 @@ def main() -> int:
     with scratch_directory(options.directory) as scratch:
         here = machine.describe(scratch)
         say("\n".join(f"{name:13} {value}" for name, value in here.items()))
-        if here["file_system"] in MEMORY_FILE_SYSTEMS:
+        if here["file_system"] in machine.MEMORY_FILE_SYSTEMS:
             say(f"WARNING: {scratch} is in memory, where an fdatasync costs nothing: use --directory")
         bench = Bench(options, scratch)
         if not bench.compared:

@@ -5,6 +5,5 @@
 - `hit_ratios`: the hit ratios of the eviction policies.
 - `expiry`: the cost of a million keys with a TTL.
 - `idle_shards`: the cost of many idle shards.
-- `redis`: the Redis port, compared with Redis and with the gRPC port.
 - `watch`: the latency and the cost of watches.
 """

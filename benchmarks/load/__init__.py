@@ -4,4 +4,5 @@
 - `http2`: the minimal HTTP/2 client that it uses.
 - `messages`: gRPC framing, and hand-written protobuf messages for etcd.
 - `h2load`: runs the h2load tool, and parses its output.
+- `valkey_benchmark`: runs the valkey-benchmark tool, and parses its output.
 """

@@ -14,6 +14,8 @@ from raftcache.version import BUILD
 
 TOP = Path(__file__).resolve().parents[2]
 DISK_PROBES = 200
+MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
+"""The file systems on which an fdatasync costs nothing, because they have no disk."""
 
 
 def disk_probe(directory: Path) -> float:
@@ -45,19 +47,22 @@ def describe(scratch: Path) -> dict[str, object]:
         "date": datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         "processors": os.cpu_count(),
         "model": model,
+        "memory_bytes": os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE"),
         "kernel": platform.release(),
         "python": platform.python_version(),
         "compiled": BUILD == "compiled",
         "file_system": usage.file_system(scratch),
         "fdatasync_us": round(disk_probe(scratch), 1),
         "load_average": round(os.getloadavg()[0], 2),
-        "commit": _first_line(["git", "-C", str(TOP), "describe", "--always", "--dirty"]),
-        "etcd": _first_line(["etcd", "--version"]),
-        "h2load": _first_line(["h2load", "--version"]),
+        "commit": first_line(["git", "-C", str(TOP), "describe", "--always", "--dirty"]),
+        "etcd": first_line(["etcd", "--version"]),
+        "valkey": first_line(["valkey-server", "--version"]),
+        "h2load": first_line(["h2load", "--version"]),
     }
 
 
-def _first_line(command: list[str]) -> str:
+def first_line(command: list[str]) -> str:
+    """Runs a command, and returns the first line of its output, or "not installed" if there is no such program."""
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=10, check=False)
     except OSError:

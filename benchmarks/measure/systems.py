@@ -2,14 +2,13 @@
 
 Rules of this file:
 - only processes that were started here are signalled, by their id;
-- `with` ends a cluster in every case, Ctrl-C and SIGTERM included (`run.py` makes the latter an exception);
-- each cluster has its own ports and its own directory, on one and the same file system; one is alive at a time.
+- `with` ends a cluster in every case, Ctrl-C and SIGTERM included (the benchmarks make the latter an exception);
+- each cluster has its own ports and its own directory, on one and the same file system.
 """
 
 import contextlib
 import shutil
 import subprocess
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Protocol
@@ -21,8 +20,8 @@ from benchmarks.load.messages import ETCD_PUT, ETCD_RANGE
 from benchmarks.measure import prometheus
 from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2
-from tests.framework.processes.cluster import Cluster, Node, running, wait_until
-from tests.framework.processes.ports import free_ports
+from tests.framework.processes.cluster import Cluster, Node, wait_until
+from tests.framework.processes.ports import free_port, free_ports
 
 PUT = "/raftcache.v1.KvService/Put"
 GET = "/raftcache.v1.KvService/Get"
@@ -32,9 +31,10 @@ PIPELINE = "/raftcache.v1.KvService/Pipeline"
 
 SHARD = 1
 """The first data shard. Shard 0 is the catalog."""
+DEFAULT_SHARDS = 0
+"""The number of shards that lets a new cluster choose, as `raftcache init` does without `--shards`."""
 CALL_SECONDS = 20.0
 SETTLE_SECONDS = 60.0
-ETCD_STOP_SECONDS = 10.0
 
 
 class System(Protocol):
@@ -156,16 +156,22 @@ class Raftcache:
 
 @contextlib.contextmanager
 def raftcache_cluster(
-    directory: Path, *, shards: int = 1, grpc_server: str = "http2", release: Path | None = None
+    directory: Path, *, shards: int = 1, grpc_server: str = "http2", release: Path | None = None, redis: bool = False
 ) -> Iterator[Raftcache]:
     """Runs three fresh nodes with default settings, and deletes their data afterwards.
 
-    `release` is the directory or wheel of another build for the nodes to run.
+    `shards` may be `DEFAULT_SHARDS`. `release` is the directory or wheel of another build for the nodes to run. With
+    `redis`, the nodes open their standalone Redis port.
     """
     try:
         # An earlier release may call the setting otherwise, so the default is not named.
-        settings = {} if grpc_server == "http2" else {"grpc.server": grpc_server}
-        with running(directory, nodes=3, shards=shards, settings=settings, release=release) as cluster:
+        settings: dict[str, object] = {} if grpc_server == "http2" else {"grpc.server": grpc_server}
+        with contextlib.closing(Cluster(directory, nodes=3, shards=shards, settings=settings)) as cluster:
+            for node in cluster.nodes:
+                node.release = release
+                if redis:
+                    node.settings["listen.redis"] = f"127.0.0.1:{free_port()}"
+            cluster.start()
             system = Raftcache(cluster)
             system.settle()
             yield system
@@ -271,16 +277,10 @@ class Etcd:
     def close(self) -> None:
         for channel in self._channels.values():
             channel.close()
+        # A clean stop would take seconds to hand the leadership on, and the data is deleted anyway.
         for process in self._processes.values():
-            if process.poll() is None:
-                process.terminate()
-        deadline = time.monotonic() + ETCD_STOP_SECONDS
-        for process in self._processes.values():
-            try:
-                process.wait(max(0.0, deadline - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+            process.kill()
+            process.wait()
 
 
 @contextlib.contextmanager

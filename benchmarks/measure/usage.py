@@ -1,7 +1,8 @@
-"""What processes and the machine spent, read from /proc: CPU time and memory."""
+"""What processes and the machine spent, read from /proc: CPU time, written bytes and memory."""
 
 import contextlib
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,9 +23,19 @@ class Memory:
 
 
 def parse_cpu_seconds(stat: str) -> float:
-    """User and system time of all threads, from `/proc/<pid>/stat`. The name in parentheses may hold anything."""
+    """Returns the user and system time of a process and of the children that it has waited for, from the text of
+    `/proc/<pid>/stat`.
+    """
+    # The name in parentheses may hold anything.
     fields = stat[stat.rindex(")") + 2 :].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
+    return sum(map(int, fields[11:15])) / TICKS_PER_SECOND
+
+
+def parse_written_bytes(io: str) -> int:
+    """Returns the bytes that a process, and the children that it has waited for, have passed to write calls, from the
+    text of `/proc/<pid>/io`.
+    """
+    return int(dict(line.split(": ") for line in io.splitlines())["wchar"])
 
 
 def parse_memory(status: str) -> Memory:
@@ -43,9 +54,38 @@ def parse_busy_seconds(stat: str) -> float:
     return (user + nice + system + interrupts + soft_interrupts) / TICKS_PER_SECOND
 
 
+def process_tree(pid: int) -> list[int]:
+    """Returns the id of a process, followed by those of its descendants that have not been waited for."""
+    children: list[int] = []
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                children += map(int, (thread / "children").read_text().split())
+    return [pid, *(each for child in sorted(children) for each in process_tree(child))]
+
+
+def _tree_total(pid: int, file: str, parse: Callable[[str], float]) -> float:
+    """Returns the sum of a counter in `/proc/<pid>/<file>` over a process and its descendants."""
+    while True:
+        tree = process_tree(pid)
+        total = parse(Path(f"/proc/{pid}/{file}").read_text())
+        for descendant in tree[1:]:
+            # Only root may read the `io` of a process that has ended and has not been waited for yet.
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
+                total += parse(Path(f"/proc/{descendant}/{file}").read_text())
+        # A child's counters move to its parent when that waits for it, so a change of the tree may have hidden them.
+        if tree == process_tree(pid):
+            return total
+
+
 def cpu_seconds(pid: int) -> float:
-    """Returns the CPU time that a process has used since its start."""
-    return parse_cpu_seconds(Path(f"/proc/{pid}/stat").read_text())
+    """Returns the CPU time that a process and all its descendants, running or ended, have used."""
+    return _tree_total(pid, "stat", parse_cpu_seconds)
+
+
+def written_bytes(pid: int) -> int:
+    """Returns the bytes that a process and all its descendants, running or ended, have passed to write calls."""
+    return int(_tree_total(pid, "io", parse_written_bytes))
 
 
 def memory(pid: int) -> Memory:

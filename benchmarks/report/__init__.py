@@ -1,7 +1,8 @@
 """Turns results into tables, charts and verdicts.
 
-- `tables`: the text tables that a run prints.
-- `plots`: the charts of a run.
-- `targets`: the performance targets, and whether a run meets them.
-- `published`: the table and the chart in the documentation, from one committed run.
+- `published`: the tables and the chart of `make bench`, and their places in the documents.
+- `drawing`: draws line charts with matplotlib.
+- `tables`: the text tables of `make bench-details`.
+- `plots`: its charts.
+- `targets`: its targets, and whether a run meets them.
 """

@@ -1,170 +1,276 @@
-"""The figures that the documents show, from one committed run: a chart, and the table in `docs/proof/performance.md`. Pure.
+"""The tables and the chart of `make bench`, and their places in the README and in `docs/proof/performance.md`.
 
-To publish a new run, commit its JSON to `benchmarks/results/`, name it in `RUN`, and call `make docs`.
+`make bench-publish` runs this module. It copies the latest result file to `REFERENCE`, and writes the documents from
+it. A test fails while the documents differ from what `REFERENCE` gives.
 """
 
-import json
-from collections.abc import Callable
-from dataclasses import dataclass
-from html import escape
+import os
+import re
+import sys
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
-from benchmarks.measure.measurement import PEER, PLAIN, Measurement
+from benchmarks.measure.measurement import Measurement
+from benchmarks.measure.programs import version_in
 from benchmarks.measure.statistics import median_of
-from benchmarks.report.plots import COLOURS, MIB
+from benchmarks.overview import results
+from benchmarks.overview.results import Results, WorkloadResult
+from benchmarks.overview.scorecard import (
+    MISSED,
+    TARGETS,
+    Figure,
+    cpu_us,
+    disk_per_byte,
+    p99_ms,
+    rate,
+    ratios,
+    written_per_byte,
+)
+from benchmarks.overview.workloads import BY_NAME, ETCD, ONE_SHARD, RAFTCACHE, REDIS_PY, REPLICATED, VALKEY, WORKLOADS
+from benchmarks.report.drawing import Chart, Line, write_svg
 
-WIDTH = 800
 TOP = Path(__file__).resolve().parents[2]
-RUN = TOP / "benchmarks/results/reference-2026-12-26-etcd-3.5.json"
-PAGE = TOP / "docs/proof/performance.md"
-CHART = TOP / "docs/images/throughput.svg"
-BEGIN, END = "<!-- figures: begin -->\n", "<!-- figures: end -->"
-"""The markers around the generated part of the page."""
+LATEST = TOP / "benchmarks/results/latest.json"
+"""The result file that `make bench` writes."""
+REFERENCE = TOP / "benchmarks/results/reference.json"
+"""The committed result file, from which the documents follow."""
+PAGES = (TOP / "README.md", TOP / "docs/proof/performance.md")
+CHART = TOP / "docs/images/cost-by-size.svg"
+BLOCK = re.compile(r"(<!-- figures: (\w+) -->\n).*?(<!-- figures: end -->)", re.DOTALL)
+"""A generated part of a page: the opening marker with the name of one of `BLOCKS`, the content, and the closing marker."""
+NOTHING = "These figures have not been measured for this version.\n"
+BUSY_SHARE_MAX = 0.15
+"""The largest share of the machine that other processes, the kernel's among them, may take without a warning."""
+HEADLINES = (
+    ("gRPC puts, 64 outstanding", "grpc-put", ETCD),
+    ("gRPC gets, 64 outstanding", "grpc-get", ETCD),
+    ("Redis SET, 50 clients", "set-50", REPLICATED),
+    ("Redis GET, 50 clients", "get-50", VALKEY),
+)
+"""The rows of the README's table: the title, the workload, and the system to compare with."""
 
 
-@dataclass(frozen=True)
-class Figure:
-    """The definition of one row of the published table: which measurement it shows, and how."""
-
-    workload: str
-    load: str
-    """The value of `Measurement.load` that the row shows."""
-    outstanding: int
-    of: Callable[[Measurement], float]
-    form: str
-    """The format string for the row's values."""
+def number(value: float) -> str:
+    """Returns a figure with three significant digits, or with two if it is below 1."""
+    rounded = float(f"{value:.{3 if value >= 1 else 2}g}")
+    return f"{rounded:,.0f}" if abs(rounded) >= 100 else f"{rounded:g}"
 
 
-def _rate(measurement: Measurement) -> float:
-    return measurement.operations_per_second
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    """Returns a Markdown table whose columns are aligned in a terminal too, or `NOTHING` if there are no rows."""
+    lines = [head, *rows]
+    if len(lines) == 1:
+        return NOTHING
+    widths = [max(3, *map(len, column)) for column in zip(*lines, strict=True)]
+    lines.insert(1, ["-" * width for width in widths])
+    return "".join(f"| {' | '.join(map(str.ljust, line, widths))} |\n" for line in lines)
 
 
-def _p99_ms(measurement: Measurement) -> float:
-    return measurement.p99_us / 1000
+def _valid(found: Results, *names: str) -> list[tuple[str, WorkloadResult]]:
+    """Returns the name and the result of each of these workloads that was measured without problems."""
+    return [(name, found[name]) for name in names if name in found and not found[name].problems]
 
 
-PUT, GET = "put, 100,000 keys", "get, 100,000 keys"
-RATES = [
-    Figure(f"{name}, {outstanding} outstanding", load, outstanding, _rate, "{:,.0f}/s")
-    for name, load in (("put", PUT), ("get", GET))
-    for outstanding in (1, 64, 256)
-]
-FIGURES = [
-    *RATES,
-    *(
-        Figure(
-            f"get by lease, {outstanding} outstanding", "get by lease, 100,000 keys", outstanding, _rate, "{:,.0f}/s"
+def _median(result: WorkloadResult, system: str, figure: Figure) -> str:
+    return number(median_of(map(figure, result.of(system))))
+
+
+def _rate_and_cpu(result: WorkloadResult, system: str) -> str:
+    return f"{_median(result, system, rate)} ({_median(result, system, cpu_us)} us)" if result.of(system) else ""
+
+
+def _ratio(result: WorkloadResult, ours: str, theirs: str) -> str:
+    """Returns the median ratio of two systems' throughput with its range, or "" if one of them was not measured."""
+    if not (result.of(ours) and result.of(theirs)):
+        return ""
+    found = ratios(result, rate, ours, theirs)
+    return f"**{number(median_of(found))}** ({number(min(found))} to {number(max(found))})"
+
+
+def targets_table(found: Results) -> str:
+    """Returns the table of all targets, each with the earlier figure, the measured one and the verdict."""
+    rows = []
+    for target in TARGETS:
+        figure, verdict = target.judge(found)
+        shown = "" if figure is None else number(figure)
+        rows.append((target.what, target.before, shown, target.wanted, "**missed**" if verdict == MISSED else verdict))
+    return _table(("figure", "before", "now", "target", "verdict"), rows)
+
+
+def redis_table(found: Results) -> str:
+    """Returns the table of the Redis workloads: commands per second, CPU time per command, and the ratios."""
+    rows = []
+    for name, result in _valid(found, *(each.name for each in WORKLOADS if each.part.startswith("redis"))):
+        cells = [_rate_and_cpu(result, system) for system in (RAFTCACHE, VALKEY, REPLICATED)]
+        for at, system in enumerate((RAFTCACHE, VALKEY)):
+            if BY_NAME[name].write_share:
+                share = median_of(each.details["write_share"] for each in result.of(system))
+                cells[at] += f", {100 * share:.0f} % writes"
+        rows.append((BY_NAME[name].title, *cells, *(_ratio(result, RAFTCACHE, each) for each in (VALKEY, REPLICATED))))
+    return _table(("commands per second", RAFTCACHE, VALKEY, REPLICATED, "over one", "over replicated"), rows)
+
+
+def grpc_table(found: Results) -> str:
+    """Returns the table of the gRPC workloads: calls per second, CPU time per call, the ratio, and p99 latencies."""
+    rows = [
+        (
+            BY_NAME[name].title,
+            *(_rate_and_cpu(result, system) for system in (RAFTCACHE, ONE_SHARD, ETCD)),
+            _ratio(result, RAFTCACHE, ETCD),
+            *(f"{_median(result, system, p99_ms)} ms" for system in (RAFTCACHE, ETCD)),
         )
-        for outstanding in (1, 64)
-    ),
-    Figure("batches of 10 puts, 64 outstanding", "batches of 10 puts", 64, _rate, "{:,.0f} puts/s"),
-    Figure("batches of 100 puts, 16 outstanding", "batches of 100 puts", 16, _rate, "{:,.0f} puts/s"),
-    Figure("p99 latency of a put, 64 outstanding", PUT, 64, _p99_ms, "{:.1f} ms"),
-    Figure("p99 latency of a get, 64 outstanding", GET, 64, _p99_ms, "{:.1f} ms"),
-    Figure("CPU time of a put, all nodes, 256 outstanding", PUT, 256, lambda each: each.cpu_us, "{:.0f} us"),
-    Figure(
-        "memory of a node after 400,000 puts",
-        "400,000 puts on 100,000 keys",
-        16,
-        lambda each: each.anonymous_bytes_max / MIB,
-        "{:.0f} MiB",
-    ),
-]
-CHARTED = [figure for figure in RATES if figure.outstanding > 1]
+        for name, result in _valid(found, *(each.name for each in WORKLOADS if ETCD in each.systems))
+    ]
+    return _table(("calls per second", RAFTCACHE, "with one shard", ETCD, "over etcd", "p99", "etcd's p99"), rows)
 
 
-@dataclass(frozen=True)
-class Compared:
-    """A figure of both systems: medians of all runs, and the ratio of each run."""
+def python_table(found: Results) -> str:
+    """Returns the table of the Python clients: calls per second of one thread, and its CPU time per call."""
+    rows = [
+        (BY_NAME[name].title, _rate_and_cpu(result, RAFTCACHE), _rate_and_cpu(result, REDIS_PY))
+        for name, result in _valid(found, "python-get")
+    ]
+    return _table(("calls per second", "`Client` and raftcache", "redis-py and one Valkey"), rows)
 
-    figure: Figure
-    ours: float
-    theirs: float
-    ratios: list[float]
+
+def _sizes(found: Results) -> list[Measurement]:
+    return [sample for _, result in _valid(found, "overwrite") for sample in result.measurements]
+
+
+def size_table(found: Results) -> str:
+    """Returns the table of what overwrites cost at each size of the shard."""
+    rows = [
+        (
+            f"{each.details['megabytes']:,.0f} MB",
+            number(rate(each)),
+            f"{number(each.cpu_us)} us",
+            number(written_per_byte(each)),
+            f"{number(each.details['disk_bytes'] / 1e6)} MB",
+            f"{number(each.details['anonymous_bytes'] / 1e6)} MB",
+        )
+        for each in _sizes(found)
+    ]
+    return _table(("values", "puts per second", "CPU time of a put", "written per byte", "disk", "memory"), rows)
+
+
+def headline_table(found: Results) -> str:
+    """Returns the README's table: the throughput of the most common calls beside etcd's and Valkey's."""
+    rows = [
+        (
+            title,
+            _median(result, RAFTCACHE, rate),
+            f"{theirs}: {_median(result, theirs, rate)}",
+            number(median_of(ratios(result, rate, RAFTCACHE, theirs))),
+        )
+        for title, name, theirs in HEADLINES
+        for _, result in _valid(found, name)
+    ]
+    return _table(("per second", RAFTCACHE, "compared with", "median ratio"), rows)
+
+
+def origin(found: Results) -> str:
+    """Returns a sentence for each day, machine and commit on which results were measured."""
+    sentences = {
+        f"Measured on {str(each['date'])[:10]} at commit `{each['commit']}`: {each['processors']} cores ({each['model']}), "
+        f"{each['file_system']}, Python {each['python']}, etcd {version_in(str(each['etcd'])) or 'absent'}, "
+        f"Valkey {version_in(str(each['valkey'])) or 'absent'}.\n"
+        for each in (result.machine for result in found.values())
+    }
+    return "".join(sorted(sentences)) or NOTHING
+
+
+def charts(found: Results) -> list[Chart]:
+    """Returns the panels of the chart of cost against the size of the shard, or none if that was not measured."""
+    panels = (
+        ("Bytes written per stored byte", written_per_byte),
+        ("CPU time of a put, in microseconds", cpu_us),
+        ("Disk space per stored byte", disk_per_byte),
+    )
+    sizes = _sizes(found)
+    return [
+        Chart(
+            title,
+            "MB of values in the shard",
+            "",
+            [Line(RAFTCACHE, [(each.details["megabytes"], float(f"{figure(each):.3g}")) for each in sizes], "#1f6fb4")],
+            log_y=False,
+            labelled=True,
+        )
+        for title, figure in (panels if sizes else ())
+    ]
+
+
+def draw(found: Results, path: Path) -> Path | None:
+    """Draws the chart into an SVG file, and returns its path. Without the measurements it removes the file and returns
+    None. Raises: `ImportError` without matplotlib.
+    """
+    path.unlink(missing_ok=True)
+    if not (panels := charts(found)):
+        return None
+    write_svg(panels, path)
+    return path
+
+
+BLOCKS: dict[str, Callable[[Results], str]] = {
+    "size": size_table,
+    "redis": redis_table,
+    "grpc": grpc_table,
+    "python": python_table,
+    "targets": targets_table,
+    "headlines": headline_table,
+    "origin": origin,
+}
+"""The function that writes each generated part of a page, by the name in its marker. The name `chart` is the image."""
+
+
+def objections(found: Results) -> list[str]:
+    """Returns the reasons why results may not be published: invalid samples, and departures from the method."""
+    lines = [f"{name}: {problem}" for name, result in found.items() for problem in result.problems]
+    return lines + sorted({f"not comparable: {caveat}" for result in found.values() for caveat in result.caveats})
+
+
+def report(found: Results) -> str:
+    """Returns all tables, the objections and the warnings of a run, for the terminal."""
+    tables = [BLOCKS[name](found) for name in ("size", "redis", "grpc", "python", "targets")]
+    shares = {name: median_of(each.others_cpu_share for each in result.measurements) for name, result in found.items()}
+    notes = objections(found) + [
+        f"{name}: other processes took {share:.0%} of the machine; repeat it with --only {name}"
+        for name, share in shares.items()
+        if share > BUSY_SHARE_MAX
+    ]
+    return "\n".join([*(table.replace("**", "  ") for table in tables if table != NOTHING), *notes])
+
+
+def filled(page: Path, found: Results) -> str:
+    """Returns the text of a page, with its generated parts written from these results."""
+
+    def block(match: re.Match[str]) -> str:
+        image = f"![The cost of a put against the size of the shard]({os.path.relpath(CHART, page.parent)})\n"
+        content = (image if charts(found) else "") if match[2] == "chart" else BLOCKS[match[2]](found)
+        return f"{match[1]}{content}{match[3]}"
+
+    return BLOCK.sub(block, page.read_text())
 
 
 def pages() -> dict[Path, str]:
-    """Returns the generated files by path: the chart, and the performance page with its table regenerated."""
-    run = json.loads(RUN.read_text())
-    measurements = [
-        Measurement(**{name: value for name, value in each.items() if name != "operations_per_second"})
-        for each in run["measurements"]
-    ]
-    before, _, rest = PAGE.read_text().partition(BEGIN)
-    after = rest.partition(END)[2]
-    made = table([compare(each, measurements) for each in FIGURES]) + "\n" + origin(run)
-    return {
-        CHART: chart([compare(each, measurements) for each in CHARTED]),
-        PAGE: f"{before}{BEGIN}{made}{END}{after}",
-    }
+    """Returns the text that each page with figures should have, by its path."""
+    found = results.load(REFERENCE)
+    return {page: filled(page, found) for page in PAGES}
 
 
-def compare(figure: Figure, measurements: list[Measurement]) -> Compared:
-    """Returns one figure for raftcache and etcd. Ratios are taken within each run, because the machine's speed
-    varies.
+def publish(path: Path) -> None:
+    """Makes a result file the reference, and writes the pages and the chart from it. It exits with a message, and
+    changes nothing, if the file has no results or there are objections to them.
     """
-    values: dict[str, dict[int, float]] = {PLAIN: {}, PEER: {}}
-    for each in measurements:
-        if (each.load, each.outstanding, each.generator) == (figure.load, figure.outstanding, "loader"):
-            values[each.system][each.run] = figure.of(each)
-    ours, theirs = values[PLAIN], values[PEER]
-    return Compared(
-        figure, median_of(ours.values()), median_of(theirs.values()), [ours[run] / theirs[run] for run in sorted(ours)]
-    )
+    found = results.load(path)
+    if reasons := objections(found) if found else [f"{path} has no results; run `make bench`"]:
+        sys.exit("\n".join(["Nothing was published:", *reasons]))
+    results.save(found, REFERENCE)
+    draw(found, CHART)
+    for page, text in pages().items():
+        page.write_text(text)
+    print(f"{targets_table(found)}\nCommit {REFERENCE.relative_to(TOP)}, {CHART.relative_to(TOP)} and the pages.")
 
 
-def table(rows: list[Compared]) -> str:
-    """Returns the rows as a Markdown table."""
-    lines = ["| workload | raftcache | etcd | ratio | spread of the ratio |", "|---|---|---|---|---|"]
-    for row in rows:
-        form = row.figure.form
-        lines.append(
-            f"| {row.figure.workload} | {form.format(row.ours)} | {form.format(row.theirs)} "
-            f"| **{_times(median_of(row.ratios))}** | {_times(min(row.ratios))} to {_times(max(row.ratios))} |"
-        )
-    return "\n".join(lines) + "\n"
-
-
-def _times(ratio: float) -> str:
-    return f"{ratio:.{1 if ratio >= 1 else 2}f}"
-
-
-def origin(run: dict[str, dict[str, object]]) -> str:
-    """Returns Markdown that names the machine, the versions and the command of a run."""
-    machine, options = run["machine"], run["options"]
-    assert machine["compiled"], "the documents show the compiled build, which is what people install"
-    parts = options["parts"]
-    assert isinstance(parts, list)
-    command = f"--runs {options['runs']} --seconds {options['seconds']:g} --only {' '.join(parts)}"
-    return (
-        f"{str(machine['date'])[:10]}, {machine['processors']} cores ({machine['model']}), {machine['file_system']}, "
-        f"Python {machine['python']}, {str(machine['etcd']).replace(' Version:', '')}, compiled build, commit `{machine['commit']}`:\n\n"
-        f'```\nmake bench BENCH_ARGS="{command}"\n```\n'
-    )
-
-
-# --- The chart --------------------------------------------------------------------------------------------------------
-
-LEFT, RIGHT, TOP_MARGIN, BAR, GAP = 160, 180, 56, 20, 16
-
-
-def chart(rows: list[Compared]) -> str:
-    """Returns an SVG bar chart with a pair of bars, raftcache and etcd, for each row."""
-    longest = max(row.ours for row in rows)
-    height = TOP_MARGIN + len(rows) * (2 * BAR + GAP)
-    parts = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" width="{WIDTH}" height="{height}" '
-        'font-family="sans-serif" font-size="13" fill="#222">',
-        f'<rect width="{WIDTH}" height="{height}" fill="#fff"/>',
-        f'<text x="{LEFT}" y="22" font-size="15" font-weight="bold">Operations per second</text>',
-        f'<text x="{LEFT}" y="42" fill="#666">three nodes and the load generator on one machine with two cores</text>',
-    ]
-    for number, row in enumerate(rows):
-        at = TOP_MARGIN + number * (2 * BAR + GAP)
-        parts.append(f'<text x="{LEFT - 12}" y="{at + BAR + 4}" text-anchor="end">{escape(row.figure.workload)}</text>')
-        for system, value in ((PLAIN, row.ours), (PEER, row.theirs)):
-            width = round((WIDTH - LEFT - RIGHT) * value / longest)
-            parts.append(f'<rect x="{LEFT}" y="{at}" width="{width}" height="{BAR - 2}" fill="{COLOURS[system]}"/>')
-            parts.append(f'<text x="{LEFT + width + 6}" y="{at + BAR - 6}">{system} {value:,.0f}</text>')
-            at += BAR
-    return "\n".join((*parts, "</svg>")) + "\n"
+if __name__ == "__main__":
+    publish(Path(sys.argv[1]) if sys.argv[1:] else LATEST)

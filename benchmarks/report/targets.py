@@ -1,4 +1,4 @@
-"""The project's performance targets, and whether a run meets them. It does no I/O.
+"""The targets of `make bench-details`, and whether a run meets them. It does no I/O.
 
 Each gRPC server has its own targets, because a call costs more in grpcio than in all the rest of the node.
 """
@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 
 from benchmarks.cpu.request_costs import RequestCost
 from benchmarks.measure.measurement import OURS, PLAIN, STUBS, Summary
-from benchmarks.measure.statistics import median_of
 from benchmarks.suite.footprint import PUTS_LOAD, PUTS_OUTSTANDING
 from benchmarks.suite.lag import NodeLag
 from tests.framework.costs.measuring import MEMORY_BYTES
@@ -70,9 +69,7 @@ Threshold = tuple[int, float, float | None]
 
 def _unary(operation: str, *thresholds: Threshold, figure: str = "ops") -> tuple[RatioWanted, ...]:
     return tuple(
-        RatioWanted(f"{operation}, {keys}", outstanding, floor, aim, figure)
-        for keys in ("one key", "100,000 keys")
-        for outstanding, floor, aim in thresholds
+        RatioWanted(f"{operation}, one key", outstanding, floor, aim, figure) for outstanding, floor, aim in thresholds
     )
 
 
@@ -85,11 +82,8 @@ RATIOS_WANTED = {
     "http2": (
         *_unary("put", (1, 1.2, 1.5), (64, 2.5, 4.0), (256, 2.5, 4.0)),
         RatioWanted("get, one key", 1, 1.5, 2.0),
-        RatioWanted("get, 100,000 keys", 1, 1.5, 2.0),
         RatioWanted("get, one key", 64, 3.3, 7.0),
         RatioWanted("get, one key", 256, 4.8, 9.0),
-        RatioWanted("get, 100,000 keys", 64, 5.9, 8.0),
-        RatioWanted("get, 100,000 keys", 256, 8.9, 12.0),
         RatioWanted("get by lease, one key", 1, 3.5, 5.0),
         RatioWanted("get by lease, 100,000 keys", 1, 3.5, 5.0),
         RatioWanted("get by lease, one key", 64, 4.0, 7.0),
@@ -121,8 +115,6 @@ LAG_PROBES_MIN = 1_000
 SOAK_P99_GROWTH_MAX = 1.5
 """The highest p99 in the last third of a soak, as a multiple of that in the first. A quiet machine varies by less."""
 SOAK_MEMORY_GROWTH_MAX = 1.1
-NEW_LEADER_MEDIAN_SECONDS_MAX = 2.0
-NEW_LEADER_WORST_SECONDS_MAX = 4.0
 STALL_SECONDS_MAX = 0.1
 """The most CPU time in one event-loop iteration, under any request. It is one Raft tick."""
 ANONYMOUS_BYTES_MAX = 300 * MIB
@@ -136,7 +128,6 @@ IDLE_CORES_MAX = 0.05
 class Absolute:
     """The results that are not compared with etcd. An empty field was not measured."""
 
-    new_leader_seconds: list[float] = field(default_factory=list)
     transfer_requests: int = 0
     transfer_failures: dict[str, int] = field(default_factory=dict)
     transfer_longest_gap_seconds: float = 0.0
@@ -152,8 +143,6 @@ class Absolute:
     """The lag of an idle event loop on the same machine, measured at the same time."""
     request_costs: dict[str, RequestCost] = field(default_factory=dict)
     """The cost of each of the costliest loads, by name."""
-    sizes_skipped: list[str] = field(default_factory=list)
-    """The data sizes that were not measured, each with the reason."""
     soak: dict[str, float] = field(default_factory=dict)
     """The growth of p99 and memory during the soak, from `soak.growth`."""
 
@@ -241,13 +230,6 @@ def _request_costs(costs: dict[str, RequestCost]) -> list[Verdict]:
 
 def _absolute(absolute: Absolute) -> list[Verdict]:
     found = []
-    if absolute.new_leader_seconds:
-        middle, worst = median_of(absolute.new_leader_seconds), max(absolute.new_leader_seconds)
-        times = len(absolute.new_leader_seconds)
-        found.append(
-            _below(f"kill -9 of the leader to the next write, median of {times}", middle, NEW_LEADER_MEDIAN_SECONDS_MAX)
-        )
-        found.append(_below(f"... and the worst of {times}", worst, NEW_LEADER_WORST_SECONDS_MAX))
     if absolute.transfer_requests:
         failed = sum(absolute.transfer_failures.values())
         what = (

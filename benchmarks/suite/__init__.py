@@ -1,4 +1,4 @@
-"""The parts of `make bench`.
+"""The parts of `make bench-details`.
 
 - `throughput`: throughput and latency of puts, gets, batches and transactions, and the helpers that all loads share.
 - `open_loop`: latency at a fixed offered rate.
@@ -7,6 +7,5 @@
 - `failures`: what clients notice when a leader is killed or stopped.
 - `footprint`: memory, restart time and idle CPU time.
 - `lag`: event loop lag under load.
-- `growth`: throughput and latency as the data grows.
 - `soak`: latency and memory over a long time.
 """

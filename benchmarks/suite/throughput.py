@@ -1,7 +1,6 @@
 """Loads that measure throughput and latency, each run against one cluster at a time.
 
     one key      h2load, and our loader on the same request, to validate our loader
-    many keys    100,000 random keys, our loader
     by lease     gets again, with read leases on at ours; etcd has none
     batches      10 and 100 puts in one request: our Batch, etcd's Txn; and our stream of batches
     transactions two comparisons and two puts
@@ -122,35 +121,16 @@ def _h2load(
 # --- Many keys ------------------------------------------------------------------------------------------------------
 
 
-def many_keys(system: System, plan: Plan) -> None:
-    """Unary Put and Get of random ones of 100,000 keys."""
-    keys = keys_of(KEYS)
-    fill(system, keys)
-    for operation in ("put", "get"):
-        path = system.put_path if operation == "put" else system.get_path
-        addresses, requests = random_requests(system, operation, keys)
-        for outstanding in plan.outstanding:
-            unary(system, plan, "", path, requests, outstanding, seconds=plan.warm_up_seconds, addresses=addresses)
-            unary(
-                system,
-                plan,
-                f"{operation}, {len(keys):,} keys",
-                path,
-                requests,
-                outstanding,
-                writes=operation == "put",
-                addresses=addresses,
-            )
-
-
-def random_requests(system: System, operation: str, keys: Sequence[bytes]) -> tuple[list[str], Requests]:
+def random_requests(
+    system: System, operation: str, keys: Sequence[bytes], value: bytes = VALUE
+) -> tuple[list[str], Requests]:
     """Where to connect, and requests for the leader of each key, in an order that is the same in every run."""
     shard = _shard_by_key(system)
     leaders = system.leaders() if isinstance(system, Raftcache) else {1: system.leader()}
     addresses = sorted({leaders[shard(key)] for key in keys})
     numbers = {address: number for number, address in enumerate(addresses)}
     if operation == "put":
-        bodies = [(numbers[leaders[shard(key)]], framed(system.put_message(key, VALUE))) for key in keys]
+        bodies = [(numbers[leaders[shard(key)]], framed(system.put_message(key, value))) for key in keys]
     else:
         bodies = [(numbers[leaders[shard(key)]], framed(system.get_message(key))) for key in keys]
     Random(SEED).shuffle(bodies)
@@ -345,6 +325,7 @@ def unary(
     operations: int = 1,
     writes: bool = False,
     addresses: Sequence[str] = (),
+    deadlines: bool = True,
 ) -> Measurement:
     """Runs a closed loop of unary requests, and returns its checked measurement. It is also recorded, unless `load` is
     empty.
@@ -359,6 +340,7 @@ def unary(
             requests,
             outstanding=outstanding,
             seconds=seconds or plan.seconds,
+            deadlines=deadlines,
             keep_responses=RESPONSES_KEPT,
         )
         take(measurement, result, operations)

@@ -1,9 +1,9 @@
 """Statistics, the parsers of what tools and the kernel print, and what is concluded from them."""
 
+import subprocess
+import sys
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import cast
 
 import pytest
 from hypothesis import given
@@ -13,14 +13,11 @@ from benchmarks.load import h2load
 from benchmarks.measure import idle_loop, prometheus, usage
 from benchmarks.measure.measurement import OURS, STUBS, Measurement, summarise
 from benchmarks.measure.statistics import median_of, percentile, ratio, spread
-from benchmarks.measure.systems import System
 from benchmarks.report.tables import client_table, verdict_table
 from benchmarks.report.targets import LAG_SECONDS_MAX, Absolute, Verdict, verdicts
-from benchmarks.suite import growth, soak
+from benchmarks.suite import soak
 from benchmarks.suite.footprint import PUTS_LOAD, PUTS_OUTSTANDING
-from benchmarks.suite.growth import NODE_BYTES_MAX, Step, feasible
 from benchmarks.suite.lag import CHECKPOINTS, LAG, NodeLag, lag_between
-from benchmarks.suite.throughput import NotFilled, Plan
 from raftcache.telemetry import names
 
 CLIENTS = {STUBS: 100, OURS: 250, "raftcache + grpcio": 80}
@@ -59,8 +56,32 @@ def test_h2load_log_gives_the_time_of_each_success() -> None:
 
 
 def test_cpu_time_is_found_behind_any_process_name() -> None:
-    """CPU time is parsed correctly behind a process name with spaces and parentheses."""
-    assert 200 / usage.TICKS_PER_SECOND == usage.parse_cpu_seconds(STAT)
+    """CPU time includes that of ended children, and is found behind a process name with spaces and parentheses."""
+    assert (150 + 50 + 7 + 8) / usage.TICKS_PER_SECOND == usage.parse_cpu_seconds(STAT)
+
+
+CHILD = """
+import subprocess, sys
+work = "import os, time\\nwhile time.process_time() < 0.1: pass\\nos.write(2, bytes(1_000_000))\\nprint(flush=True)\\ninput()"
+subprocess.run([sys.executable, "-S", "-c", work], stderr=subprocess.DEVNULL)
+print(flush=True)
+input()
+"""
+"""A program whose child uses 0.1 s of CPU time and writes 1 MB. Each prints a line when done, and then waits for one."""
+
+
+def test_the_cost_of_a_child_process_counts_once() -> None:
+    """The CPU time and the written bytes of a child count for its parent, both while it runs and after it has ended."""
+    command = [sys.executable, "-S", "-c", CHILD]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as parent:
+        assert parent.stdin is not None
+        assert parent.stdout is not None
+        for processes in (2, 1):
+            parent.stdout.readline()
+            assert processes == len(usage.process_tree(parent.pid))
+            assert 1 == usage.written_bytes(parent.pid) // 1_000_000
+            assert usage.cpu_seconds(parent.pid) >= 0.08
+            parent.stdin.write(b"\n")
 
 
 def test_memory_is_told_by_kind() -> None:
@@ -290,22 +311,6 @@ def test_idle_loop_measures_in_a_process_of_its_own() -> None:
     assert 0 <= found["p99_9_seconds"] <= found["max_seconds"]
 
 
-def test_step_that_cannot_be_filled_is_told_and_ends_its_series(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A step whose data cannot be loaded is reported, and neither it nor later steps yield a figure."""
-
-    def fill(*arguments: object, **options: object) -> None:
-        raise NotFilled("5 failed (5 with status 4)")
-
-    monkeypatch.setattr(growth, "fill", fill)
-    said: list[str] = []
-    steps = (Step(1_000, 100), Step(2_000, 100))
-    theirs, plan = cast(System, SimpleNamespace(name="theirs")), cast(Plan, None)
-    skipped = growth.measure(theirs, plan, steps, deadline=0.0, say=said.append)
-    assert ["theirs: 1,000 keys of 100 B: after 0 keys, 5 failed (5 with status 4)"] == skipped[:1]
-    assert ["theirs: 2,000 keys of 100 B: the step before it was too much"] == skipped[1:]
-    assert 2 == len(said)
-
-
 def soaked(*, last_p99_us: float, last_bytes: int, windows: int = 9) -> list[Measurement]:
     """Flat but for the last third."""
     first = 2 * windows // 3
@@ -342,15 +347,6 @@ def test_a_short_soak_says_nothing() -> None:
     assert [] == verdicts([], Absolute(soak={}), grpc_server="http2")
 
 
-def test_data_that_would_not_fit_is_not_written() -> None:
-    """A data set is skipped if it exceeds what a node may hold, or what the peer can load quickly."""
-    assert "" == feasible(Step(10_000, 256 << 10), peer=False)
-    assert "3.0 GB of values alone" in feasible(Step(NODE_BYTES_MAX // 100 + 1, 100), peer=False)
-    assert "" == feasible(Step(1_000_000, 100), peer=True)
-    assert "etcd" in feasible(Step(5_000_000, 100), peer=True)
-    assert ("1,000 keys of 16 KiB", "10 keys of 100 B") == (str(Step(1000, 16 << 10)), str(Step(10, 100)))
-
-
 def test_the_python_client_is_compared_with_the_ordinary_one() -> None:
     """The Python client is compared at 64 outstanding requests, and the other transport does not affect the verdict."""
     runs = [replace(measured("raftcache", 1, ops, "put, tasks"), generator=name) for name, ops in CLIENTS.items()]
@@ -368,6 +364,6 @@ def test_the_python_client_is_compared_with_the_ordinary_one() -> None:
 
 def test_absolute_figures_are_judged_where_they_were_measured() -> None:
     """An absolute target is judged by the worst measurement, and not at all without one."""
-    absolute = Absolute(new_leader_seconds=[1.0, 1.0, 5.0], transfer_requests=10, transfer_failures={"x": 1})
-    assert [True, False, False] == [each.met for each in verdicts([], absolute, grpc_server="http2")]
+    absolute = Absolute(idle_cores=[0.01, 0.06], transfer_requests=10, transfer_failures={})
+    assert [True, False] == [each.met for each in verdicts([], absolute, grpc_server="http2")]
     assert [] == verdicts([], Absolute(), grpc_server="http2")

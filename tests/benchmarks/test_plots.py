@@ -1,11 +1,13 @@
 """The charts show what was measured."""
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from benchmarks.measure.measurement import Measurement, summarise
-from benchmarks.report.plots import Chart, Line, charts, write_svg
+from benchmarks.report.drawing import Chart, Line, shows, write_svg
+from benchmarks.report.plots import charts
 
 
 def point(load: str, system: str, generator: str = "loader", run: int = 1, **details: float) -> Measurement:
@@ -33,18 +35,12 @@ def test_each_part_has_its_charts() -> None:
             for rate in (1, 2)
             for name in ("raftcache", "etcd")
         ),
-        *(point(f"get, {keys} keys", "raftcache", keys=keys, value_bytes=100) for keys in (10, 20)),
-        *(point(f"get, {size} B", "raftcache", keys=10_000, value_bytes=size) for size in (1024, 2048)),
         *(point(load, "raftcache", run=run) for run in (1, 2, 3) for load in ("put, soak", "get, soak")),
     ]
     found = charts(summarise(measurements), measurements)
     points = {name: sum(len(line.points) for line in chart.lines) for name, chart in found.items()}
     assert {
         "openloop-put": 2 * 2 * 3,
-        "sizes-keys-throughput": 2,
-        "sizes-keys-p99": 2,
-        "sizes-values-throughput": 2,
-        "sizes-values-p99": 2,
         "soak-p99": 2 * 3,
         "soak-memory": 3 * 3,
     } == points
@@ -54,9 +50,12 @@ def test_each_part_has_its_charts() -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("log", [True, False])
 def test_a_chart_is_drawn_with_the_lines_that_have_points(tmp_path: Path, log: bool) -> None:
-    """A system that was not measured has no entry in the legend."""
+    """A system that was not measured has no entry in the legend, and the file tells from which data it was drawn."""
     lines = [Line("measured", [(1, 10), (10, 1000)], "#1f6fb4"), Line("absent", [], "#d1495b")]
-    write_svg(Chart("title", "x", "y", lines, log=log), tmp_path / "chart.svg")
-    text = (tmp_path / "chart.svg").read_text()
-    assert "measured" in text
-    assert "absent" not in text
+    chart, path = Chart("title", "x", "y", lines, log_x=log, log_y=log), tmp_path / "chart.svg"
+    write_svg([chart], path)
+    # matplotlib puts a comment before each text that it draws.
+    assert "<!-- measured -->" in path.read_text()
+    assert "<!-- absent -->" not in path.read_text()
+    assert shows(path, [chart])
+    assert not shows(path, [replace(chart, lines=lines[:1])])

@@ -239,6 +239,10 @@ class Cluster:
             node.wait_ready()
         request = admin_pb2.InitRequest(peer_addresses=[node.peer_address for node in self.nodes], shards=self.shards)
         self.admin(self.nodes[0]).Init(request, timeout=60)
+        if not self.shards:
+            # The cluster has chosen the default number.
+            wait_until(lambda: len(self.info().shards) > 1, "the shards to be listed")
+            self.shards = len(self.info().shards) - 1
         self.wait_leaders()
 
     def wait_leaders(self, *, seconds: float = LEADER_SECONDS) -> None:

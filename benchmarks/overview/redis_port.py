@@ -1,0 +1,149 @@
+"""Measures raftcache's standalone Redis port beside Valkey, with valkey-benchmark. All clients connect to one node."""
+
+import contextlib
+import os
+import resource
+from collections.abc import Sequence
+
+from benchmarks.load.valkey_benchmark import LoadFailed, ValkeyBenchmark, ValkeyBenchmarkReport
+from benchmarks.measure.measurement import CpuMeter, Measurement
+from benchmarks.measure.systems import DEFAULT_SHARDS, raftcache_cluster
+from benchmarks.measure.valkey import RedisEndpoint, valkey_servers
+from benchmarks.overview.sampler import Contender, Sampler
+from benchmarks.overview.workloads import RAFTCACHE, REPLICATED, VALKEY, Workload
+from tests.framework.processes.redis_ports import port_of
+
+RATE_LIMITER = """
+local count = redis.call('INCR', KEYS[1])
+if count == 1 then redis.call('EXPIRE', KEYS[1], ARGV[1]) end
+return count
+"""
+"""The script of a rate limiter with a fixed window. Its argument is the window in seconds."""
+WINDOW_SECONDS = 3600
+"""The rate limiter's window. It outlasts the benchmark, so that the counters show how many scripts ran."""
+COUNT_TOLERANCE = 0.2
+"""The share by which the scripts that ran may differ from those that valkey-benchmark's rate implies."""
+WRITERS = 50
+"""The number of clients that send the SETs beside measured GETs. They are enough to reach the rate that is asked for."""
+FILL_BYTES_MAX = 1 << 20
+"""The most bytes of values in one MSET while the keys are written before a workload."""
+FILL_KEYS_MAX = 500
+
+
+def measure(sampler: Sampler, workloads: Sequence[Workload]) -> None:
+    """Starts the systems that the workloads need, and samples each workload on them."""
+    systems = {system for workload in workloads for system in workload.systems}
+    with contextlib.ExitStack() as stack:
+        ours = stack.enter_context(raftcache_cluster(sampler.scratch / "redis", shards=DEFAULT_SHARDS, redis=True))
+        endpoints = {RAFTCACHE: RedisEndpoint(port_of(ours.cluster), ours.processes())}
+        for system, replicas in ((VALKEY, 0), (REPLICATED, 2)):
+            if system in systems:
+                servers = valkey_servers(sampler.scratch / f"valkey{replicas}", replicas=replicas)
+                endpoints[system] = stack.enter_context(servers)
+        for workload in workloads:
+            loads = {system: RedisLoad(endpoints[system], workload) for system in workload.systems}
+            for load in loads.values():
+                load.prepare()
+            sampler.compare(
+                workload,
+                {system: Contender(endpoints[system].processes, load.sample) for system, load in loads.items()},
+            )
+
+
+class RedisLoad:
+    """One workload on one system that speaks Redis' protocol."""
+
+    def __init__(self, endpoint: RedisEndpoint, workload: Workload) -> None:
+        self._endpoint = endpoint
+        self._workload = workload
+        # Workloads with other values or another number of keys have keys of their own.
+        self._prefix = f"{'count' if workload.operation == 'script' else workload.value_bytes}:{workload.keys}:"
+        key = f"{self._prefix}__rand_int__"
+        self._set = ["SET", key, "__data__"]
+        self._command = self._set if workload.operation == "set" else ["GET", key]
+        self._gets_per_second = 0.0
+        """The rate of the last sample, from which the rate of the SETs beside the next one follows."""
+
+    def prepare(self) -> None:
+        """Loads the script, or writes all keys unless an earlier workload has done so."""
+        workload = self._workload
+        with self._endpoint.client() as client:
+            if workload.operation == "script":
+                digest = client.script_load(RATE_LIMITER)
+                self._command = ["EVALSHA", digest, "1", self._command[1], str(WINDOW_SECONDS)]
+                # The first script starts raftcache's Lua process.
+                client.evalsha(digest, 1, self._key(0), WINDOW_SECONDS)
+            elif not client.exists(self._key(workload.keys - 1)):
+                step = min(FILL_KEYS_MAX, FILL_BYTES_MAX // workload.value_bytes)
+                for first in range(0, workload.keys, step):
+                    keys = map(self._key, range(first, min(first + step, workload.keys)))
+                    client.mset(dict.fromkeys(keys, b"v" * workload.value_bytes))
+        if workload.write_share:
+            # One sample without SETs, and one with too many, find the rate of GETs that the first real sample needs.
+            self.sample()
+            self.sample()
+
+    def sample(self) -> Measurement:
+        """Runs the workload once. An error reply, or data that is not as it should be, makes the measurement invalid."""
+        workload, endpoint = self._workload, self._endpoint
+        measurement = Measurement(workload.name, "valkey-benchmark", "", workload.clients, 0, seconds=workload.seconds)
+        count = self._scripts_counted()
+        meter, before = CpuMeter(endpoint.processes, ""), _children_cpu_seconds()
+        meter.begin()
+        try:
+            report, sets_per_second = self._run()
+        except LoadFailed as error:
+            measurement.problems.append(str(error))
+            return measurement
+        measurement.generator_cpu_seconds = round(_children_cpu_seconds() - before, 3)
+        meter.end(measurement, processors=os.cpu_count() or 1)
+        measurement.operations = round(report.per_second * workload.seconds)
+        measurement.p50_us, measurement.p99_us = report.p50_us, report.p99_us
+        if workload.write_share:
+            self._gets_per_second = report.per_second
+            measurement.details["write_share"] = round(sets_per_second / (sets_per_second + report.per_second), 3)
+        measurement.problems += self._problems(measurement.operations, self._scripts_counted() - count)
+        return measurement
+
+    def _run(self) -> tuple[ValkeyBenchmarkReport, float]:
+        """Runs valkey-benchmark. Returns its report of the measured command, and the SETs per second beside it."""
+        workload, port = self._workload, self._endpoint.port
+        shared = ["--duration", workload.seconds, "-r", workload.keys, "-d", workload.value_bytes]
+        options = [*shared, "-c", workload.clients, "-P", workload.pipeline]
+        sets_per_second = round(self._gets_per_second * workload.write_share / (1 - workload.write_share))
+        with ValkeyBenchmark(port, options, self._command, waits=self._endpoint.replicas > 0) as measured:
+            if not sets_per_second:
+                return measured.report(workload.seconds), 0.0
+            # One process could mix the commands only by sending them as a pipeline.
+            with ValkeyBenchmark(port, [*shared, "-c", WRITERS, "--rps", sets_per_second], self._set) as writers:
+                return measured.report(workload.seconds), writers.report(workload.seconds).per_second
+
+    def _problems(self, operations: int, scripts_counted: int) -> list[str]:
+        """Returns what is wrong with the system's data or replicas after a sample of so many operations."""
+        workload, found = self._workload, []
+        if not self._endpoint.has_its_replicas():
+            found.append("a replica has lost its connection")
+        if workload.operation != "script":
+            with self._endpoint.client() as client:
+                sizes = {len(client.get(self._key(number)) or b"") for number in (0, workload.keys - 1)}
+            if sizes != {workload.value_bytes}:
+                found.append(f"a client reads values of {sorted(sizes)} bytes")
+        elif workload.keys == 1 and abs(scripts_counted - operations) > COUNT_TOLERANCE * operations + workload.clients:
+            found.append(f"{operations} scripts were reported, and the counter went up by {scripts_counted}")
+        return found
+
+    def _scripts_counted(self) -> int:
+        """Returns the rate limiter's counter of the first key, or 0 if the workload runs no script."""
+        if self._workload.operation != "script":
+            return 0
+        with self._endpoint.client() as client:
+            return int(client.get(self._key(0)) or 0)
+
+    def _key(self, number: int) -> str:
+        """Returns a key as valkey-benchmark spells it."""
+        return f"{self._prefix}{number:012d}"
+
+
+def _children_cpu_seconds() -> float:
+    used = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return used.ru_utime + used.ru_stime

@@ -1,0 +1,181 @@
+"""The performance targets, and whether the results of `make bench` meet them. It does no I/O.
+
+Only a valid measurement by the published method can meet a target. A ratio of two systems is the median of the ratios
+within each run, because the speed of a machine varies from minute to minute.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from benchmarks.measure.measurement import Measurement
+from benchmarks.measure.statistics import median_of
+from benchmarks.overview.results import Results, WorkloadResult
+from benchmarks.overview.workloads import (
+    BASE_MEGABYTES,
+    BY_NAME,
+    ETCD,
+    NO_DEADLINE,
+    ONE_SHARD,
+    RAFTCACHE,
+    REDIS_PY,
+    REPLICATED,
+    VALKEY,
+)
+
+MET, MISSED, NOT_MEASURED, INVALID, NOT_COMPARABLE = "met", "MISSED", "not measured", "invalid", "not comparable"
+
+Figure = Callable[[Measurement], float]
+"""A function that returns one figure of a sample."""
+
+
+def rate(sample: Measurement) -> float:
+    """Returns the operations per second of a sample."""
+    return sample.operations_per_second
+
+
+def cpu_us(sample: Measurement) -> float:
+    """Returns the microseconds of CPU time per operation of a sample."""
+    return sample.cpu_us
+
+
+def _leader_cpu_us(sample: Measurement) -> float:
+    """Returns the microseconds of CPU time per operation of the node that leads, which a sample lists first."""
+    return next(iter(sample.cpu_seconds.values())) * 1e6 / sample.operations
+
+
+def p99_ms(sample: Measurement) -> float:
+    """Returns the p99 latency of a sample in milliseconds."""
+    return sample.p99_us / 1000
+
+
+def written_per_byte(sample: Measurement) -> float:
+    """Returns the bytes that the node passed to write calls for each byte of the values that a sample overwrote."""
+    return sample.details["written_bytes"] / (sample.operations * BY_NAME["overwrite"].value_bytes)
+
+
+def disk_per_byte(sample: Measurement) -> float:
+    """Returns the peak size of the data directory during a sample of overwrites, over the bytes of all values."""
+    return sample.details["disk_bytes"] / (sample.details["keys"] * BY_NAME["overwrite"].value_bytes)
+
+
+def ratios(result: WorkloadResult, figure: Figure, ours: str, theirs: str) -> list[float]:
+    """Returns, for each run, the figure of the system `ours` divided by that of `theirs`."""
+    return [figure(one) / figure(other) for one, other in zip(result.of(ours), result.of(theirs), strict=True)]
+
+
+def _times(theirs: str, figure: Figure = rate, ours: str = RAFTCACHE) -> Callable[[WorkloadResult], float]:
+    return lambda result: median_of(ratios(result, figure, ours, theirs))
+
+
+def _base_and_largest(result: WorkloadResult) -> tuple[Measurement, Measurement]:
+    """Returns the overwrites at `BASE_MEGABYTES`, or in a smoke run at the first size, and those at the largest size."""
+    sizes = result.measurements
+    return next((each for each in sizes if each.details["megabytes"] == BASE_MEGABYTES), sizes[0]), sizes[-1]
+
+
+def _cpu_growth(result: WorkloadResult) -> float:
+    base, largest = _base_and_largest(result)
+    return largest.cpu_us / base.cpu_us
+
+
+def _memory_per_key(result: WorkloadResult) -> float:
+    """Returns the growth of the node's anonymous memory in bytes for each key that was added to the base size."""
+    base, largest = (each.details for each in _base_and_largest(result))
+    return (largest["anonymous_bytes"] - base["anonymous_bytes"]) / (largest["keys"] - base["keys"])
+
+
+def _serving_seconds_per_gigabyte(result: WorkloadResult) -> float:
+    details = result.measurements[0].details
+    return details["serving_cpu_seconds"] / (details["megabytes"] / 1000)
+
+
+@dataclass(frozen=True)
+class Target:
+    """A figure that raftcache should reach."""
+
+    what: str
+    workload: str
+    """The name of the workload from whose result the figure follows."""
+    of: Callable[[WorkloadResult], float]
+    """A function that returns the figure from a valid result."""
+    before: str
+    """The figure when the target was set, as it is shown. It is empty if there was none."""
+    limit: float
+    is_maximum: bool
+    """Whether the figure must be at most `limit`. Otherwise it must be at least that."""
+
+    @property
+    def wanted(self) -> str:
+        """The target in words, such as "at most 12"."""
+        return f"at {'most' if self.is_maximum else 'least'} {self.limit:g}"
+
+    def judge(self, results: Results) -> tuple[float | None, str]:
+        """Returns the measured figure, or None if there is no valid one, and the verdict."""
+        result = results.get(self.workload)
+        if result is None:
+            return None, NOT_MEASURED
+        if result.problems:
+            return None, INVALID
+        figure = self.of(result)
+        if result.caveats:
+            return figure, NOT_COMPARABLE
+        return figure, MET if (figure <= self.limit if self.is_maximum else figure >= self.limit) else MISSED
+
+
+_at_most, _at_least = partial(Target, is_maximum=True), partial(Target, is_maximum=False)
+
+TARGETS = (
+    _at_most(
+        "bytes written per stored byte, worst shard from 12 MB to 3 GB",
+        "overwrite",
+        lambda result: max(map(written_per_byte, result.measurements)),
+        "119",
+        12,
+    ),
+    _at_most("CPU time of a put at 3 GB, over that at 125 MB", "overwrite", _cpu_growth, "31", 2),
+    _at_most(
+        "CPU seconds from a start after `kill -9` until the node votes and forwards, at 3 GB",
+        "restart",
+        lambda result: result.measurements[0].details["listening_cpu_seconds"],
+        "12.7",
+        3,
+    ),
+    _at_most("CPU seconds per GB until the shard serves again", "restart", _serving_seconds_per_gigabyte, "4.2", 8),
+    _at_most(
+        "disk space over stored bytes, at 3 GB",
+        "overwrite",
+        lambda result: disk_per_byte(result.measurements[-1]),
+        "4.2",
+        2.5,
+    ),
+    _at_most("bytes of anonymous memory per key", "overwrite", _memory_per_key, "190", 130),
+    _at_least("GET, 1 client, over one Valkey", "get-1", _times(VALKEY), "0.06", 0.15),
+    _at_least("GET, 50 clients, over one Valkey", "get-50", _times(VALKEY), "0.24", 0.4),
+    _at_least("SET, 50 clients, over replicated Valkey", "set-50", _times(REPLICATED), "0.35", 0.7),
+    _at_least("Lua rate limiter on many keys, over replicated Valkey", "lua-spread", _times(REPLICATED), "0.15", 0.35),
+    _at_least("Lua rate limiter on one key, over replicated Valkey", "lua-one-key", _times(REPLICATED), "0.04", 0.35),
+    _at_most("caller's CPU time of `Client.get`, over redis-py's", "python-get", _times(REDIS_PY, cpu_us), "3.9", 2),
+    _at_most("p99 of puts of 16 KiB, over etcd's", "grpc-put-16k", _times(ETCD, p99_ms), "3 to 5", 1),
+    _at_least("gRPC puts, one shard, over etcd", "grpc-put", _times(ETCD, ours=ONE_SHARD), "3.7", 3.7),
+    _at_least("gRPC gets, one shard, over etcd", "grpc-get", _times(ETCD, ours=ONE_SHARD), "2.4", 2.4),
+    _at_least("gRPC puts, default shards, over etcd", "grpc-put", _times(ETCD), "", 2.5),
+    _at_least("gRPC gets, default shards, over etcd", "grpc-get", _times(ETCD), "", 3),
+    _at_most(
+        "leader's CPU time of a get with a deadline that differs in every call, over none",
+        "grpc-deadline",
+        _times(NO_DEADLINE, _leader_cpu_us, ONE_SHARD),
+        "1.75",
+        1.1,
+    ),
+    _at_most(
+        "seconds from `kill -9` of a leader to the next write, median",
+        "kill-leader",
+        lambda result: median_of(each.seconds for each in result.measurements),
+        "1.2",
+        2,
+    ),
+    _at_most(
+        "the same, at worst", "kill-leader", lambda result: max(each.seconds for each in result.measurements), "1.9", 4
+    ),
+)

@@ -1,0 +1,102 @@
+"""The workloads of `make bench`, and the names of the systems that they run on."""
+
+from dataclasses import dataclass
+
+KIB = 1 << 10
+
+RAFTCACHE = "raftcache"
+"""Three nodes with the default number of shards. In the part `size` it is one node with one shard."""
+ONE_SHARD = "raftcache, one shard"
+"""Three nodes with one shard."""
+NO_DEADLINE = "raftcache, no deadline"
+"""The same nodes as `ONE_SHARD`, called without deadlines. All other gRPC calls have a deadline that differs in each."""
+ETCD = "etcd"
+VALKEY = "one Valkey"
+REPLICATED = "replicated Valkey"
+"""A primary with two replicas, whose clients follow each write with `WAIT 1 0`."""
+REDIS_PY = "redis-py"
+"""The client library redis-py, calling one Valkey."""
+
+
+@dataclass(frozen=True)
+class Workload:
+    """One load that `make bench` measures."""
+
+    name: str
+    """The name for `--only`, and in the result file."""
+    part: str
+    """The name of the group of workloads that run on the same clusters."""
+    title: str
+    """The words for the workload in tables."""
+    operation: str
+    systems: tuple[str, ...] = (RAFTCACHE,)
+    """The systems that it runs on. The first one is the one that a profile shows."""
+    clients: int = 1
+    """The number of Redis connections, or of outstanding gRPC calls."""
+    value_bytes: int = 100
+    keys: int = 100_000
+    """The number of keys, from which each request takes one at random."""
+    pipeline: int = 1
+    """The number of commands that a Redis client sends before it waits for the replies."""
+    write_share: float = 0.0
+    """The share of all commands that other clients send as SETs while GETs are measured."""
+    seconds: int = 1
+    """The duration of one sample."""
+
+
+def _get(name: str, title: str, clients: int, **others: int) -> Workload:
+    return Workload(name, "redis-get", f"GET, {title}", "get", (RAFTCACHE, VALKEY), clients, **others)
+
+
+def _get_beside_writes(name: str, title: str, clients: int) -> Workload:
+    title = f"GET, {title}, 10 % writes"
+    return Workload(name, "redis-get", title, "get", (RAFTCACHE, VALKEY), clients, write_share=0.1)
+
+
+def _set(name: str, title: str, clients: int, **others: int) -> Workload:
+    return Workload(name, "redis-set", f"SET, {title}", "set", (RAFTCACHE, VALKEY, REPLICATED), clients, **others)
+
+
+def _script(name: str, title: str, keys: int) -> Workload:
+    title, systems = f"Lua rate limiter, 50 clients, {title}", (RAFTCACHE, VALKEY, REPLICATED)
+    return Workload(name, "redis-lua", title, "script", systems, 50, keys=keys, seconds=2)
+
+
+_ALL_GRPC = (RAFTCACHE, ONE_SHARD, ETCD)
+
+WORKLOADS = (
+    _get("get-1", "1 client", 1, seconds=2),
+    _get("get-50", "50 clients", 50, seconds=2),
+    _get("get-pipelined", "50 clients, pipelines of 16", 50, pipeline=16),
+    _get_beside_writes("get-1-writes", "1 client", 1),
+    _get_beside_writes("get-50-writes", "50 clients", 50),
+    _get("get-16k", "50 clients, 16 KiB", 50, value_bytes=16 * KIB, keys=2_000),
+    _get("get-100k", "50 clients, 100 KiB", 50, value_bytes=100 * KIB, keys=500),
+    _set("set-1", "1 client", 1),
+    _set("set-50", "50 clients", 50, seconds=2),
+    _set("set-16k", "50 clients, 16 KiB", 50, value_bytes=16 * KIB, keys=2_000),
+    _set("set-100k", "50 clients, 100 KiB", 50, value_bytes=100 * KIB, keys=500),
+    _script("lua-spread", "10,000 keys", 10_000),
+    _script("lua-one-key", "one key", 1),
+    Workload("grpc-get-1", "grpc", "get, 1 outstanding", "get", (RAFTCACHE, ETCD)),
+    Workload("grpc-get", "grpc", "get, 64 outstanding", "get", _ALL_GRPC, 64, seconds=2),
+    Workload("grpc-deadline", "grpc", "get, with and without deadlines", "get", (ONE_SHARD, NO_DEADLINE), 64, keys=1),
+    Workload("grpc-put-1", "grpc", "put, 1 outstanding", "put", (RAFTCACHE, ETCD)),
+    Workload("grpc-put", "grpc", "put, 64 outstanding", "put", _ALL_GRPC, 64, seconds=2),
+    Workload(
+        "grpc-put-16k", "grpc", "put, 64 outstanding, 16 KiB", "put", (RAFTCACHE, ETCD), 64, 16 * KIB, 10_000, seconds=2
+    ),
+    Workload("python-get", "python", "one `get` at a time", "get", (RAFTCACHE, REDIS_PY), keys=1_000),
+    Workload("kill-leader", "failover", "`kill -9` of a leader until the next write", "put", (ONE_SHARD,)),
+    Workload("overwrite", "size", "random overwrites of 1 KiB", "put", clients=64, value_bytes=KIB),
+    Workload("restart", "size", "a start after `kill -9`", "start", value_bytes=KIB),
+)
+"""All workloads, in the order in which they run."""
+BY_NAME = {workload.name: workload for workload in WORKLOADS}
+
+RUNS = 5
+"""The number of samples of each workload on each system, of which the median counts."""
+SHARD_MEGABYTES = (12, 125, 375, 1250, 3000)
+"""The sizes through which the part `size` grows its shard, in millions of bytes of values."""
+BASE_MEGABYTES = 125
+"""The size of the shard with which the largest one is compared."""
