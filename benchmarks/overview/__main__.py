@@ -8,6 +8,7 @@ Exit status: 0 = measured; 1 = a workload failed or is invalid; 3 = a part was s
 """
 
 import argparse
+import compileall
 import signal
 import sys
 import time
@@ -15,6 +16,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import raftcache
 from benchmarks.measure import machine
 from benchmarks.measure.programs import ETCD, PERF, VALKEY_BENCHMARK, VALKEY_SERVER, Program
 from benchmarks.overview import failover, grpc_port, python_client, redis_port, results, shard_size
@@ -131,4 +133,6 @@ def main(arguments: Sequence[str]) -> int:
 if __name__ == "__main__":
     # Treat SIGTERM like Ctrl-C, so that every `finally` runs and no cluster is left behind.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    # An installed package has its bytecode. Without it, each start of a node or its children would compile the sources.
+    compileall.compile_dir(Path(raftcache.__file__).parent, quiet=1)
     sys.exit(main(sys.argv[1:]))
