@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from heapq import heapify, heappop, heapreplace
 from typing import Final
 
+from raftcache.statemachine.model.footprint import records_per_leaf
 from raftcache.statemachine.model.records import Records
 
 ENTRY_OVERHEAD_BYTES: Final = 150
@@ -26,6 +27,8 @@ RUN_KEYS: Final = 1024
 """How many new keys are sorted into one run. Sorting them takes 0.4 ms."""
 RUN_KEYS_MAX: Final = 16 * RUN_KEYS
 """The longest sorted run that merging may produce. Such a merge takes less than 1 ms."""
+FEW_PER_LEAF: Final = 4
+"""Where at most this many records fit into a leaf page of the store, `write_back` takes care to fill the pages."""
 
 
 class SortedKeyRuns:
@@ -265,9 +268,14 @@ class Memtable:
         bytes of memory that this freed.
 
         It stops after `records_max` records, or with the record that reaches `bytes_max`.
+
+        When ascending keys overflow a leaf page, LMDB moves the page's last record to the new page. That wastes a third
+        of each page with values of 1 KiB, and half with 1.5 KiB. So one record of each page is stored after the others,
+        into the space that they have left.
         """
         frozen, stored = self.frozen, self.stored
-        written = 0
+        written = position = 0
+        last: list[tuple[bytes, bytes]] = []
         for _ in range(min(records_max, len(frozen))):
             key = self._frozen_order.take()
             record = frozen.pop(key)
@@ -275,10 +283,17 @@ class Memtable:
             if record is None:
                 stored.delete(key)
             else:
-                stored.put(key, record)
                 written += len(record)
+                position += 1
+                fit = records_per_leaf(len(key), len(record))
+                if 1 < fit <= FEW_PER_LEAF and position % fit == 0:
+                    last.append((key, record))
+                else:
+                    stored.put(key, record)
             if written >= bytes_max:
                 break
+        for key, record in last:
+            stored.put(key, record)
         self.frozen_bytes -= written
         assert frozen or not self.frozen_bytes, f"{self.frozen_bytes} bytes of an empty table"
         return written

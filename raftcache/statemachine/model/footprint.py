@@ -39,6 +39,14 @@ def record_footprint(key_bytes: int, record: bytes) -> int:
     return footprint(key_bytes, len(record) - RECORD_BYTES_MIN - lifetime_bytes)
 
 
+def records_per_leaf(record_key_bytes: int, record_bytes: int) -> int:
+    """Returns how many records with a key and a body of these lengths fit into one of LMDB's leaf pages of 4 KiB.
+
+    It is less than 2 for a record so large that it gets pages of its own.
+    """
+    return (PAGE_BYTES - PAGE_HEAD_BYTES) // (NODE_BYTES - DATA_PREFIX_BYTES + record_key_bytes + record_bytes)
+
+
 def _part_of_leaf(size: int) -> int:
     """Estimates the bytes of a B-tree leaf page that an item of `size` bytes uses up, including its share of the slack.
 

@@ -11,7 +11,8 @@ from hypothesis import strategies as st
 
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.indexes.memtable import Memtable
+from raftcache.statemachine.machine import STORE_BYTES, STORE_RECORDS, StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import Command, PutMany
@@ -228,6 +229,21 @@ def store(machine: StateMachine) -> None:
     machine.begin_storing()
     while machine.storing:
         machine.store_some()
+
+
+@pytest.mark.parametrize(("value_bytes", "per_page"), [(900, 4), (1024, 3), (1500, 2)])
+def test_ascending_keys_with_large_values_fill_their_pages(
+    records: LmdbRecords, value_bytes: int, per_page: int
+) -> None:
+    """Records of which few fit into a page of 4 KiB take at most a fifth more than full pages would."""
+    memtable = Memtable(records)
+    for number in range(2400):
+        memtable.put(b"user:%09d" % number, bytes(value_bytes))
+    memtable.freeze()
+    while memtable.frozen:
+        memtable.write_back(STORE_RECORDS, STORE_BYTES)
+    assert 2400 == len(records.keys(b"u", b"v", 9999))
+    assert records.live_bytes() <= 1.2 * 4096 * 2400 / per_page
 
 
 @pytest.mark.slow
