@@ -69,7 +69,7 @@ def main() -> None:
         "--keys", type=int, default=100_000, help="number of keys that the cache holds (default 100,000)"
     )
     parser.add_argument("--pairs", type=int, default=12, help="pairs of samples for each measurement (default 12)")
-    parser.add_argument("--policy", choices=["lru", "lfu"], default="lfu")
+    parser.add_argument("--policy", choices=["lru", "s3fifo"], default="s3fifo")
     options = parser.parse_args()
     limit = admin_pb2.NamespaceSettings(keys_max=options.keys, eviction=f"EVICTION_{options.policy.upper()}")
     with (

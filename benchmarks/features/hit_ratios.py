@@ -1,16 +1,26 @@
-"""Hit ratios of the eviction policies beside exact LRU and W-TinyLFU: `python -m benchmarks.features.hit_ratios [TRACE...]`.
+"""Hit ratios of the eviction policies: `python -m benchmarks.features.hit_ratios [FILE...]`.
 
-Three nodes run in this process, on simulated disks and clocks, so the figures are the same on every machine. In the middle of each
-trace the leader crashes. Exits with 1 if a policy is more than `POINTS_MAX` from its reference.
+Without files it plays generated traces, and compares each policy with its exact reference. Three nodes run in this
+process, on simulated disks and clocks, so the figures are the same on every machine. In the middle of each trace the
+leader crashes. It exits with 1 if a policy is more than `POINTS_MAX` from its reference.
+
+With files it plays recorded traces on the policies alone, beside W-TinyLFU. A file has one key on each line, or with
+`--key-bytes` binary keys of that length. It may be compressed with gzip or xz.
 """
 
+import argparse
+import gzip
 import itertools
+import lzma
 import sys
 from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
 
 from benchmarks.run import say
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, S3FifoPolicy
 from tests.framework.eviction.cache import Cache
-from tests.framework.eviction.reference_policies import REFERENCES
+from tests.framework.eviction.reference_policies import REFERENCES, w_tiny_lfu
 from tests.framework.eviction.traces import TRACES, trace
 from tests.framework.nodes.cluster import InProcessCluster
 
@@ -45,17 +55,70 @@ def measure(policy: str, name: str, percent: int, keys: int = KEYS) -> Ratios:
     return Ratios(100 * hits / len(requests), 100 * sum(exact) / len(requests), 100 * gained / keys)
 
 
-def main() -> int:
-    say("| trace | cache | `lru` | exact LRU | after the crash | `lfu` | exact W-TinyLFU | after the crash |")
-    say("|---|" + "--:|" * 7)
+def hits_of(name: str, requests: list[bytes], capacity: int) -> int:
+    """Returns how many requests hit in a cache of `capacity` keys that raftcache's policy with this name manages, without
+    a cluster around it.
+    """
+    policy, hits = {"lru": EvictionPolicy, "s3fifo": S3FifoPolicy}[name](), 0
+    for key in requests:
+        if policy.on_read(key):
+            hits += 1
+            continue
+        policy.on_write(key)
+        if policy.queues.count > capacity:
+            policy.on_evicted(*policy.victims(1))
+    return hits
+
+
+def read_trace(path: Path, *, key_bytes: int, most: int) -> list[bytes]:
+    """Returns the first `most` keys of a trace file. They are `key_bytes` long, or with 0 one on each line."""
+    opener = gzip.open if path.suffix == ".gz" else lzma.open if path.suffix == ".xz" else open
+    with opener(path, "rb") as file:
+        keys = iter(partial(file.read, key_bytes), b"") if key_bytes else filter(None, map(bytes.strip, file))
+        return list(itertools.islice(keys, most))
+
+
+def play_files(paths: list[Path], *, key_bytes: int, most: int) -> None:
+    """Prints the hit ratios on the first `most` requests of each trace file, for caches of 2 and 20 % of its keys."""
+    say("| trace | requests | cache, keys | `s3fifo` | `lru` | W-TinyLFU |")
+    say("|---|" + "--:|" * 5)
+    for path in paths:
+        requests = read_trace(path, key_bytes=key_bytes, most=most)
+        for percent in (2, 20):
+            capacity = max(2, len(set(requests)) * percent // 100)
+            hits = [hits_of(name, requests, capacity) for name in ("s3fifo", "lru")]
+            hits.append(sum(w_tiny_lfu(requests, capacity)))
+            cells = " | ".join(f"{100 * each / len(requests):.1f}" for each in hits)
+            say(f"| {path.name.partition('.')[0]} | {len(requests):,} | {capacity:,} | {cells} |")
+
+
+def play_generated() -> float:
+    """Prints the hit ratios of a cluster on the generated traces, and returns the largest difference from an exact
+    policy in percentage points.
+    """
+    say("| trace | cache | `s3fifo` | exact | after the crash | `lru` | exact | after the crash | W-TinyLFU |")
+    say("|---|" + "--:|" * 8)
     worst = 0.0
-    for name, percent in itertools.product(sys.argv[1:] or TRACES, (1, 10, 50)):
-        both = [measure(policy, name, percent) for policy in REFERENCES]
+    for name, percent in itertools.product(TRACES, (1, 10, 50)):
+        both = [measure(policy, name, percent) for policy in ("s3fifo", "lru")]
         worst = max(worst, *(abs(each.ours - each.exact) for each in both))
         cells = " | ".join(f"{each.ours:.1f} | {each.exact:.1f} | {each.after_crash:+.1f}" for each in both)
-        say(f"| {name} | {percent} % | {cells} |")
+        hits = w_tiny_lfu(trace(name, keys=KEYS, requests=REQUESTS_PER_KEY * KEYS), KEYS * percent // 100)
+        say(f"| {name} | {percent} % | {cells} | {100 * sum(hits) / len(hits):.1f} |")
     say(f"\nThe largest difference is {worst:.1f} points.")
-    return int(worst > POINTS_MAX)
+    return worst
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("files", nargs="*", type=Path, metavar="FILE", help="a recorded trace")
+    parser.add_argument("--key-bytes", type=int, default=0, help="length of the keys in binary files")
+    parser.add_argument("--requests", type=int, default=150_000, help="most requests of each file (default 150,000)")
+    options = parser.parse_args()
+    if not options.files:
+        return int(play_generated() > POINTS_MAX)
+    play_files(options.files, key_bytes=options.key_bytes, most=options.requests)
+    return 0
 
 
 if __name__ == "__main__":

@@ -639,8 +639,8 @@ class RedisSection:
         GIB,
         0,
         16 * TIB,
-        description="The size limit of each database that this node creates. Beyond it, the least recently used keys "
-        "are evicted. 0 means no limit and no eviction. `raftcache namespace set redis-0` changes an "
+        description="The size limit of each database that this node creates. Beyond it, keys are evicted by the policy "
+        "s3fifo. 0 means no limit and no eviction. `raftcache namespace set redis-0` changes an "
         "existing database.",
     )
     keyspace_events: str = _text(

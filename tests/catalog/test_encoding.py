@@ -48,7 +48,7 @@ def rich_metadata() -> ClusterMetadata:
     return replace(
         metadata,
         nodes=metadata.nodes | {ONE: replace(nodes[0], state=NodeState.DRAINED)},
-        namespaces=metadata.namespaces.with_new("cache", NamespaceChange(keys_max=5, eviction=Eviction.LFU)),
+        namespaces=metadata.namespaces.with_new("cache", NamespaceChange(keys_max=5, eviction=Eviction.S3FIFO)),
         jobs={n: Job(n, spec, "what", JobOrigin(key="k"), JobState.RUNNING, 3) for n, spec in enumerate(SPECS, 10)},
     )
 

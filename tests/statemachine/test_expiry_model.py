@@ -2,13 +2,13 @@
 
 from dataclasses import dataclass
 
-from hypothesis import given, settings
+from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from raftcache.ids import Term
 from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.indexes.expiry import BLOCK_ITEMS_MAX, EXTEND_RECORDS, ScoredKeySet
+from raftcache.statemachine.indexes.expiry import EXTEND_RECORDS
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.operations import (
     Append,
@@ -191,23 +191,6 @@ class Expiring(RuleBasedStateMachine):
 
 TestExpiring = Expiring.TestCase
 TestExpiring.settings = settings(deadline=None, stateful_step_count=30)
-
-
-@settings(max_examples=10, deadline=None)
-@given(st.randoms(use_true_random=True))
-def test_order_of_many_blocks_is_that_of_a_sorted_set(rng) -> None:  # type: ignore[no-untyped-def]
-    """`ScoredKeySet` agrees with a sorted set while its blocks are split, emptied and refilled."""
-    order, model = ScoredKeySet(), set[tuple[int, bytes]]()
-    for _ in range(3):
-        for mark in [(rng.randrange(1, 100), b"%d" % rng.randrange(99)) for _ in range(3 * BLOCK_ITEMS_MAX)]:
-            order.add(*mark)
-            model.add(mark)
-        lo = rng.randrange(-30, 70)
-        for mark in [mark for mark in model if lo <= mark[0] < lo + 60] + [(50, b"absent")]:
-            order.discard(*mark)
-            model.discard(mark)
-        for through, most in ((100, 10_000), (rng.randrange(100), rng.randrange(1_000))):
-            assert [key for at, key in sorted(model) if at <= through][:most] == order.first(through, most)
 
 
 def test_expiry_index_misses_no_write_while_it_is_rebuilt() -> None:

@@ -31,7 +31,7 @@ class Evicting(Workload):
 
     async def prepare(self, client: Client) -> None:
         self.keys = [self.name(number) for number in range(KEYS)]
-        policy = self.random.choice([admin_pb2.EVICTION_LRU, admin_pb2.EVICTION_LFU, admin_pb2.EVICTION_TTL])
+        policy = self.random.choice([admin_pb2.EVICTION_LRU, admin_pb2.EVICTION_S3FIFO, admin_pb2.EVICTION_TTL])
         settings = admin_pb2.NamespaceSettings(keys_max=KEYS_MAX, eviction=policy, default_ttl_ms=TTL_MS)
         request = admin_pb2.CreateNamespaceRequest(name=NAMESPACE, settings=settings)
         await until_answered(partial(client.administer, "CreateNamespace", request))

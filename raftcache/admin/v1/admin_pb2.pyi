@@ -126,10 +126,10 @@ class _EvictionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Eviction.Val
     """Refuse writes that add bytes or keys."""
     EVICTION_LRU: _Eviction.ValueType  # 2
     """Remove the keys that were used least recently."""
-    EVICTION_LFU: _Eviction.ValueType  # 3
-    """Remove the keys that are used least often."""
     EVICTION_TTL: _Eviction.ValueType  # 4
     """Remove the keys that expire soonest."""
+    EVICTION_S3FIFO: _Eviction.ValueType  # 5
+    """Remove the keys that were not used again, new ones first (S3-FIFO). It is the best choice for most caches."""
 
 class Eviction(_Eviction, metaclass=_EvictionEnumTypeWrapper):
     """What a namespace does at its limit."""
@@ -140,10 +140,10 @@ EVICTION_NONE: Eviction.ValueType  # 1
 """Refuse writes that add bytes or keys."""
 EVICTION_LRU: Eviction.ValueType  # 2
 """Remove the keys that were used least recently."""
-EVICTION_LFU: Eviction.ValueType  # 3
-"""Remove the keys that are used least often."""
 EVICTION_TTL: Eviction.ValueType  # 4
 """Remove the keys that expire soonest."""
+EVICTION_S3FIFO: Eviction.ValueType  # 5
+"""Remove the keys that were not used again, new ones first (S3-FIFO). It is the best choice for most caches."""
 Global___Eviction: _TypeAlias = Eviction  # noqa: Y015
 
 @_typing.final

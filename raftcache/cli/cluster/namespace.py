@@ -64,8 +64,9 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
     @click.option("--max-keys", type=_or_none(parse_uint64), metavar="N|none", help="Key quota over all shards.")
     @click.option(
         "--evict",
-        type=click.Choice([NONE, "lru", "lfu", "ttl"]),
-        help="At a limit: refuse writes, or remove the keys used least recently, used least often, or expiring soonest.",
+        type=click.Choice([NONE, "s3fifo", "lru", "ttl"]),
+        help="At a limit: refuse writes, or remove the keys not used again (recommended), used least recently, or expiring "
+        "soonest.",
     )
     @click.option(
         "--default-ttl",
@@ -98,7 +99,7 @@ def create(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, o
     Without options it has no limits, no eviction and no default TTL. The command may be repeated with the same options.
 
     \b
-    raftcache namespace create sessions --max-bytes 4G --evict lfu --default-ttl 1h
+    raftcache namespace create sessions --max-bytes 4G --evict s3fifo --default-ttl 1h
     """
     _change(name, target, output, lambda admin: admin.create_namespace(name, settings))
 
@@ -115,7 +116,7 @@ def set_(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, out
 
     \b
     raftcache namespace set sessions --max-bytes 8G --default-ttl none
-    raftcache namespace set default --max-bytes 4G --evict lru
+    raftcache namespace set default --max-bytes 4G --evict s3fifo
     """
     if not settings.ListFields():
         raise click.UsageError("name a setting: --max-bytes, --max-keys, --evict or --default-ttl")

@@ -96,7 +96,7 @@ def _eviction_count(target: Target, *, create: bool) -> int:
                 raise
         admin.create_namespace(name, admin_pb2.NamespaceSettings())
     note(
-        f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --max-bytes SIZE --evict lru"
+        f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --max-bytes SIZE --evict s3fifo"
     )
     return 0
 

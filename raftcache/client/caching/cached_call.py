@@ -16,7 +16,7 @@ Rules of this file:
   invalidates all variants;
 - losing any of these keys, by expiry or eviction, causes a miss and never a wrong hit;
 - a claim, and a tag's token that was created for it, have a lease during the computation. A leased key is never
-  evicted, and `lfu` would otherwise take these keys first, because they were used only once;
+  evicted, and `s3fifo` would otherwise take these keys first, because they were used only once;
 - a caller that takes over an overdue claim keeps its token, and the first to finish stores the result. Otherwise a
   function that is always slower than `compute_timeout` would never be cached;
 - a call made by the computation of the same key, also from a task that it has started, does not wait for its own claim;

@@ -7,7 +7,7 @@ expired once an entry with its expiry time is applied.
 - `expiry`: proposes the removal of expired keys, and the renewal of sliding TTLs.
 - `clock_sync`: a new leader polls the voters' clocks before it continues the shard time.
 - `eviction`: proposes victims for namespaces that exceed their quota.
-- `eviction_warmup`: fills a new LRU or LFU order, from another replica or from the stored records.
+- `eviction_warmup`: fills a new eviction order, from another replica or from the stored records.
 - `read_gossip`: tells the other replicas which keys were read, so that reads count as use without a log entry.
 - `namespace_gc`: proposes the removal of the keys of dropped namespaces.
 - `namespace_usage`: reports each namespace's size and hit counts, for quota allocation and statistics.

@@ -99,8 +99,8 @@ class Evictor:
         self._progress: dict[tuple[Replica, int], EvictionProgress] = {}
 
     def tick(self) -> None:
-        """Proposes the evictions that no client write has triggered. It also does the periodic work that keeps the LRU
-        and LFU orders of all replicas complete and alike (`EvictionWarmup`, `ReadGossip`).
+        """Proposes the evictions that no client write has triggered. It also does the periodic work that keeps the
+        eviction orders of all replicas complete and alike (`EvictionWarmup`, `ReadGossip`).
         """
         self.warmup.tick()
         self.read_gossip.tick()
@@ -124,8 +124,8 @@ class Evictor:
         return here and replica.machine is not None and namespace in replica.machine.namespaces.evicting
 
     def on_reads_served(self, replica: Replica) -> None:
-        """Queues the keys that the replica has just read to be sent to the shard's other replicas, so that their LRU
-        and LFU orders count them as used too.
+        """Queues the keys that the replica has just read to be sent to the shard's other replicas, so that their
+        eviction orders count them as used too.
         """
         if replica.machine is not None and replica.machine.table.hits:
             self.read_gossip.collect(replica, replica.machine)

@@ -1,9 +1,9 @@
 """Warms up a replica's eviction order, so that any replica can take over as leader and evict the right keys.
 
-Every replica keeps an `EvictionPolicy` in memory for each LRU or LFU namespace. After a restart, a snapshot or a change
+Every replica keeps an `EvictionPolicy` in memory for each LRU or S3-FIFO namespace. After a restart, a snapshot or a change
 of policy, it lacks the keys that are already stored. It gets them from two sources:
 
-    1. a replica whose order is complete      order and frequencies, the next victims first
+    1. a replica whose order is complete      order and use counts,  the next victims first
     2. the stored records                     all remaining keys, by the time of their last write
 
 Rules of this file:
@@ -29,7 +29,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import EVICTION_ORDER, EvictionOrderRequest
 from raftcache.shard.settings import MS
-from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, TinyLfuPolicy
+from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, S3FifoPolicy
 from raftcache.statemachine.model.layout import data_prefix, decode_record
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import Eviction
@@ -43,13 +43,13 @@ EXPORT_IDLE_NS: Final = 30_000 * MS
 
 _POLICY_CLASSES: Final[dict[Eviction, type[EvictionPolicy]]] = {
     Eviction.LRU: EvictionPolicy,
-    Eviction.LFU: TinyLfuPolicy,
+    Eviction.S3FIFO: S3FifoPolicy,
 }
 
 
 @dataclass(slots=True)
 class WarmupTask:
-    """The progress of filling one replica's new, in-memory LRU or LFU order for one namespace with the keys that are
+    """The progress of filling one replica's new, in-memory eviction order for one namespace with the keys that are
     already stored, as after a restart.
     """
 
@@ -62,7 +62,7 @@ class WarmupTask:
     sources: list[tuple[ReplicaId, NodeId]]
     """The replicas, with their nodes, from which the order may still be copied. The first one is being used."""
     received: deque[tuple[bytes, int]]
-    """The keys received from a source, with their frequency scores, that are not yet looked up here."""
+    """The keys received from a source, with their `EvictionPolicy.score`, that are not yet looked up here."""
     copying: bool = False
     """Whether the first source has already sent a page of keys."""
     next_key: bytes = b""
@@ -70,14 +70,14 @@ class WarmupTask:
 
 
 class EvictionWarmup:
-    """Creates the LRU and LFU eviction orders of this node's replicas, and fills them in the background with the keys
+    """Creates the eviction orders of this node's replicas, and fills them in the background with the keys
     that are already stored. It also serves complete orders to other nodes.
     """
 
     def __init__(
         self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, on_progress: Callable[[Replica], None]
     ) -> None:
-        """Creates the node's filler of LRU and LFU orders, with no work yet. `on_progress` is called with a replica
+        """Creates the node's filler of eviction orders, with no work yet. `on_progress` is called with a replica
         whenever its order has gained keys, and so may have more to evict.
         """
         self._env = env
@@ -94,7 +94,7 @@ class EvictionWarmup:
         """
 
     def tick(self) -> None:
-        """Forgets how far other nodes have got in copying an LRU or LFU order from this one, if they have requested no
+        """Forgets how far other nodes have got in copying an eviction order from this one, if they have requested no
         page for `EXPORT_IDLE_NS`.
         """
         if self._exports:
@@ -102,12 +102,12 @@ class EvictionWarmup:
             self._exports = {name: walk for name, walk in self._exports.items() if walk[1] > since_ns}
 
     def close(self) -> None:
-        """Stops filling LRU and LFU orders in the background, because the node is shutting down."""
+        """Stops filling eviction orders in the background, because the node is shutting down."""
         self._tasks.clear()
 
     def sync_policies(self, replica: Replica, table: KeyTable) -> None:
-        """Creates, drops and resizes the replica's in-memory LRU and LFU orders, so that they match the eviction
-        policies and quotas of its namespaces. A new order is then filled in the background with the keys that are
+        """Creates and drops the replica's in-memory eviction orders, so that they match the eviction
+        policies of its namespaces. A new order is then filled in the background with the keys that are
         already stored.
         """
         namespaces, policies = table.namespaces, table.eviction_policies
@@ -122,13 +122,11 @@ class EvictionWarmup:
             if number not in policies and (replica.is_clock_synced or replica.staleness.caught_up_ns is not None):
                 policies[number] = kind()
                 self._begin(replica, table, number)
-            if number in policies:
-                policies[number].resize(namespaces.capacity(number), held=namespaces.usage(number).keys)
 
     # --- Warming up ---------------------------------------------------------------------------------------------------
 
     def _begin(self, replica: Replica, table: KeyTable, namespace: int) -> None:
-        """Starts to fill a namespace's new LRU or LFU order in the background, first from the order of another replica
+        """Starts to fill a namespace's new eviction order in the background, first from the order of another replica
         (the leader's if possible), then from the stored records. The order of an empty namespace is complete at once.
         """
         policy = table.eviction_policies[namespace]
@@ -147,7 +145,7 @@ class EvictionWarmup:
         return replica.machine.table is table and table.eviction_policies.get(task.namespace) is task.policy
 
     def _step(self) -> None:
-        """Does about a millisecond of work on the first LRU or LFU order that waits to be filled: requests a page of
+        """Does about a millisecond of work on the first eviction order that waits to be filled: requests a page of
         keys from another replica, or adds one batch of keys. The next step is then scheduled.
         """
         if not self._tasks:
@@ -172,7 +170,7 @@ class EvictionWarmup:
             self._env.scheduler.call_soon(self._step)
 
     def _request_page(self, task: WarmupTask) -> None:
-        """Asks another replica for the next page of its LRU or LFU order, which `task` is copying into the local
+        """Asks another replica for the next page of its eviction order, which `task` is copying into the local
         one.
         """
         peer, node = task.sources[0]
@@ -181,7 +179,7 @@ class EvictionWarmup:
         self._env.network.flush()
 
     def _on_page(self, task: WarmupTask, node: NodeId, page: list[tuple[bytes, int]] | RaftCacheError) -> None:
-        """Handles the page of keys that `node` has sent from its LRU or LFU order, and goes on filling the local order.
+        """Handles the page of keys that `node` has sent from its eviction order, and goes on filling the local order.
         If that node fails or has no complete order, the next replica is asked.
         """
         self._env.scheduler.call_soon(self._step)

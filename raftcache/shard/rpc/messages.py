@@ -136,7 +136,7 @@ READ_CLOCKS: Final = Rpc(11, ReplicaId, ClockReading, timeout_ms=1000)
 
 
 class KeysRead(Struct, array_like=True):
-    """Tells a replica on another node which keys of one namespace the sender has read, so that its LRU or LFU order
+    """Tells a replica on another node which keys of one namespace the sender has read, so that its eviction order
     counts them as used too.
     """
 
@@ -150,7 +150,7 @@ GOSSIP_READS: Final = Rpc(32, list[KeysRead], None, timeout_ms=1000)
 
 
 class EvictionOrderRequest(Struct):
-    """A request for the next page of keys in the LRU or LFU order that a replica on the receiver has for a namespace.
+    """A request for the next page of keys in the eviction order that a replica on the receiver has for a namespace.
     The sender fills its own new order with them, as after a restart.
     """
 

@@ -3,10 +3,12 @@
 - `memtable`: buffers recent writes in front of the stored records.
 - `fingerprints`: 16 bits of every key, which detect keys that a damaged B-tree hides.
 - `expiry`: the keys with a TTL, soonest first, from which the leader picks expired keys to remove.
-- `eviction_policy`: the LRU and W-TinyLFU orders, from which the leader picks keys to evict.
+- `eviction_policy`: the LRU and S3-FIFO orders, from which the leader picks keys to evict.
 - `key_queues`: the linked lists under the eviction policies.
-- `sketch`: the count-min sketch of W-TinyLFU.
+- `ghost_queue`: S3-FIFO's memory of the keys that it has evicted lately.
 - `slot_index`: the keys in slot order, for the numeric cursors of Redis' SCAN.
+- `scored_keys`: the sorted set under the expiry index and the slot index.
+- `packed_keys`: many keys in one `bytes` object, which keeps these indexes small.
 
 The eviction order is no part of the replicated state. Writes reach it through the log, and reads through messages
 between replicas that may be lost. Redis samples keys instead, which needs the time of the last use in each record; here

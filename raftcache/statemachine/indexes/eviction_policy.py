@@ -1,24 +1,27 @@
-"""The eviction policies, which order a namespace's keys: `EvictionPolicy` is LRU, and `TinyLfuPolicy` is W-TinyLFU.
+"""The eviction policies, which order a namespace's keys: `EvictionPolicy` is LRU, and `S3FifoPolicy` is S3-FIFO.
 
 A policy lives in memory on every replica. It tells the leader which keys to propose for eviction and decides no state,
 so replicas may differ in it.
 
-    victims ◄── found in the records, by age ◄── copied from a replica ◄── USED ◄── PROTECTED
-                                                                            ▲
-                                                               new keys ► WINDOW     (the last two: W-TinyLFU only)
+    LRU:      victims ◄── found in the records, by age ◄── copied from a replica ◄── MAIN ◄── every use
+
+    S3-FIFO:  victims ◄── found in the records, by age ◄── CHOSEN ◄─┬── SMALL ◄── new keys
+                                                                    │     ▼ used
+                                                                    └── MAIN ◄── used, or back soon after its eviction
 
 Rules of this file:
-- Asking for victims changes nothing. A key leaves the policy when the log removes it. So a follower's order tracks the
-  leader's, and a lost proposal leaves no trace.
-- Keys that existed before the policy was created are *backfilled* later. They are evicted before all keys that the
-  policy has seen in use.
+- A key leaves the policy only when the log removes it, and asking twice for victims gives the same keys. So a lost
+  proposal does no harm.
+- A follower takes the leader's steps when it applies an eviction, so its order tracks the leader's.
+- Keys that existed before the policy was created are *backfilled* later. Those of which only the last write is known
+  are evicted before all keys that the policy has seen in use.
 """
 
 from math import log2
 from typing import Final
 
+from raftcache.statemachine.indexes.ghost_queue import GhostQueue
 from raftcache.statemachine.indexes.key_queues import NO_HANDLE, KeyQueues
-from raftcache.statemachine.indexes.sketch import COUNT_MAX, CountMinSketch
 
 AGES_PER_DOUBLING: Final = 4
 AGES: Final = 32 * AGES_PER_DOUBLING
@@ -27,19 +30,25 @@ AGES: Final = 32 * AGES_PER_DOUBLING
 The ages within one queue differ by a fifth.
 """
 COPIED: Final = AGES
-USED: Final = AGES + 1
-PROTECTED: Final = AGES + 2
-WINDOW: Final = AGES + 3
+"""The number of LRU's queue for the keys that are backfilled from another replica's order."""
+CHOSEN: Final = AGES + 1
+"""The number of S3-FIFO's queue for the keys that it has chosen as victims, and that are not evicted yet."""
+SMALL: Final = AGES + 2
+"""The number of S3-FIFO's queue for new keys."""
+MAIN: Final = AGES + 3
+"""The number of the queue for all other keys: in LRU those seen in use, and in S3-FIFO those that were used again."""
 
-WINDOW_PERCENT: Final = 1
-"""The size of W-TinyLFU's admission window as a percentage of the capacity, as in the paper."""
-PROTECTED_PERCENT: Final = 80
-"""The size of W-TinyLFU's protected queue as a percentage of the capacity outside the window, as in the paper."""
-SKETCH_AHEAD: Final = 8
-"""The sketch is sized for at most this many times the current number of keys, so a generous quota costs no memory."""
-CAPACITY_MAX: Final = 1 << 32
-"""The most keys that a policy can track, because `KeyQueues` has 32-bit handles."""
-_IS_PROTECTED: Final = COUNT_MAX + 1
+SMALL_PERCENT: Final = 10
+"""The size of S3-FIFO's small queue as a percentage of all keys, as in the paper."""
+USES_MAX: Final = 3
+"""The most uses of a key that S3-FIFO counts, as in the paper."""
+MOVES_PER_VICTIM: Final = 16
+"""How many used keys S3-FIFO may move on average to find one unused key. Without a limit, one victim could take three
+passes over all keys.
+"""
+MOVES_SAVED_MAX: Final = 4096
+"""The most moves that S3-FIFO saves up while unused keys are easy to find. They take about 2 ms."""
+_QUEUE_SHIFT: Final = 2
 
 
 class EvictionPolicy:
@@ -49,7 +58,7 @@ class EvictionPolicy:
     """
 
     def __init__(self) -> None:
-        self.queues = KeyQueues(WINDOW + 1)
+        self.queues = KeyQueues(MAIN + 1)
         self.complete = False
         """Whether the backfill has finished, so that the policy tracks every key that may be evicted."""
         self.backfilled = 0
@@ -58,31 +67,29 @@ class EvictionPolicy:
         Until the policy is complete, the leader lowers it by the victims that it chooses.
         """
 
-    def resize(self, capacity: int, *, held: int) -> None:
-        """Tells the policy that `capacity` keys fit into the namespace, and that it now holds `held` keys.
-
-        LRU ignores this.
-        """
-
     def on_write(self, key: bytes) -> None:
         """Records a use of `key`, and starts to track the key if it is new."""
         if not self.on_read(key):
-            self.queues.add(key, USED)
+            self.queues.add(key, MAIN)
 
     def on_read(self, key: bytes) -> bool:
         """Records a use of `key` if the policy tracks it, and returns whether it does."""
         handle = self.queues.handle_of(key)
         if handle != NO_HANDLE:
-            self.queues.move(handle, USED)
+            self.queues.move(handle, MAIN)
         return handle != NO_HANDLE
 
+    def on_evicted(self, key: bytes) -> None:
+        """Stops tracking a key that the log has evicted."""
+        self.queues.discard(key)
+
     def discard(self, key: bytes) -> None:
-        """Stops tracking a key that was removed, or that must not be evicted."""
+        """Stops tracking a key that was deleted or has expired, or that must not be evicted."""
         self.queues.discard(key)
 
     def victims(self, most: int) -> list[bytes]:
         """Returns the next `most` keys to evict, in order, or all keys if there are fewer. It does not remove them."""
-        return self.queues.first(most, lo=0, hi=WINDOW)
+        return self.queues.first(most, end=MAIN + 1)
 
     # --- Backfill -----------------------------------------------------------------------------------------------------
 
@@ -95,9 +102,8 @@ class EvictionPolicy:
         self._backfill(key, max(0, AGES - 1 - int(AGES_PER_DOUBLING * log2(1 + age))))
 
     def score(self, key: bytes) -> int:
-        """Returns one byte with a tracked key's frequency data, for copying the order to another replica.
-
-        For LRU it is 0.
+        """Returns a small number with what the policy knows of a tracked key beside its position, for copying the order
+        to another replica. For LRU it is 0.
         """
         return 0
 
@@ -105,7 +111,7 @@ class EvictionPolicy:
         """Starts to track the next key of an eviction order that another replica has sent, so that a new policy need
         not start cold.
 
-        `score` is the byte of frequency data that came with the key; LRU ignores it.
+        `score` is what the sender's method `score` returned for the key. LRU ignores it.
         """
         self._backfill(key, COPIED)
 
@@ -120,110 +126,116 @@ class EvictionPolicy:
             self.backfilled += 1
 
 
-class TinyLfuPolicy(EvictionPolicy):
-    """The W-TinyLFU eviction policy, which keeps the most frequently used keys (Einziger et al. 2017, section 4).
+class S3FifoPolicy(EvictionPolicy):
+    """The S3-FIFO eviction policy (Yang et al., "FIFO Queues are All You Need for Cache Eviction", SOSP 2023).
 
-    New keys pass through a small window. To stay, a key must be more frequent than the one that would be evicted
-    instead. Keys that are used again after that are protected.
+    New keys pass through a small queue, and most are evicted at its end. Those that were used meanwhile, or that come
+    back soon after their eviction, go to the main queue. There each use earns a key one more pass through the queue.
+    A use only raises a counter, and moves nothing.
+
+    One use lets a key stay, where the paper's pseudocode asks for two. On public traces that hits as often or more.
     """
 
     def __init__(self) -> None:
         super().__init__()
-        self._frequencies = CountMinSketch()
-        self._window_max = 1
-        self._main_max = 0
-        """The most keys in all queues together, without the window."""
-
-    def resize(self, capacity: int, *, held: int) -> None:
-        """Sizes the admission window, the main queues and the frequency sketch for a namespace that has space for
-        `capacity` keys and now holds `held`.
-
-        Keys that cannot be evicted, because they have a lease, reduce the capacity.
-        """
-        leased = max(0, held - self.queues.count) if self.complete else 0
-        capacity = max(1, min(capacity - leased, CAPACITY_MAX))
-        self._window_max = max(1, capacity * WINDOW_PERCENT // 100)
-        self._main_max = max(0, capacity - self._window_max)
-        self._frequencies.resize(min(capacity, SKETCH_AHEAD * max(128, held)))
+        self._ghosts = GhostQueue()
+        """The keys that were lately evicted from the small queue, as many as the main queue holds when it is full."""
+        self._moves_left = MOVES_SAVED_MAX
 
     def on_write(self, key: bytes) -> None:
-        """Counts a use of `key`.
-
-        A new key enters the admission window, where it must prove frequent enough to stay in the cache.
-        """
+        """Counts a use of `key`. A new key enters the small queue, or the main queue if it was evicted lately."""
         if not self.on_read(key):
-            self._frequencies.record_use(key)
-            self.queues.add(key, WINDOW)
-            self._balance()
+            self.queues.add(key, MAIN if self._ghosts.take(key) else SMALL)
 
     def on_read(self, key: bytes) -> bool:
         """Counts a use of `key` if the policy tracks it, and returns whether it does.
 
-        The key becomes the newest of the protected queue, or of the admission window if it is still there.
+        A key that was about to be evicted goes to the main queue instead.
         """
         queues = self.queues
         handle = queues.handle_of(key)
-        if handle != NO_HANDLE:
-            self._frequencies.record_use(key)
-            queues.move(handle, max(PROTECTED, queues.queue_of(handle)))
-            self._balance()
-        return handle != NO_HANDLE
+        if handle == NO_HANDLE:
+            return False
+        uses = queues.marks[handle]
+        if uses < USES_MAX:
+            if queues.queue_of(handle) < SMALL:
+                queues.move(handle, MAIN)
+            else:
+                queues.marks[handle] = uses + 1
+        return True
 
-    def discard(self, key: bytes) -> None:
-        """Stops tracking a key that was removed or must not be evicted, which may let a key from the admission window
-        take its place.
-        """
-        self.queues.discard(key)
-        self._balance()
+    def on_evicted(self, key: bytes) -> None:
+        """Stops tracking a key that the log has evicted.
 
-    def _balance(self) -> None:
-        """Keeps W-TinyLFU's admission window and protected queue within their sizes, by moving at most one key from
-        each to the probation queue (`USED`).
-
-        A key that is more frequent than an eviction victim leaves the window only once that victim is removed.
+        If another replica chose the key, this one chooses a victim too, so that its queues advance alike. That is the
+        same key if both have seen the same uses. Any other one stays, as the first to go if this replica comes to lead.
         """
         queues = self.queues
-        waiting = queues.lengths[WINDOW]
-        if waiting > self._window_max and queues.count - waiting < self._main_max:
-            queues.move(queues.oldest(WINDOW), USED)
-        if queues.lengths[PROTECTED] * 100 > self._main_max * PROTECTED_PERCENT:
-            queues.move(queues.oldest(PROTECTED), USED)
+        handle = queues.handle_of(key)
+        if queues.queue_of(handle) >= SMALL:
+            self._choose_victim()
+            if queues.queue_of(handle) == SMALL:
+                self._remember(key)
+        queues.discard(key)
 
     def victims(self, most: int) -> list[bytes]:
-        """Returns the next `most` keys to evict, in order, without removing them.
+        """Returns the next `most` keys to evict, in order, or all keys if there are fewer. It does not remove them.
 
-        Each key that overflows the admission window is compared with the next key of the main queues, and the less
-        frequently used one is chosen.
+        They remain the next victims until they are used or removed.
         """
-        queues, frequencies = self.queues, self._frequencies
-        residents = queues.first(most, lo=0, hi=WINDOW)
-        window = queues.first(most, lo=WINDOW, hi=WINDOW + 1)
-        candidates = max(0, queues.lengths[WINDOW] - self._window_max)
-        losers: list[bytes] = []
-        winners: list[bytes] = []
-        to_beat = -1
-        for candidate in window[:candidates]:
-            if to_beat < 0:
-                to_beat = frequencies.estimate(residents[len(winners)]) if len(winners) < len(residents) else COUNT_MAX
-            if frequencies.estimate(candidate) > to_beat:
-                losers.append(residents[len(winners)])
-                winners.append(candidate)
-                to_beat = -1
-            else:
-                losers.append(candidate)
-        return (losers + residents[len(winners) :] + winners + window[candidates:])[:most]
+        queues = self.queues
+        chosen = queues.count - queues.lengths[SMALL] - queues.lengths[MAIN]
+        for _ in range(min(most, queues.count) - chosen):
+            self._choose_victim()
+        return queues.first(most, end=SMALL)
+
+    def _choose_victim(self) -> None:
+        """Moves the oldest unused key of the small or the main queue to the victims (`CHOSEN`), and the used keys
+        before it to the end of the main queue. The two queues must not both be empty.
+
+        When it has no moves left, it takes the oldest key although it was used, from the small queue if possible.
+        """
+        queues, lengths = self.queues, self.queues.lengths
+        small_max = max(1, (lengths[SMALL] + lengths[MAIN]) * SMALL_PERCENT // 100)
+        self._moves_left = min(self._moves_left + MOVES_PER_VICTIM, MOVES_SAVED_MAX)
+        while True:
+            from_small = lengths[SMALL] > (small_max if self._moves_left else 1) or not lengths[MAIN]
+            handle = queues.oldest(SMALL if from_small else MAIN)
+            uses = queues.marks[handle]
+            if not uses or not self._moves_left:
+                break
+            queues.marks[handle] = 0 if from_small else uses - 1
+            queues.move(handle, MAIN)
+            self._moves_left -= 1
+        queues.marks[handle] = 0
+        queues.move(handle, CHOSEN)
+        if from_small:
+            self._remember(queues.key_of(handle))
+
+    def _remember(self, key: bytes) -> None:
+        """Adds a key that is evicted from the small queue to the ghost queue, so that it goes to the main queue if it
+        is written again soon.
+        """
+        lengths = self.queues.lengths
+        self._ghosts.add(key, (lengths[SMALL] + lengths[MAIN]) * (100 - SMALL_PERCENT) // 100)
 
     def score(self, key: bytes) -> int:
-        """Returns one byte with the estimated use count of a tracked key and whether it is in the protected queue, for
-        copying the eviction order to another replica.
+        """Returns the queue and the use count of a tracked key as one small number, for copying the eviction order to
+        another replica.
         """
-        protected = self.queues.queue_of(self.queues.handle_of(key)) == PROTECTED
-        return self._frequencies.estimate(key) | (_IS_PROTECTED if protected else 0)
+        handle = self.queues.handle_of(key)
+        return max(0, self.queues.queue_of(handle) - CHOSEN) << _QUEUE_SHIFT | self.queues.marks[handle]
 
     def add_copied(self, key: bytes, score: int) -> None:
-        """Starts to track the next key of an eviction order that another replica has sent.
+        """Starts to track the next key of an eviction order that another replica has sent, with the queue and the use
+        count that `score` names.
 
-        It takes the key's use count, and whether it is protected, from the byte `score`.
+        A key that was used here since this policy was created keeps the better queue and the higher count.
         """
-        self._frequencies.add(key, max(0, (score & COUNT_MAX) - self._frequencies.estimate(key)))
-        self._backfill(key, PROTECTED if score & _IS_PROTECTED else COPIED)
+        queues, queue = self.queues, min(MAIN, CHOSEN + (max(0, score) >> _QUEUE_SHIFT))
+        self._backfill(key, queue)
+        handle = queues.handle_of(key)
+        if queues.queue_of(handle) < queue:
+            queues.move(handle, queue)
+        if queue >= SMALL:
+            queues.marks[handle] = max(queues.marks[handle], score & USES_MAX)

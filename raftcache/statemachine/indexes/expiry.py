@@ -1,98 +1,22 @@
 """The expiry index: a shard's keys with a TTL, soonest first. It tells the leader what to remove, and decides no state.
 
-The index lives in memory on every replica, and takes about 65 bytes plus the key for each key with a TTL. On disk it
+The index lives in memory on every replica, and takes about 12 bytes plus the key for each key with a TTL. On disk it
 would cost each put two more records. After a state is loaded, `ExpiryIndex.extend` rebuilds it from the records, a few
 at a time. Until then expired keys are hidden as usual, and removed later.
 """
 
-from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
 from typing import Final
 
+from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
 from raftcache.statemachine.model.layout import data_prefix, decode_record
 from raftcache.statemachine.model.records import Records
 
-SCORE_BYTES: Final = 8
-BLOCK_ITEMS_MAX: Final = 512
-"""The most items in one block of a `ScoredKeySet`. An insertion moves half as many pointers, which takes 50 ns."""
 EXTEND_RECORDS: Final = 512
 EXTEND_BYTES: Final = 2 << 20
 """The most bytes of records that one `ExpiryIndex.extend` reads.
 
 This limit, like `EXTEND_RECORDS`, takes about 1 ms.
 """
-
-
-class ScoredKeySet:
-    """A set of keys sorted by an integer score, like a Redis sorted set. The score is usually the key's expiry time.
-
-    Each item is the big-endian score followed by the key, and items are kept in sorted blocks.
-    """
-
-    def __init__(self) -> None:
-        self._blocks: list[list[bytes]] = [[]]
-        self._borders: list[bytes] = []
-        """The first possible item of each block after the first.
-
-        Invariant: block `n` holds the items in `[_borders[n - 1], _borders[n])`. Only a sole block may be empty.
-        """
-
-    def count(self) -> int:
-        """Returns the number of keys in the set. It takes time linear in the number of blocks."""
-        return sum(map(len, self._blocks))
-
-    def has(self, score: int, key: bytes) -> bool:
-        """Returns whether the set contains `key` with this score."""
-        item = score.to_bytes(SCORE_BYTES, "big") + key
-        block = self._blocks[bisect_right(self._borders, item)]
-        at = bisect_left(block, item)
-        return at < len(block) and block[at] == item
-
-    def add(self, score: int, key: bytes) -> None:
-        """Adds `key` with this score, unless the set already contains that pair."""
-        item = score.to_bytes(SCORE_BYTES, "big") + key
-        number = len(self._borders)
-        if number and item < self._borders[-1]:  # With one TTL for all keys it belongs to the last block.
-            number = bisect_right(self._borders, item)
-        block = self._blocks[number]
-        at = bisect_left(block, item)
-        if at == len(block) or block[at] != item:
-            block.insert(at, item)
-            if len(block) > BLOCK_ITEMS_MAX:
-                half = len(block) // 2
-                self._blocks[number : number + 1] = [block[:half], block[half:]]
-                self._borders.insert(number, block[half])
-
-    def discard(self, score: int, key: bytes) -> None:
-        """Removes `key` with this score, if the set contains that pair."""
-        item = score.to_bytes(SCORE_BYTES, "big") + key
-        number = bisect_right(self._borders, item)
-        block = self._blocks[number]
-        at = bisect_left(block, item)
-        if at < len(block) and block[at] == item:
-            del block[at]
-            if not block and self._borders:
-                del self._blocks[number]
-                del self._borders[max(0, number - 1)]
-
-    def since(self, score: int) -> Iterator[tuple[int, bytes]]:
-        """Yields `(score, key)` in ascending order, starting at the given score."""
-        begin = score.to_bytes(SCORE_BYTES, "big")
-        for number in range(bisect_right(self._borders, begin), len(self._blocks)):
-            block = self._blocks[number]
-            for item in block[bisect_left(block, begin) :]:
-                yield int.from_bytes(item[:SCORE_BYTES], "big"), item[SCORE_BYTES:]
-
-    def first(self, score_max: int, most: int) -> list[bytes]:
-        """Returns up to `most` keys with the lowest scores, none of them above the given score."""
-        end = (score_max + 1).to_bytes(SCORE_BYTES, "big")
-        keys: list[bytes] = []
-        for block in self._blocks:
-            count = min(bisect_left(block, end), most - len(keys))
-            keys += [item[SCORE_BYTES:] for item in block[:count]]
-            if count < len(block):
-                break
-        return keys
 
 
 class ExpiryIndex:
@@ -128,7 +52,7 @@ class ExpiryIndex:
 
     def count(self, namespace: int) -> int:
         """Returns the number of indexed keys with a TTL in `namespace`."""
-        return self._orders[namespace].count() if namespace in self._orders else 0
+        return self._orders[namespace].count if namespace in self._orders else 0
 
     def evictable(self, namespace: int, through_ms: int, most: int) -> list[bytes]:
         """Returns up to `most` keys of `namespace` that have no lease and expire by `through_ms`, soonest first."""
@@ -165,7 +89,8 @@ class ExpiryIndex:
             size += len(record)
             entry = decode_record(record_key, record)
             if entry.expiry_ms:
-                order.add(entry.expiry_ms, entry.key)
+                if not order.has(entry.expiry_ms, entry.key):
+                    order.add(entry.expiry_ms, entry.key)
                 if entry.lease:
                     self.leased[namespace, entry.key] = entry.expiry_ms
         del self._unindexed[0]

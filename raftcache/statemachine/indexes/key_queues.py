@@ -1,22 +1,32 @@
-"""The queues of an eviction policy: circular doubly linked lists in arrays, at about 150 bytes plus the key for each
-key.
+"""The queues of an eviction policy: circular doubly linked lists and a hash table, all in arrays.
 
-An `OrderedDict` could do the same, but it rebuilds its table repeatedly while keys come and go. With a million keys
-each rebuild would block the event loop for tens of milliseconds.
+They take about 35 bytes plus the key for each key. An `OrderedDict` could do the same with four times the memory, and
+it rebuilds its table repeatedly while keys come and go. With a million keys each rebuild would block the event loop for
+tens of milliseconds. The table here grows by one bucket at a time (linear hashing: Litwin 1980).
+
+Caveat: keys are told apart by 60 bits of Python's `hash`, which clients cannot predict. Among 100 million keys, two
+share them with a chance of 1 in 200. Only one of the two is then tracked, and the other is not evicted before its next
+use. No state depends on it.
 """
 
 from array import array
 from collections.abc import Iterator
 from typing import Final
 
-TABLES: Final = 64
-"""The number of dicts that map keys to handles. Each is resized on its own, which keeps pauses short."""
+from raftcache.statemachine.indexes.packed_keys import SEPARATOR, escape, unescape
+
 NO_HANDLE: Final = 0
 """The handle that stands for a key that is in no queue."""
+PAGE_KEYS: Final = 8
+"""The number of keys, with adjacent handles, that are packed into one `bytes` object."""
+
+_EMPTY_PAGE: Final = SEPARATOR * (PAGE_KEYS - 1)
+_HASH_MASK: Final = (1 << 60) - 1
+"""A mask that keeps a hash small enough for compiled code to compute with it in machine words."""
 
 
 class KeyQueues:
-    """A fixed number of queues of keys, ordered from oldest to newest.
+    """A fixed number of queues of non-empty keys, ordered from oldest to newest.
 
     Each key is in one queue, and moves in constant time.
 
@@ -26,17 +36,37 @@ class KeyQueues:
 
     def __init__(self, queues: int) -> None:
         self.count = 0
+        """The number of keys in all queues."""
         self.lengths = [0] * queues
-        self._handles: list[dict[bytes, int]] = [{} for _ in range(TABLES)]
-        self._keys = [b""] * queues
-        self._queues = list(range(queues))
+        """The number of keys in each queue."""
+        self.marks = array("B", bytes(queues))
+        """One byte for each handle, which the eviction policy uses as it likes. It is 0 for a new key."""
+        self._queues = array("B", range(queues))
         self._older = array("I", range(queues))
         self._newer = array("I", range(queues))
-        self._free: list[int] = []
+        self._pages = [_EMPTY_PAGE] * (queues // PAGE_KEYS + 1)
+        """The packed keys by handle. A handle that is not in use has the empty key."""
+        self._hashes = array("Q", [0] * queues)
+        self._buckets = array("I", [NO_HANDLE])
+        """The first handle in each bucket of the hash table."""
+        self._bucket_mask = 1
+        """The bits of a hash that select its bucket. Without the highest of them if that bucket does not exist yet."""
+        self._next = array("I", [NO_HANDLE] * queues)
+        """For each handle the next one in its bucket, or for a free handle the next free one."""
+        self._free = NO_HANDLE
+        """The first of the handles that were discarded and can be used again."""
 
     def handle_of(self, key: bytes) -> int:
         """Returns the handle (array index) of `key`, or `NO_HANDLE` if the key is in no queue."""
-        return self._handles[hash(key) % TABLES].get(key, NO_HANDLE)
+        wanted = hash(key) & _HASH_MASK
+        handle = self._buckets[self._bucket_of(wanted)]
+        while handle != NO_HANDLE and self._hashes[handle] != wanted:
+            handle = self._next[handle]
+        return handle
+
+    def key_of(self, handle: int) -> bytes:
+        """Returns the key with this handle, or the empty key if the handle is not in use."""
+        return unescape(self._pages[handle // PAGE_KEYS].split(SEPARATOR)[handle % PAGE_KEYS])
 
     def queue_of(self, handle: int) -> int:
         """Returns the number of the queue that holds the key with this handle."""
@@ -46,20 +76,19 @@ class KeyQueues:
         """Returns the handle of the oldest key in `queue`, which must not be empty."""
         return self._newer[queue]
 
-    def add(self, key: bytes, queue: int) -> None:
-        """Adds `key` as the newest key of `queue`. The key must not be in any queue yet."""
-        if self._free:
-            handle = self._free.pop()
-            self._keys[handle] = key
-        else:
-            handle = len(self._keys)
-            self._keys.append(key)
-            self._queues.append(queue)
-            self._older.append(0)
-            self._newer.append(0)
-        self._handles[hash(key) % TABLES][key] = handle
-        self.count += 1
+    def add(self, key: bytes, queue: int) -> int:
+        """Adds `key` as the newest key of `queue`, and returns its handle. The key must not be in any queue yet."""
+        if self._free == NO_HANDLE:
+            self._grow()
+        handle = self._free
+        self._free = self._next[handle]
+        self._hashes[handle] = hash(key) & _HASH_MASK
+        self.marks[handle] = 0
+        self._set_key(handle, escape(key))
+        self._add_to_bucket(handle)
         self._link(handle, queue)
+        self.count += 1
+        return handle
 
     def move(self, handle: int, queue: int) -> None:
         """Moves the key with this handle to the newest end of `queue`."""
@@ -68,22 +97,34 @@ class KeyQueues:
 
     def discard(self, key: bytes) -> None:
         """Removes `key` from its queue, if it is in one."""
-        handle = self._handles[hash(key) % TABLES].pop(key, NO_HANDLE)
-        if handle != NO_HANDLE:
-            self._unlink(handle)
-            self._keys[handle] = b""
-            self._free.append(handle)
-            self.count -= 1
+        wanted = hash(key) & _HASH_MASK
+        bucket = self._bucket_of(wanted)
+        previous, handle = NO_HANDLE, self._buckets[bucket]
+        while handle != NO_HANDLE and self._hashes[handle] != wanted:
+            previous, handle = handle, self._next[handle]
+        if handle == NO_HANDLE:
+            return
+        if previous == NO_HANDLE:
+            self._buckets[bucket] = self._next[handle]
+        else:
+            self._next[previous] = self._next[handle]
+        self._next[handle] = self._free
+        self._free = handle
+        self._set_key(handle, b"")
+        self._unlink(handle)
+        self.count -= 1
 
-    def first(self, most: int, *, lo: int, hi: int) -> list[bytes]:
-        """Returns up to `most` keys of the queues `[lo, hi)`, queue by queue and oldest first within each."""
+    def first(self, most: int, *, end: int) -> list[bytes]:
+        """Returns up to `most` keys of the queues below the number `end`, queue by queue and oldest first within
+        each.
+        """
         keys: list[bytes] = []
-        for queue in range(lo, hi):
+        for queue in range(end):
             if self.lengths[queue]:
                 handle = queue
                 for _ in range(min(self.lengths[queue], most - len(keys))):
                     handle = self._newer[handle]
-                    keys.append(self._keys[handle])
+                    keys.append(self.key_of(handle))
         return keys
 
     def walk(self) -> Iterator[bytes]:
@@ -96,9 +137,15 @@ class KeyQueues:
         for queue in range(len(self.lengths)):
             handle = newer[queue]
             while handle != queue:
-                if self._keys[handle]:
-                    yield self._keys[handle]
+                if key := self.key_of(handle):
+                    yield key
                 handle = newer[handle]
+
+    def _set_key(self, handle: int, escaped: bytes) -> None:
+        """Stores an escaped key, or the empty one, as the key with this handle (array index)."""
+        keys = self._pages[handle // PAGE_KEYS].split(SEPARATOR)
+        keys[handle % PAGE_KEYS] = escaped
+        self._pages[handle // PAGE_KEYS] = SEPARATOR.join(keys)
 
     def _link(self, handle: int, queue: int) -> None:
         """Inserts the key with this handle (array index) at the newest end of the linked list of `queue`."""
@@ -114,3 +161,36 @@ class KeyQueues:
         self._newer[older] = newer
         self._older[newer] = older
         self.lengths[self._queues[handle]] -= 1
+
+    # --- The hash table -----------------------------------------------------------------------------------------------
+
+    def _bucket_of(self, key_hash: int) -> int:
+        """Returns the number of the bucket in which keys with this hash are."""
+        bucket = key_hash & self._bucket_mask
+        return bucket if bucket < len(self._buckets) else bucket & (self._bucket_mask >> 1)
+
+    def _add_to_bucket(self, handle: int) -> None:
+        """Puts this handle (array index) at the front of the bucket that its hash selects."""
+        bucket = self._bucket_of(self._hashes[handle])
+        self._next[handle] = self._buckets[bucket]
+        self._buckets[bucket] = handle
+
+    def _grow(self) -> None:
+        """Adds one free handle to all arrays, and one bucket to the hash table, which takes over half of the keys of
+        an older bucket. There must be no free handle.
+        """
+        self._free = len(self._hashes)
+        for column in (self.marks, self._queues, self._older, self._newer, self._hashes, self._next):
+            column.append(0)
+        if self._free // PAGE_KEYS == len(self._pages):
+            self._pages.append(_EMPTY_PAGE)
+        if len(self._buckets) > self._bucket_mask:
+            self._bucket_mask = 2 * self._bucket_mask + 1
+        split = len(self._buckets) & (self._bucket_mask >> 1)
+        self._buckets.append(NO_HANDLE)
+        handle = self._buckets[split]
+        self._buckets[split] = NO_HANDLE
+        while handle != NO_HANDLE:
+            following = self._next[handle]
+            self._add_to_bucket(handle)
+            handle = following

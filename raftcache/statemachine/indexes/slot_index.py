@@ -3,7 +3,7 @@
 A key's *cursor* is its slot followed by a hash of the key. It depends only on the key, so a cursor stays valid for ever
 and on every replica.
 
-The index lives in memory, and only on a replica that is being scanned. It takes about 65 bytes plus the key for each
+The index lives in memory, and only on a replica that is being scanned. It takes about 12 bytes plus the key for each
 key. Reads build it from the records in slices, and `KeyTable` keeps it up to date. It is dropped after `IDLE_TICKS_MAX`
 ticks without use.
 """
@@ -12,8 +12,8 @@ from typing import Final
 
 from xxhash import xxh3_64_intdigest
 
-from raftcache.statemachine.indexes.expiry import ScoredKeySet
 from raftcache.statemachine.indexes.fingerprints import Fingerprints
+from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
@@ -65,7 +65,8 @@ class SlotIndex:
 
     def update(self, key: bytes, *, exists: bool) -> None:
         """Adds `key` to the index if it `exists`, and removes it otherwise."""
-        if exists:
-            self.keys.add(cursor_of(key), key)
-        else:
-            self.keys.discard(cursor_of(key), key)
+        cursor = cursor_of(key)
+        if not exists:
+            self.keys.discard(cursor, key)
+        elif not self.keys.has(cursor, key):
+            self.keys.add(cursor, key)

@@ -115,7 +115,7 @@ class KeyTable:
         self.expiring = sum([used.expiring for used in usage.values()])
         """The number of keys with a TTL, in all namespaces."""
         self.eviction_policies: dict[int, EvictionPolicy] = {}
-        """The eviction order of each namespace with an LRU or LFU policy, by namespace number.
+        """The eviction order of each namespace with an LRU or S3-FIFO policy, by namespace number.
 
         The node adds and removes them.
         """
@@ -577,7 +577,9 @@ class KeyTable:
         elif old_expiry_ms and self.expiries.leased:
             self.expiries.leased.pop((namespace, key), None)
         if self.eviction_policies and (policy := self.eviction_policies.get(namespace)) is not None:
-            if new is None or new_lease:
+            if kind is ChangeKind.EVICTED:
+                policy.on_evicted(key)
+            elif new is None or new_lease:
                 policy.discard(key)
             else:
                 policy.on_write(key)

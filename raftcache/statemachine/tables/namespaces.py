@@ -40,11 +40,15 @@ _REMOVALS = Struct(">IQQ?")
 
 
 class Eviction(IntEnum):
-    """Which keys a namespace evicts when it exceeds its quota. The numeric values are part of the log format."""
+    """Which keys a namespace evicts when it exceeds its quota.
+
+    The numeric values are part of the formats of the log and of backups. In backups of release 0.3, the value 2 means
+    the policy `lfu`, which `S3FIFO` has replaced.
+    """
 
     NONE = 0
     LRU = 1
-    LFU = 2
+    S3FIFO = 2
     TTL = 3
 
 
@@ -304,7 +308,7 @@ class NamespaceTable:
             QuotaExceeded.reason,
             f"namespace {name} is limited to {limit} {unit}; this shard holds {held} of its share of {own}. If other shards "
             f"have unused quota, it moves here: try again in a second. Otherwise delete keys, or use `raftcache namespace set {name}` "
-            f"with a higher --max-{unit} or with --evict lru",
+            f"with a higher --max-{unit} or with --evict s3fifo",
         )
 
     # --- `M namespaces` -----------------------------------------------------------------------------------------------

@@ -319,9 +319,9 @@ def test_an_invalidated_computation_leaves_the_next_claim_alone(client: Client, 
 
 
 @pytest.mark.slow
-def test_a_full_lfu_namespace_evicts_nothing_that_a_computation_needs(cluster: Cluster) -> None:
+def test_a_full_s3fifo_namespace_evicts_nothing_that_a_computation_needs(cluster: Cluster) -> None:
     """The claim and a new tag outlast the keys that are written after them, and afterwards no lease is left."""
-    words = ["namespace", "create", "full", "--max-keys=400", "--evict=lfu", f"--endpoints={cluster.endpoints}"]
+    words = ["namespace", "create", "full", "--max-keys=400", "--evict=s3fifo", f"--endpoints={cluster.endpoints}"]
     subprocess.check_output([sys.executable, "-m", "raftcache.cli", *words, "--timeout=60s"])
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, namespace="full") as rc:
         popular, leases = [f"popular:{number}" for number in range(400)], []

@@ -2,5 +2,5 @@
 
 - `cache`: uses an evicting namespace of an in-process cluster as a cache.
 - `traces`: seeded sequences of requested keys.
-- `reference_policies`: textbook LRU and W-TinyLFU, to compare hit ratios with.
+- `reference_policies`: textbook LRU, S3-FIFO and W-TinyLFU, to compare hit ratios with.
 """

@@ -1,4 +1,4 @@
-"""Textbook LRU and W-TinyLFU, with exact counts and immediate eviction. They share no code with the product."""
+"""Textbook LRU, S3-FIFO and W-TinyLFU, with exact counts and immediate eviction. They share no code with the product."""
 
 from collections import Counter, OrderedDict
 
@@ -13,6 +13,32 @@ def lru(requests: list[bytes], capacity: int) -> list[bool]:
         cache.move_to_end(key)
         if len(cache) > capacity:
             cache.popitem(last=False)
+    return hits
+
+
+def s3_fifo(requests: list[bytes], capacity: int) -> list[bool]:
+    """Returns for each request whether it is a hit in an S3-FIFO cache of `capacity` keys.
+
+    The small queue is 10 % of the capacity, and one hit there lets a key stay. The ghost queue is 90 % of the capacity.
+    """
+    small, main, ghost = (OrderedDict[bytes, int]() for _ in range(3))
+    hits = []
+    for key in requests:
+        queue = main if key in main else small
+        hits.append(key in queue)
+        if key in queue:
+            queue[key] = min(3, queue[key] + 1)
+            continue
+        (main if ghost.pop(key, 0) else small)[key] = 0
+        while len(small) + len(main) > capacity:
+            from_small = len(small) > max(1, capacity // 10) or not main
+            oldest, uses = (small if from_small else main).popitem(last=False)
+            if uses:
+                main[oldest] = 0 if from_small else uses - 1
+            elif from_small:
+                ghost[oldest] = 1
+                if len(ghost) > 0.9 * capacity:
+                    ghost.popitem(last=False)
     return hits
 
 
@@ -49,4 +75,5 @@ def w_tiny_lfu(requests: list[bytes], capacity: int) -> list[bool]:
     return hits
 
 
-REFERENCES = {"lru": lru, "lfu": w_tiny_lfu}
+REFERENCES = {"lru": lru, "s3fifo": s3_fifo}
+"""The reference of each policy that raftcache has, by the policy's name."""

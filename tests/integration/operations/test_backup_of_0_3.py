@@ -3,12 +3,16 @@
 Never save `backup-0.3.0/` again: it stands for the backups that users have.
 """
 
+import json
 import math
+from hashlib import sha256
 from pathlib import Path
 
 from redis import Redis
 
 from raftcache import Client
+from raftcache.admin.v1 import admin_pb2
+from raftcache.storage.backup.manifest import BackupManifest
 from tests.framework.processes.cluster import running
 from tests.framework.processes.operator import operate
 from tests.framework.processes.ports import free_port
@@ -45,3 +49,14 @@ def test_backup_of_release_0_3_0_is_restored(tmp_path: Path) -> None:
                 assert b"db %d" % database == redis.get("from redis")
         assert "lru" in operate(cluster, "namespace", "show", "pages")
         assert "1h" == cluster.info().settings["heal.after"]
+
+
+def test_the_policy_lfu_of_release_0_3_0_is_restored_as_s3fifo() -> None:
+    """A manifest that names the policy `lfu`, by its number 2, yields namespaces that a restore can give `s3fifo`."""
+    (path,) = BACKUP.glob("**/manifest.json")
+    fields = json.loads(path.read_text().replace('"eviction": 1', '"eviction": 2'))
+    del fields["sha256"]
+    fields["sha256"] = sha256(json.dumps(fields).encode()).hexdigest()
+    manifest = BackupManifest.decode(json.dumps(fields).encode(), path=str(path))
+    (pages,) = [namespace for namespace in manifest.namespaces if namespace.name == "pages"]
+    assert admin_pb2.EVICTION_S3FIFO == admin_pb2.Eviction.Value(f"EVICTION_{pages.eviction.name}")

@@ -21,7 +21,7 @@ from raftcache.statemachine.operations import (
 from tests.framework.eviction.cache import CACHE, Cache, table_of
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 
-by_use = pytest.mark.parametrize("policy", ["lru", "lfu"])
+by_use = pytest.mark.parametrize("policy", ["lru", "s3fifo"])
 
 
 def named(prefix: str, count: int) -> list[bytes]:
@@ -169,7 +169,7 @@ def test_ttl_evicts_what_expires_first_and_refuses_when_nothing_does() -> None:
         assert isinstance(nodes.ask(nodes.lead(), operation).result, WriteResult)
 
 
-@pytest.mark.parametrize("policy", ["lru", "lfu", "ttl"])
+@pytest.mark.parametrize("policy", ["lru", "s3fifo", "ttl"])
 def test_keys_with_a_lease_are_never_victims(policy: str) -> None:
     """Leased keys are never evicted, not after a restart and not if an `Evict` entry names them."""
     cache, leased = Cache(InProcessCluster(1), policy, keys_max=10), named("{lock}", 6)

@@ -161,7 +161,7 @@ def test_a_write_larger_than_any_share_gets_space() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("eviction", [Eviction.NONE, Eviction.LRU, Eviction.LFU])
+@pytest.mark.parametrize("eviction", [Eviction.NONE, Eviction.LRU, Eviction.S3FIFO])
 @pytest.mark.parametrize("limit", [{"keys_max": 3}, {"bytes_max": 70_000}])
 def test_a_limit_of_three_keys_holds_three_in_any_of_eight_shards(eviction: Eviction, limit: dict[str, int]) -> None:
     """With a limit of three keys and eight shards, any three shards can each store a key by the second attempt."""

@@ -65,7 +65,7 @@ class EvictionWorkload(Feature):
                     yield replica, replica.machine
 
     def _configure(self) -> None:
-        policy = self.random.choice([Eviction.LRU, Eviction.LFU, Eviction.TTL])
+        policy = self.random.choice([Eviction.LRU, Eviction.S3FIFO, Eviction.TTL])
         change = NamespaceChange(keys_max=self.random.randint(4, 16), eviction=policy, default_ttl_ms=TTL_MS)
 
         def changed(metadata: ClusterMetadata) -> ClusterMetadata:

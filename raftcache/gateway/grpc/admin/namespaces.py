@@ -13,7 +13,7 @@ _EVICTIONS: Final = {
     admin_pb2.EVICTION_UNSPECIFIED: None,
     admin_pb2.EVICTION_NONE: Eviction.NONE,
     admin_pb2.EVICTION_LRU: Eviction.LRU,
-    admin_pb2.EVICTION_LFU: Eviction.LFU,
+    admin_pb2.EVICTION_S3FIFO: Eviction.S3FIFO,
     admin_pb2.EVICTION_TTL: Eviction.TTL,
 }
 _NUMBERS: Final = {eviction: number for number, eviction in _EVICTIONS.items()}

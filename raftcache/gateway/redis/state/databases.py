@@ -18,9 +18,12 @@ DATABASES: Final = 16
 _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.NONE: "noeviction",
     Eviction.LRU: "allkeys-lru",
-    Eviction.LFU: "allkeys-lfu",
+    Eviction.S3FIFO: "allkeys-lfu",
     Eviction.TTL: "volatile-ttl",
 }
+"""The `maxmemory-policy` that Redis clients are told for each policy. Redis has no S3-FIFO, and tools accept only its
+own names, of which `allkeys-lfu` comes closest.
+"""
 
 
 def namespace_of_database(database: int) -> str:
@@ -37,7 +40,7 @@ class Databases:
 
     def __init__(self, catalog: NamespaceUpdater, bytes_max: int) -> None:
         self.catalog = catalog
-        self._defaults = NamespaceChange(bytes_max, eviction=Eviction.LRU if bytes_max else Eviction.NONE)
+        self._defaults = NamespaceChange(bytes_max, eviction=Eviction.S3FIFO if bytes_max else Eviction.NONE)
         self._refreshing: set[str] = set()
         self._refresh_errors: dict[str, str] = {}
         """The error message of the last refresh of each namespace, or "" if it succeeded."""
