@@ -230,11 +230,6 @@ def identity_of(settings: PeerSettings, cluster: ClusterId, node: NodeId, incarn
     )
 
 
-def _call_soon(function: Callable[[], None]) -> None:
-    """Runs `function` in the next iteration of the running event loop."""
-    asyncio.get_running_loop().call_soon(function)
-
-
 @dataclass(slots=True)
 class LocalNode:
     """The state that all peer connections of this node share: its identity and settings, what it last saw of each peer,
@@ -285,12 +280,20 @@ class LocalNode:
     budget: SharedBudget = field(init=False)
     """The time that all connections together may spend on received frames in one event-loop iteration."""
     _flush_scheduled: bool = False
+    _loop: asyncio.AbstractEventLoop | None = None
+    """The event loop, cached at its first use, because each `get_running_loop` makes a system call."""
 
     def __post_init__(self) -> None:
         """Creates the limit on the time that all connections together may spend on received frames in one event-loop
         iteration.
         """
-        self.budget = SharedBudget(self.clock, _call_soon)
+        self.budget = SharedBudget(self.clock, self._call_soon)
+
+    def _call_soon(self, function: Callable[[], None]) -> None:
+        """Runs `function` in the next iteration of the running event loop."""
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+        self._loop.call_soon(function)
 
     def traffic_of(self, node: NodeId) -> PeerTraffic:
         """Returns the traffic counters of the peer `node`, and creates them on first use."""
@@ -464,7 +467,7 @@ class LocalNode:
         """
         if not self._flush_scheduled:
             self._flush_scheduled = True
-            asyncio.get_running_loop().call_soon(self._flush_now)
+            self._call_soon(self._flush_now)
 
     def _flush_now(self) -> None:
         """Writes the queued frames of all connections. It is the callback that `flush_soon` schedules."""
