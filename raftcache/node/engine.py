@@ -38,6 +38,8 @@ from raftcache.raft.messages import (
     HeartbeatReply,
     InstallSnapshot,
     Message,
+    ReadIndexReply,
+    ReadIndexRequest,
     Ready,
     data_bytes_of,
 )
@@ -126,7 +128,7 @@ class Engine:
         self.pending = PendingRequests(env, self.ready_queue.schedule_turn)
         self.log = LogWriter(env, wal, self.ready_queue, self.pending, persisted=self._on_persisted)
         self.space_guard = SpaceGuard(env, self.log)
-        self.router = Router(env, self.registry, self.ready_queue, self.space_guard, self.pending)
+        self.router = Router(env, self.registry, self.ready_queue, self.log, self.space_guard, self.pending)
         self.internal_proposals = InternalProposals(env, self.registry, self.ready_queue, self.pending)
         self.clock_sync = ClockSync(env, self.registry, self.ready_queue)
         self.expiry = KeyExpirer(
@@ -339,6 +341,7 @@ class Engine:
                     self.ready_queue.after_sync[replica.replica_id] = replica
                 if not replica.is_clock_synced:
                     self.clock_sync.begin(replica)
+            if replica.reads.has_queued:
                 replica.reads.start_round(now_ns, by_lease=self.registry.metadata.settings.read_leases)
             if not leads or replica.needs_reroute:
                 self.router.reroute_queued(replica)
@@ -428,7 +431,10 @@ class Engine:
         if isinstance(message, InstallSnapshot):
             self.snapshots.send(replica, message)
             return
-        if replica.staleness.unsure_after_pause:
+        if isinstance(message, ReadIndexReply):
+            if replica.is_clock_synced:
+                message.time_ms = replica.clock.now_ms(self._clock.monotonic_ns())
+        elif replica.staleness.unsure_after_pause:
             # The process was paused. This leader may be deposed and its commit index old, so it sends none.
             if isinstance(message, Heartbeat):
                 message.caught_up = False
@@ -478,6 +484,8 @@ class Engine:
                 if isinstance(message, HeartbeatReply) and message.term == replica.raft.term:
                     continue  # a late reply to the last heartbeat before it quiesced
                 replica.unquiesce()
+            elif isinstance(message, ReadIndexRequest):
+                replica.unquiesce()  # A group whose followers serve reads is not idle.
             try:
                 replica.raft.step(message, now_ns)
                 if (isinstance(message, AppendEntries) and message.commit) or (

@@ -351,6 +351,13 @@ class Raft:
         return self.log.commit
 
     @property
+    def leader_commit(self) -> Index:
+        """The highest read index that a leader has sent to this replica. The group has committed that far, even if this
+        log does not have those entries yet.
+        """
+        return self._forwarded.highest_index
+
+    @property
     def applied(self) -> Index:
         """The index of the last entry that the caller reported as applied. It goes back only when a snapshot replaces a
         lost state.
@@ -1448,7 +1455,7 @@ class Raft:
                 entries = self._skip_known_entries(entries)
             if entries:
                 self._append_received(entries)
-        self._commit_to(min(message.commit, matched))
+        self._commit_to(min(max(message.commit, self.leader_commit), matched))
         # `matched` may not be durable yet, even where this message brought nothing new (its first copy is still on its
         # way to the disk). This reply leaves after the next Ready is persisted, hence after all earlier ones.
         self._acknowledge(matched)
@@ -1570,19 +1577,37 @@ class Raft:
             self._output.messages.append(ReadIndexReply(origin, self.id, self.term, context, index))
 
     def _on_read_index_request(self, message: ReadIndexRequest) -> None:
-        """Queues a follower's request for a read index, which the leader's next round of heartbeats confirms. The
-        request is dropped if this replica does not lead or too many reads are waiting.
+        """Handles a follower's request for a read index. The leader responds at once if the two replicas are a quorum,
+        and otherwise after its next round of heartbeats. The request is dropped if this replica does not lead or too
+        many reads are waiting.
         """
-        # Otherwise the request is dropped, and times out on the follower.
-        if self.role is Role.LEADER and len(self._reads) < self.config.reads_pending_max:
+        # Thesis §6.4, with the request in place of a response to a heartbeat: both replicas were in this term after the
+        # follower's reads arrived, so no later leader had completed a write by then. The request proves that for no
+        # other read, and promises no vote embargo, so `read_position` stays as it is.
+        if self.committed_in_own_term() and self._is_quorum_with(message.from_):
+            self._release_read(message.from_, message.context, self.log.commit)
+        elif self.role is Role.LEADER and len(self._reads) < self.config.reads_pending_max:
             self._reads.add(message.from_, message.context)
+
+    def _is_quorum_with(self, peer: ReplicaId) -> bool:
+        """Returns whether this replica and `peer` together are a majority of the voters, and in a joint configuration
+        of both sets of voters.
+        """
+        both = {self.id: True, peer: True}
+        return joint_vote(self.configuration.voters, self.configuration.voters_outgoing, both) is VoteResult.WON
 
     def _on_read_index_reply(self, message: ReadIndexReply) -> None:
         """Handles the leader's response to this follower's ReadIndex request: the next `Ready` reports the read index
-        for all linearizable reads that shared the request.
+        for all linearizable reads that shared the request. The follower commits up to that index if it can, so that
+        the reads need not wait for a heartbeat.
         """
+        self._forwarded.highest_index = max(self.leader_commit, message.index)
+        # Raft §5.3, Log Matching: only an entry of the leader's term proves that the logs agree up to there. Without
+        # one, the append that brings the entry commits it.
+        if self.log.term(message.index) == message.term:
+            self._commit_to(message.index)
         for context in self._forwarded.on_reply(message.context):
-            self._output.read_states.append(ReadState(context, message.index))
+            self._output.read_states.append(ReadState(context, message.index, message.time_ms))
 
     def _drop_reads(self) -> None:
         """Reports all pending reads as dropped, because they can no longer be confirmed after a change of term or role,

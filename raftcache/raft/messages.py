@@ -230,6 +230,10 @@ class ReadIndexReply:
     term: Term
     context: int
     index: Index
+    time_ms: int = 0
+    """The leader's time, by which the follower judges expiry, or 0 if the leader does not know it yet. The leader's
+    caller sets it before sending. Raft only passes it on, in `ReadState`.
+    """
 
 
 @dataclass(slots=True)
@@ -267,6 +271,8 @@ class ReadState:
 
     context: int
     index: Index
+    time_ms: int = 0
+    """On a follower, the `time_ms` of the leader's `ReadIndexReply`. It is 0 on a leader."""
 
 
 class Role(IntEnum):

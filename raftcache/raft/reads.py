@@ -9,6 +9,7 @@ Rules of this file:
 - The read index of a round is the commit index when the round opens, which is at or after the arrival of its reads.
 - A round is confirmed when a quorum has echoed its position *or a later one*, because each such echo was sent after the
   round opened.
+- A follower's request serves only the reads that arrived before it was sent. Later ones wait for the next request.
 - Both queues are bounded, and every read in them is eventually confirmed or reported as dropped.
 """
 
@@ -139,9 +140,11 @@ class ForwardedReads:
     reads.
     """
 
-    __slots__ = ("_batches", "_count", "_position", "_waiting")
+    __slots__ = ("_batches", "_count", "_position", "_waiting", "highest_index")
 
     def __init__(self, *, first_position: int) -> None:
+        self.highest_index = Index(0)
+        """The highest read index that any leader has sent. `Raft` raises it."""
         self._position = first_position
         self._waiting: list[int] = []
         self._batches: deque[_ForwardedBatch] = deque()

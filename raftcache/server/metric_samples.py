@@ -19,6 +19,7 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
     engine = node.engine
     if engine is None:
         return NodeSample(disk_free_bytes=disk_free_bytes)
+    reads = engine.pending.read_counts
     return NodeSample(
         shards=[_sample_replica(replica) for replica in engine.replicas.values()]
         + [ShardSample(absent.shard, "stopped", False, 0, 0, 0, 0) for absent in engine.lifecycle.absent.values()],
@@ -46,6 +47,8 @@ def sample_node(node: Node, network: PeerNetwork, disk_free_bytes: int) -> NodeS
         shards_without_quorum=len(engine.registry.shards_without_quorum()),
         jobs_open=len(engine.metadata.open_jobs()),
         jobs_stalled=len(engine.controller.stalled_jobs()),
+        reads_served={"leader": reads.by_leader, "follower": reads.by_follower, "stale": reads.stale},
+        reads_redirected=reads.redirected,
         forwarded=engine.router.forwarded,
         overloaded=engine.router.overloaded,
     )

@@ -22,8 +22,8 @@ class Consistency(IntEnum):
     """How recent the data must be that a read returns."""
 
     LINEARIZABLE = 0
-    """The read sees every write that was acknowledged before it began. The leader serves it, by read index. This is the
-    default.
+    """The read sees every write that was acknowledged before it began. This is the default. This node's replica serves
+    it by read index if it can, and otherwise the leader does.
     """
     STALE = 1
     """Any replica serves the read from what it has applied: this node's if it has one, else another node's. The reply
@@ -113,8 +113,9 @@ class Request:
     caller gets the error.
     """
     shard_time_ms: int = 0
-    """For a read that was deferred until a log entry is applied: the shard's time at the first attempt; else 0. Later
-    attempts judge expiry by the same time, so the read is not deferred again and again.
+    """The shard's time by which a read judges expiry, or 0 if it is not fixed yet. At a follower it is the time that
+    the leader sent with the read index. At a leader it is the time at which the read was deferred until a log entry is
+    applied, so that it is not deferred again and again.
     """
     replica: ReplicaId = NO_REPLICA
     """The replica on this node in whose queues the request waits, or `NO_REPLICA`."""

@@ -243,6 +243,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.LOCK_WAITS, lambda node: node.lock_waits),
     (names.JOBS_OPEN, lambda node: node.jobs_open),
     (names.JOBS_STALLED, lambda node: node.jobs_stalled),
+    (names.READS_REDIRECTED, lambda node: node.reads_redirected),
     (names.RPC_FORWARDED, lambda node: node.forwarded),
     (names.RPC_REFUSED, lambda node: node.overloaded),
     (names.WATCHERS, lambda node: node.watchers),
@@ -287,6 +288,10 @@ class NodeCollector:
         for role in ROLES:
             replicas.add_metric([role], sum(sample.role == role for sample in node.shards))
         yield replicas
+        reads = _family(names.READS_SERVED)
+        for how, count in node.reads_served.items():
+            reads.add_metric([how], count)
+        yield reads
         expiries = _family(names.CERTIFICATE_EXPIRY)
         for port, seconds in node.certificate_expiries.items():
             expiries.add_metric([port], seconds)

@@ -357,7 +357,7 @@ RAFT_COMMIT_SECONDS = _duration_histogram(
 )
 READ_INDEX_SECONDS = _duration_histogram(
     "raftcache_raft_read_index_duration_seconds",
-    "Time until a majority confirms the leader for a batch of reads; sampled one batch per shard at a time.",
+    "Time until a batch of reads has its read index, at a leader or a follower; sampled one batch per shard at a time.",
 )
 APPLY_SECONDS = _duration_histogram(
     "raftcache_raft_apply_duration_seconds", "Time to apply the entries committed in one event-loop iteration."
@@ -401,6 +401,15 @@ RPC_INFLIGHT = _gauge("raftcache_rpc_inflight", "Operations accepted and not yet
 RPC_INFLIGHT_BYTES = _gauge("raftcache_rpc_inflight_bytes", "Bytes of operations accepted and not yet completed.")
 RPC_FORWARDED = _scraped_counter(
     "raftcache_rpc_forwarded_total", "Operations forwarded to the node that leads their shard."
+)
+READS_SERVED = _scraped_counter(
+    "raftcache_reads_served_total",
+    "Reads that this node's replicas have served: linearizable ones as `leader` or `follower`, and `stale` ones.",
+    "kind",
+)
+READS_REDIRECTED = _scraped_counter(
+    "raftcache_reads_redirected_total",
+    "Reads that a replica on this node accepted and then passed to the leader, because it lagged or a TTL was due.",
 )
 RPC_REFUSED = _scraped_counter("raftcache_rpc_overloaded_total", "Operations refused because a limit was reached.")
 

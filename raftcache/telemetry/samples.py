@@ -84,6 +84,9 @@ class NodeSample:
     shards_without_quorum: int = 0
     jobs_open: int = 0
     jobs_stalled: int = 0
+    reads_served: Mapping[str, int] = field(default_factory=dict)
+    """The number of reads that this node's replicas have served, by kind: "leader", "follower" or "stale"."""
+    reads_redirected: int = 0
     forwarded: int = 0
     overloaded: int = 0
     watchers: int = 0

@@ -85,8 +85,8 @@ configuration.
 _TIMEOUT_NOW: Final = struct.Struct("<BIQQQ")
 _READ_INDEX_REQUEST: Final = struct.Struct("<BIQQQQ")
 """A ReadIndexRequest: kind, shard, to, from, term, context."""
-_READ_INDEX_REPLY: Final = struct.Struct("<BIQQQQQ")
-"""A ReadIndexReply: kind, shard, to, from, term, context, read index."""
+_READ_INDEX_REPLY: Final = struct.Struct("<BIQQQQQQ")
+"""A ReadIndexReply: kind, shard, to, from, term, context, read index, the leader's time."""
 _SNAPSHOT_REQUEST: Final = struct.Struct("<BIQQQQ")
 """A SnapshotRequest: kind, shard, to, from, term, lowest acceptable snapshot index."""
 
@@ -123,7 +123,9 @@ def encode_message(shard: ShardId, message: Message, out: list[bytes]) -> int:
         case ReadIndexRequest():
             record = _READ_INDEX_REQUEST.pack(_KIND_READ_INDEX_REQUEST, shard, m.to, m.from_, m.term, m.context)
         case ReadIndexReply():
-            record = _READ_INDEX_REPLY.pack(_KIND_READ_INDEX_REPLY, shard, m.to, m.from_, m.term, m.context, m.index)
+            record = _READ_INDEX_REPLY.pack(
+                _KIND_READ_INDEX_REPLY, shard, m.to, m.from_, m.term, m.context, m.index, m.time_ms
+            )
         case RequestVote():
             flags = m.pre | m.transfer << 1
             record = _REQUEST_VOTE.pack(
@@ -264,8 +266,8 @@ def _decode_message(payload: Payload, position: int) -> tuple[ShardId, Message, 
         message = ReadIndexRequest(to, from_, term, read)
     elif kind == _KIND_READ_INDEX_REPLY:
         layout = _READ_INDEX_REPLY
-        _, shard, to, from_, term, read, index = layout.unpack_from(payload, position)
-        message = ReadIndexReply(to, from_, term, read, index)
+        _, shard, to, from_, term, read, index, time_ms = layout.unpack_from(payload, position)
+        message = ReadIndexReply(to, from_, term, read, index, time_ms)
     elif kind == _KIND_REQUEST_VOTE:
         layout = _REQUEST_VOTE
         _, shard, to, from_, term, index, last_term, flags = layout.unpack_from(payload, position)

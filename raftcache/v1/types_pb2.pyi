@@ -32,8 +32,8 @@ class _ConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Consisten
     CONSISTENCY_UNSPECIFIED: _Consistency.ValueType  # 0
     """The default: LINEARIZABLE."""
     CONSISTENCY_LINEARIZABLE: _Consistency.ValueType  # 1
-    """The read sees every write that was acknowledged before it was sent. Costs one round trip from the leader to a
-    majority, shared by all reads of that moment.
+    """The read sees every write that was acknowledged before it was sent. Costs one round trip between replicas,
+    shared by all reads of that moment.
     """
     CONSISTENCY_STALE: _Consistency.ValueType  # 2
     """Any one replica serves the read from its own data; `ResponseHeader.age_ms` says how old that may be."""
@@ -44,8 +44,8 @@ class Consistency(_Consistency, metaclass=_ConsistencyEnumTypeWrapper):
 CONSISTENCY_UNSPECIFIED: Consistency.ValueType  # 0
 """The default: LINEARIZABLE."""
 CONSISTENCY_LINEARIZABLE: Consistency.ValueType  # 1
-"""The read sees every write that was acknowledged before it was sent. Costs one round trip from the leader to a
-majority, shared by all reads of that moment.
+"""The read sees every write that was acknowledged before it was sent. Costs one round trip between replicas,
+shared by all reads of that moment.
 """
 CONSISTENCY_STALE: Consistency.ValueType  # 2
 """Any one replica serves the read from its own data; `ResponseHeader.age_ms` says how old that may be."""

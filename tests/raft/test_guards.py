@@ -233,7 +233,7 @@ GUARDS = [
     Guard(
         "a follower commits only what is proved to match",
         "core.test_replication::test_follower_handles_an_append",
-        (("self._commit_to(min(message.commit, matched))", "self._commit_to(min(message.commit, log.last_index))"),),
+        (("self.leader_commit), matched))", "self.leader_commit), log.last_index))"),),
         arguments={
             "message": AppendEntries(ReplicaId(1), ReplicaId(2), Term(2), Index(1), Term(1), Index(3)),
             "accepted": True,
@@ -306,6 +306,28 @@ GUARDS = [
         "a read needs responses from a quorum",
         "core.test_reads::test_read_waits_for_a_quorum_of_heartbeat_responses",
         (("self._reads.confirm(self._quorum_position())", "self._reads.confirm(self._reads.position)"),),
+    ),
+    Guard(
+        "no read index for a follower before the first commit of the term",
+        "core.test_follower_reads::test_new_leader_responds_only_after_its_first_commit",
+        (("if self.committed_in_own_term() and self._is_quorum_with(", "if self._is_quorum_with("),),
+    ),
+    Guard(
+        "a learner's request confirms nothing",
+        "core.test_follower_reads::test_leader_runs_a_round_unless_the_two_are_a_quorum",
+        (("both = {self.id: True, peer: True}", "both = dict.fromkeys(self.configuration.voters, True)"),),
+        arguments={"voters": (1, 2, 3), "outgoing": (), "asker": 6},
+    ),
+    Guard(
+        "a follower's request needs both halves of a joint configuration",
+        "core.test_follower_reads::test_leader_runs_a_round_unless_the_two_are_a_quorum",
+        (("self.configuration.voters_outgoing, both)", "(), both)"),),
+        arguments={"voters": (1, 2, 3), "outgoing": (1, 4, 5), "asker": 2},
+    ),
+    Guard(
+        "a read index commits only an entry of the leader's term",
+        "core.test_follower_reads::test_read_index_does_not_commit_an_entry_of_another_term",
+        (("if self.log.term(message.index) == message.term:", "if message.index <= self.log.last_index:"),),
     ),
     # --- Leases ---------------------------------------------------------------------------------------------------------
     Guard(

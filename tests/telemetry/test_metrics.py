@@ -47,6 +47,8 @@ NODE = NodeSample(
     peers=[PeerSample("77", connected=True, queue_bytes=5)],
     disk_free_bytes=1000,
     forwarded=4,
+    reads_served={"leader": 5, "follower": 6},
+    reads_redirected=7,
 )
 
 
@@ -88,6 +90,8 @@ def test_a_sample_becomes_series() -> None:
     )
     assert 1 == value("raftcache_node_replicas", {"role": "follower"})
     assert 4 == value("raftcache_rpc_forwarded_total")
+    assert 6 == value("raftcache_reads_served_total", {"kind": "follower"})
+    assert 7 == value("raftcache_reads_redirected_total")
 
 
 def test_a_node_with_very_many_shards_exports_only_sums() -> None:

@@ -20,6 +20,7 @@ Invariant: `len(pending)` and `bytes` count exactly the requests that were added
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import DeadlineExpired, NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, WrongShard
@@ -30,6 +31,20 @@ from raftcache.statemachine.operations import Result
 
 NO_SHARD: Final = ShardId(-1)
 NO_INDEX: Final = Index(0)
+
+
+@dataclass(slots=True)
+class ReadCounts:
+    """How many reads the replicas of this node have served since it started, and how. The counts feed metrics."""
+
+    by_leader: int = 0
+    """Linearizable reads that a leader has served, including those that other nodes forwarded."""
+    by_follower: int = 0
+    """Linearizable reads that a follower or learner has served."""
+    stale: int = 0
+    """Stale reads, served by a replica of any role."""
+    redirected: int = 0
+    """Reads that a replica has accepted and then passed on to the leader."""
 
 
 class PendingRequests:
@@ -49,6 +64,9 @@ class PendingRequests:
         self._outbox: dict[ReplySink, list[Reply]] = {}
         self.to_retry: list[tuple[ShardId, Request]] = []
         """Requests that were refused and that the router is to retry, each with the shard that refused it."""
+        self.redirected: list[Request] = []
+        """Reads that a replica on this node could not serve, and that the router is to take to the leader at once."""
+        self.read_counts = ReadCounts()
         self.bytes = 0
         """The approximate memory that the waiting requests occupy."""
         self.closed = False
@@ -114,12 +132,24 @@ class PendingRequests:
             and not (request.replied or request.local_only or request.ordered or self.closed)
             and request.retry_until_ns > self._clock.monotonic_ns()
         ):
-            request.replica, request.started, request.shard_time_ms = NO_REPLICA, False, 0
-            request.consistency = Consistency.LINEARIZABLE
+            _reset_attempt(request)
             self.to_retry.append((shard, request))
             self._schedule_turn()
         else:
             self.reply(request, refusal, shard)
+
+    def redirect(self, read: Request, shard: ShardId) -> None:
+        """Passes a read that this node's replica cannot serve to the router, which takes it to the leader as a
+        linearizable read. Unlike a refused request, it waits for no retry and holds up no other request. A read that
+        must not be forwarded is refused instead.
+        """
+        if read.local_only:
+            self.reply(read, Unavailable(f"shard {shard}: this replica cannot serve the read; ask the leader"), shard)
+        elif not read.replied:
+            _reset_attempt(read)
+            self.read_counts.redirected += 1
+            self.redirected.append(read)
+            self._schedule_turn()
 
     def expire(self, now_ns: int) -> bool:
         """Fails the requests whose deadline has passed, and returns whether there were any. The engine calls it at each
@@ -158,3 +188,9 @@ class PendingRequests:
             # A sink has submitted again and was refused at once. Deliver that in the next turn, or this one might never
             # end.
             self._schedule_turn()
+
+
+def _reset_attempt(request: Request) -> None:
+    """Prepares a request for another attempt, at the shard's leader: it forgets what the last attempt has noted."""
+    request.replica, request.started, request.shard_time_ms = NO_REPLICA, False, 0
+    request.consistency = Consistency.LINEARIZABLE

@@ -1,15 +1,18 @@
-"""The read path of one replica: it queues reads, confirms leadership for the linearizable ones, and serves them when
+"""The read path of one replica: it queues reads, gets a read index for the linearizable ones, and serves them when
 the state is recent enough.
 
     enqueue ──► queue ──start_round──► round ──read index──► confirmed ──applied──► readable ──serve──► replies
     enqueue_stale ─────────────────────────────────────────────────────────────────────┘
 
 Rules of this file:
-- Thesis §6.4: one round of heartbeats confirms leadership for every waiting read. A linearizable read is served when
-  its read index is applied, and never earlier;
+- Thesis §6.4: all waiting reads share one *round*, in which a leader sends heartbeats and a follower asks its leader.
+  Reads that arrive meanwhile wait for the next round. A read is served when its read index is applied, never earlier;
+- a follower judges expiry by the time that the leader sent with the read index, never by its own estimate;
+- a follower redirects its reads to the leader if it is behind, or if they have waited for a whole tick;
 - a stale read takes the state as it is, and reports how old that may be. It never calls a key absent that the replica
   may just not have received yet;
-- a read is deferred until a log entry is applied if its key is due to expire, or has a sliding TTL to renew (`expiry`);
+- a read needs a log entry if its key is due to expire, or has a sliding TTL to renew. A leader defers it until that
+  entry is applied (`expiry`), and a follower redirects it;
 - the reads of one event-loop iteration are bounded in time and bytes, by the caller's budget and by the
   `ResponseBudget` of forwarded requests.
 """
@@ -20,7 +23,7 @@ from typing import Final
 from raftcache.errors import NotLeader, Overloaded, Unavailable
 from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import ReadState
+from raftcache.raft.messages import ReadState, Role
 from raftcache.shard.env import Env
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
@@ -35,6 +38,10 @@ from raftcache.time_budget import WorkBudget
 READ_BYTES_PER_TURN: Final = 4 << 20
 """The bytes that all replicas of a node together may read in one event-loop iteration, which takes some milliseconds. A
 gateway limits its unsent replies too, but sees them only at the end of the iteration.
+"""
+FOLLOWER_LAG_ENTRIES_MAX: Final = 64
+"""A follower serves no linearizable reads while it has more committed entries than this left to apply. One that keeps
+up lags by the few entries that its leader has in flight.
 """
 
 
@@ -63,6 +70,9 @@ class PendingReads:
         go to the next leader.
         """
         self._rounds_max = env.settings.read_rounds_in_flight_max
+        self._backoff_ns = env.settings.election_timeout_ticks * env.settings.tick_ns
+        self._backoff_until_ns = 0
+        """Until this time the replica accepts no linearizable reads as a follower, because some have waited too long."""
         self._clock = env.clock
         self._observer = env.observer
         self._pending = pending
@@ -79,11 +89,13 @@ class PendingReads:
         """Linearizable reads that wait for the next read-index round to start."""
         self._rounds: dict[int, list[Request]] = {}
         """Reads that wait for their read index, by the context number of their round."""
-        self._confirmed: deque[tuple[Index, list[Request]]] = deque()
-        """Reads that wait until their read index is applied, each group with that index, in ascending order."""
+        self._confirmed: deque[tuple[ReadState, list[Request]]] = deque()
+        """Reads that wait until their read index is applied, each round's with its confirmation, oldest first."""
         self._readable: deque[Request] = deque()
         """Reads that can be served now."""
         self._next_context = STALENESS_CONTEXT + 1
+        self._context_at_tick = self._next_context
+        """The value of `_next_context` at the last tick. Rounds with a lower number began before that tick."""
         self._timed_round: tuple[int, int] = (STALENESS_CONTEXT, 0)
         """The context number and start time of the round whose latency is being measured. Only one is timed at a
         time.
@@ -94,6 +106,24 @@ class PendingReads:
         return bool(self._queue or self._rounds or self._confirmed or self._readable or self.deferred)
 
     # --- Getting the read index ---------------------------------------------------------------------------------------
+
+    def accepts_as_follower(self, now_ns: int) -> bool:
+        """Returns whether the replica is a follower that can expect to serve a linearizable read soon: it knows its
+        leader, its log and state are intact, it is not behind, and no read has recently waited too long here.
+        """
+        raft = self._raft
+        return (
+            raft.role is Role.FOLLOWER
+            and raft.leader != NO_REPLICA
+            and raft.vote_floor is None
+            and not (raft.log.state_lost or raft.log.restoring or self._is_behind())
+            and now_ns >= self._backoff_until_ns
+        )
+
+    def _is_behind(self) -> bool:
+        """Returns whether more than `FOLLOWER_LAG_ENTRIES_MAX` entries are known to be committed and not applied."""
+        raft = self._raft
+        return max(raft.commit, raft.leader_commit) - raft.applied > FOLLOWER_LAG_ENTRIES_MAX
 
     def enqueue(self, request: Request) -> None:
         """Queues a linearizable read. The next `start_round` requests one read index for it and all other queued
@@ -143,12 +173,12 @@ class PendingReads:
             if context == STALENESS_CONTEXT:
                 self._staleness.on_read_index_dropped()
             for request in self._rounds.pop(context, ()):
-                lost = NotLeader(f"shard {self._shard}: leadership was lost before the read was confirmed")
+                lost = NotLeader(f"shard {self._shard}: the leader was lost before the read was confirmed")
                 self._pending.refuse(request, lost, self._shard)
 
     def on_rounds_confirmed(self, read_states: list[ReadState], now_ns: int) -> None:
         """Records the read indexes that Raft has confirmed. The reads of those rounds now wait until their index is
-        applied.
+        applied, unless this replica is a follower that turns out to be behind.
         """
         for read_state in read_states:
             if read_state.context == STALENESS_CONTEXT:
@@ -157,14 +187,37 @@ class PendingReads:
                 self._observer.confirmed(now_ns - self._timed_round[1])
             reads = self._rounds.pop(read_state.context, None)
             if reads:
-                self._confirmed.append((read_state.index, reads))
+                self._confirmed.append((read_state, reads))
+        if self._raft.role is not Role.LEADER and self._is_behind():
+            self._redirect_waiting()
+
+    def tick(self, now_ns: int) -> None:
+        """Redirects a follower's linearizable reads to the leader if one of them has waited since before the last tick,
+        for its read index or for entries. The follower then accepts none for an election timeout.
+        """
+        oldest = self._confirmed[0][0].context if self._confirmed else next(iter(self._rounds), self._next_context)
+        if oldest < self._context_at_tick and self._raft.role is not Role.LEADER:
+            self._backoff_until_ns = now_ns + self._backoff_ns
+            self._redirect_waiting()
+        self._context_at_tick = self._next_context
+
+    def _redirect_waiting(self) -> None:
+        """Redirects to the leader, oldest first, all linearizable reads that are not ready to be served."""
+        for reads in [reads for _, reads in self._confirmed] + list(self._rounds.values()) + [self.take_queued()]:
+            for request in reads:
+                self._pending.redirect(request, self._shard)
+        self._confirmed.clear()
+        self._rounds.clear()
 
     # --- Serving ------------------------------------------------------------------------------------------------------
 
     def on_applied(self, through: Index) -> None:
         """Makes the reads ready to be served whose read index is at most `through`, the applied index."""
-        while self._confirmed and self._confirmed[0][0] <= through:
-            self._readable.extend(self._confirmed.popleft()[1])
+        while self._confirmed and self._confirmed[0][0].index <= through:
+            read_state, reads = self._confirmed.popleft()
+            for request in reads:
+                request.shard_time_ms = read_state.time_ms
+            self._readable.extend(reads)
 
     def resume(self, reads: list[Request]) -> None:
         """Makes reads ready to be served again that had to wait for a log entry, to renew a sliding TTL or to make an
@@ -215,23 +268,34 @@ class PendingReads:
         elif stale and self._may_miss_writes(result):
             self._refuse_unknown(request)
         elif stale and type(operation) is Get and 0 < operation.max_age_ms < age_ms:
-            self._redirect_to_leader(request, f"this replica may be {age_ms} ms behind")
+            self._pending.redirect(request, self._shard)
         elif not (machine.expiring and self._maybe_defer(request, result, machine, now_ms)):
             if type(operation) is Get and type(result) is GetResult:
                 machine.namespaces.count_get(operation.namespace, hit=result.entry is not None)
             if request.response_budget is not None:
                 request.response_budget.bytes_left -= size
+            self._count_served(stale=stale)
             self._pending.reply(request, result, self._shard, machine.applied_index, age_ms, machine.pauses)
         return size
 
+    def _count_served(self, *, stale: bool) -> None:
+        """Counts one served read for the metrics: as stale, or by the role of this replica."""
+        counts = self._pending.read_counts
+        if stale:
+            counts.stale += 1
+        elif self._raft.role is Role.LEADER:
+            counts.by_leader += 1
+        else:
+            counts.by_follower += 1
+
     def _maybe_defer(self, request: Request, result: Result, machine: StateMachine, now_ms: int) -> bool:
         """Checks whether the read needs a log entry first, to renew a sliding TTL or to make an expiry final. If so, it
-        defers the read (or redirects a stale one to the leader) and returns True.
+        returns True. A leader then defers a linearizable read; any other read is redirected to the leader.
         """
         operation, renewal = request.operation, None
-        # Only the leader knows the remaining TTL: a follower's clock lags by the time that its last entry took to
-        # arrive.
-        knows_time = self._shard_clock.synced_term == self._raft.term
+        # Only the leader's time tells the remaining TTL: a follower's clock lags by the time that its last entry took
+        # to arrive.
+        knows_time = request.shard_time_ms > 0 or self._shard_clock.synced_term == self._raft.term
         if (
             type(operation) is Get
             and type(result) is GetResult
@@ -241,18 +305,17 @@ class PendingReads:
             renewal = operation.namespace, operation.key
         if request.consistency is Consistency.STALE:
             if renewal is not None:
-                self._redirect_to_leader(request, "the key's sliding TTL may need renewal")
+                self._pending.redirect(request, self._shard)
             return renewal is not None
         if knows_time:
             if renewal is None and not machine.hid_early:
                 return False
             request.shard_time_ms = now_ms
-        self.deferred.setdefault(renewal, []).append(request)
+        if self._raft.role is Role.LEADER:
+            self.deferred.setdefault(renewal, []).append(request)
+        else:
+            self._pending.redirect(request, self._shard)
         return True
-
-    def _redirect_to_leader(self, request: Request, why: str) -> None:
-        """Refuses a stale read in such a way that the router retries it at the leader, as a linearizable one."""
-        self._pending.refuse(request, Unavailable(f"shard {self._shard}: {why}; ask its leader"), self._shard)
 
     def _may_miss_writes(self, result: Result) -> bool:
         """Returns whether a stale read's `result` may miss acknowledged writes, because this replica has not been

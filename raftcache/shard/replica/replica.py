@@ -164,6 +164,7 @@ class Replica:
             self.writes.fail_proposals(self.raft.last_index, "the disk of its leader hung")
         self.raft.tick(now_ns)
         self.staleness.tick(now_ns)
+        self.reads.tick(now_ns)
 
     def set_push_commits(self, push: bool) -> None:
         """Sets whether this replica, as leader, tells its followers of each commit at once; see `RaftConfig`."""
@@ -237,9 +238,15 @@ class Replica:
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 
+    def serves_follower_reads(self, now_ns: int) -> bool:
+        """Returns whether this replica is a running follower with a state, and can expect to serve a linearizable read
+        soon. If not, such reads belong to the leader.
+        """
+        return self.machine is not None and not self.stopped and self.reads.accepts_as_follower(now_ns)
+
     def enqueue(self, requests: list[Request]) -> None:
-        """Queues writes and linearizable reads at this leader. The next `propose` and `reads.start_round` take them
-        up.
+        """Queues writes and linearizable reads at a leader, or linearizable reads at a follower. The next `propose` and
+        `reads.start_round` take them up.
         """
         self.requests_received += len(requests)
         for request in requests:
@@ -283,12 +290,13 @@ class Replica:
 
     def take_queued(self) -> list[Request]:
         """Removes and returns the requests that are queued and not yet started, so that they can go to another
-        leader.
+        leader. Reads stay unless the Raft core has refused requests, because a follower can serve them too.
         """
-        if not (self.writes.has_queued or self.reads.has_queued or self.needs_reroute):
+        refused = self.needs_reroute
+        if not (self.writes.has_queued or refused):
             # The fast path: the engine calls this whenever it steps a follower.
             return []
-        released = self.writes.take_queued() + self.reads.take_queued()
+        released = self.writes.take_queued() + (self.reads.take_queued() if refused else [])
         for request in released:
             request.replica = NO_REPLICA
         return released

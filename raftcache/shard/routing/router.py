@@ -1,6 +1,7 @@
 """Sends each request to a replica that can serve it, and keeps it waiting while there is none.
 
     the leader is on this node       queued at that replica (`Replica.enqueue`)
+    a read, and a follower is here   queued at that replica if it keeps up; it may still redirect the read to the leader
     the leader is on another node    forwarded to that node, one hop (`forwarding`)
     no leader is known               *parked*: kept here and retried
     a stale read                     served by any replica, or by the leader if that replica is too far behind
@@ -30,6 +31,7 @@ from raftcache.errors import (
 from raftcache.feature_level import NEWEST
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import SpaceGuard
@@ -81,6 +83,7 @@ class Router:
         env: Env,
         registry: ReplicaRegistry,
         ready_queue: ReadyQueue,
+        log: LogWriter,
         space_guard: SpaceGuard,
         pending: PendingRequests,
     ) -> None:
@@ -93,6 +96,7 @@ class Router:
         self._tracer = env.tracer
         self._registry = registry
         self._ready_queue = ready_queue
+        self._log = log
         self._space_guard = space_guard
         self._pending = pending
         self._parked: dict[ShardId, list[Request]] = {}
@@ -174,15 +178,35 @@ class Router:
     # --- Routing ------------------------------------------------------------------------------------------------------
 
     def _route(self, requests: Iterable[Request], now_ns: int) -> None:
-        """Sends each request to its shard's leader, or to any replica if it is a stale read."""
+        """Sends each write to its shard's leader, and each read to this node's replica if that can serve it."""
         linearizable = Consistency.LINEARIZABLE
         for shard, waiting in self._by_shard(requests).items():
             stale = [request for request in waiting if request.consistency is not linearizable]
             if stale:
                 self._route_stale(shard, stale, now_ns)
                 waiting = [request for request in waiting if request.consistency is linearizable]
+            replica = self._registry.local(shard)
+            if replica is not None and replica.serves_follower_reads(now_ns):
+                waiting = self._queue_follower_reads(replica, waiting)
             if waiting:
                 self._route_to_leader(shard, waiting, now_ns)
+
+    def _queue_follower_reads(self, follower: Replica, waiting: list[Request]) -> list[Request]:
+        """Queues the linearizable reads among `waiting` at `follower`, and returns the requests for the leader.
+
+        Those are the writes, the reads that were meant for a leader on this node, and the reads of the cluster metadata.
+        All requests are for the leader while earlier ones wait for it, or while this node's log is slow or full, because
+        a follower applies only what its own disk has synced.
+        """
+        reads: list[Request] = []
+        others: list[Request] = []
+        for request in waiting:
+            (others if request.local_only or request.operation.writes() else reads).append(request)
+        if not reads or follower.shard == CATALOG_SHARD or self._parked.get(follower.shard) or self._log.is_impaired():
+            return waiting
+        follower.enqueue(reads)
+        self._ready_queue.add(follower)
+        return others
 
     def _by_shard(self, requests: Iterable[Request]) -> dict[ShardId, list[Request]]:
         """Groups requests by the shard that owns their slot according to the cluster metadata. Slots without an owner
@@ -430,10 +454,13 @@ class Router:
             self._ready_queue.schedule_turn()
 
     def retry_due(self) -> None:
-        """Routes the requests that are due for another attempt: refused ones, those that have finished waiting for a
-        distributed lock, and those that wait for a leader of which there is news. The engine calls it at the start of
-        each event-loop iteration in which it runs.
+        """Routes the requests that are due for another attempt: redirected and refused ones, those that have finished
+        waiting for a distributed lock, and those that wait for a leader of which there is news. The engine calls it at
+        the start of each event-loop iteration in which it runs.
         """
+        if self._pending.redirected:
+            reads, self._pending.redirected = self._pending.redirected, []
+            self._route_to_leaders(reads)
         if self._pending.to_retry:
             returned, self._pending.to_retry = self._pending.to_retry, []
             for shard, request in returned:
@@ -451,9 +478,12 @@ class Router:
         """Routes the requests that wait for a leader of the shard again, in order. They are parked again if there is
         still none.
         """
-        waiting = _unreplied(self._parked.pop(shard, ()))
+        self._route_to_leaders(self._parked.pop(shard, []))
+
+    def _route_to_leaders(self, requests: list[Request]) -> None:
+        """Sends each of `requests` that has no reply yet to the leader of the shard that now owns its slot."""
         now_ns = self._clock.monotonic_ns()
-        for owner, group in self._by_shard(waiting).items():
+        for owner, group in self._by_shard(_unreplied(requests)).items():
             self._route_to_leader(owner, group, now_ns)
 
     def tick(self) -> None:

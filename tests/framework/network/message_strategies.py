@@ -74,7 +74,7 @@ MESSAGES: dict[type, st.SearchStrategy[Message]] = {
     InstallSnapshot: install_snapshots,
     TimeoutNow: st.builds(TimeoutNow, **header),
     ReadIndexRequest: st.builds(ReadIndexRequest, **header, context=u64),
-    ReadIndexReply: st.builds(ReadIndexReply, **header, context=u64, index=indexes),
+    ReadIndexReply: st.builds(ReadIndexReply, **header, context=u64, index=indexes, time_ms=u64),
     SnapshotRequest: st.builds(SnapshotRequest, **header, min_index=indexes),
 }
 

@@ -346,6 +346,11 @@ class InProcessNode:
         found = self.engine.local(shard) if self.server is not None and self.server.engine is not None else None
         return found is not None and found.is_leader
 
+    def forward_all_reads(self) -> None:
+        """Makes the node's followers accept no linearizable reads from now on, so that the node forwards them."""
+        for replica in self.engine.replicas.values():
+            replica.reads._backoff_until_ns = 1 << 61
+
     def start(self) -> None:
         self.generation += 1
         self.scheduler = Scheduler()

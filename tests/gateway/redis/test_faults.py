@@ -20,8 +20,10 @@ from tests.fuzz.on_resp import parsed
 
 
 def send_held(wire: Wire, *commands: Words) -> None:
-    """Sends commands, and holds back their requests to the leader in `nodes.held`."""
+    """Sends commands, and holds back their requests to the leader in `nodes.held`. Reads go to the leader too."""
     nodes = wire.servers.nodes
+    for node in nodes:
+        node.forward_all_reads()
     nodes.hold_calls = lambda call: True
     wire.send(*commands)
     nodes.run()

@@ -220,7 +220,7 @@ def test_pending_reads_are_bounded() -> None:
 
 def test_leader_bounds_forwarded_reads_too() -> None:
     """The leader queues no more than `reads_pending_max` reads from followers."""
-    shell = Shell(1, reads_pending_max=2).become_leader(acknowledged_by=(2, 3))
+    shell = Shell(1, voters=(1, 2, 3, 4, 5), reads_pending_max=2).become_leader(acknowledged_by=(2, 3))
     for context in range(5):
         shell.step(ReadIndexRequest(ONE, TWO, Term(2), context))
     assert shell.raft.status().reads_pending == 2

@@ -963,6 +963,7 @@ def test_reads_wait_while_responses_to_their_node_are_incomplete() -> None:
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
+        follower.forward_all_reads()
         nodes.put(leader, b"big", bytes(1 << 20))
         for node in nodes:
             node.scheduler.hold = True
@@ -1021,6 +1022,7 @@ def test_reads_without_any_response_budget_are_asked_for_with_each_tick(monkeypa
     with at_end_nothing_in_flight(nodes):
         leader = nodes.lead()
         follower = others(nodes, leader)[0]
+        follower.forward_all_reads()
         nodes.put(leader, b"k")
         waiting = [RESPONSE_BYTES_WAITING_MAX + 1]
         monkeypatch.setattr(leader.engine.network, "response_bytes_waiting", lambda node: waiting[0])
@@ -1310,6 +1312,7 @@ def test_clean_shutdown_replies_to_every_waiting_request() -> None:
         for shard in (1, 2)
     }
     nodes.hold_calls = lambda call: call.kind == FORWARD.number
+    node.forward_all_reads()
     forwarded = [nodes.put(node, key[2]), nodes.get(node, key[2])]
     nodes.isolate(node)
     waiting = [nodes.put(node, key[1]) for _ in range(3)] + [nodes.get(node, key[1])]
