@@ -5,8 +5,10 @@ Rules of this file:
 - only hits in LRU and LFU namespaces are sent, including those of stale reads;
 - one message per peer carries the reads of all shards. It is sent at each tick, and as soon as there are
   `KEYS_PER_MESSAGE` keys;
-- a node sends at most `LEADER_KEYS_PER_TICK` of its leaders' reads. A leader chooses the victims and counts all its own
-  reads, and a sample is enough for its successor;
+- the leader chooses the victims, so it gets all reads of its followers. A follower needs them only in case it becomes the
+  leader, so it gets a sample: at most `SAMPLE_KEYS_PER_TICK` from each node;
+- a key must not reach the end of the leader's order while its hit waits here. So in a small cache a follower sends its
+  reads as soon as they are a hundredth of the keys that fit;
 - nothing is retried, and a slow peer is skipped. A lost read makes the choice of victims worse, never wrong.
 """
 
@@ -24,8 +26,8 @@ from raftcache.statemachine.machine import StateMachine
 
 KEYS_PER_MESSAGE: Final = 512
 """A message is sent as soon as this many keys are collected. The receiver handles them in less than a millisecond."""
-LEADER_KEYS_PER_TICK: Final = 1024
-"""The most reads by this node's leaders that are sent per tick: 10,000 a second. Sending all would make reads a tenth
+SAMPLE_KEYS_PER_TICK: Final = 1024
+"""The most reads on this node that are sent to followers per tick: 10,000 a second. Sending all would make reads a tenth
 slower.
 """
 MESSAGES_IN_FLIGHT_MAX: Final = 8
@@ -40,10 +42,10 @@ class ReadGossip:
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
         self._rpc = env.rpc
         self._registry = registry
-        self._reads: dict[tuple[Replica, int], list[bytes]] = {}
-        """The keys that were read and are not sent yet, by replica and namespace."""
+        self._reads: dict[tuple[Replica, int, bool], list[bytes]] = {}
+        """The keys that were read and are not sent yet, by replica, namespace and whether followers get them too."""
         self._count = 0
-        self._leader_keys_left = LEADER_KEYS_PER_TICK
+        self._sample_keys_left = SAMPLE_KEYS_PER_TICK
         self._in_flight: dict[NodeId, int] = {}
 
     def collect(self, replica: Replica, machine: StateMachine) -> None:
@@ -53,22 +55,33 @@ class ReadGossip:
         """
         hits = machine.table.hits
         for namespace, keys in hits.items():
-            if replica.is_leader:
-                del keys[self._leader_keys_left :]
-                self._leader_keys_left -= len(keys)
-            for at in range(0, len(keys), KEYS_PER_MESSAGE):
-                some = keys[at : at + KEYS_PER_MESSAGE]
-                self._reads.setdefault((replica, namespace), []).extend(some)
-                self._count += len(some)
-                if self._count >= KEYS_PER_MESSAGE:
+            sample = keys[: self._sample_keys_left]
+            self._sample_keys_left -= len(sample)
+            self._buffer(replica, namespace, sample, to_followers=True)
+            if not replica.is_leader:
+                self._buffer(replica, namespace, keys[len(sample) :], to_followers=False)
+                if namespace in machine.namespaces.evicting and 100 * self._count >= machine.namespaces.capacity(
+                    namespace
+                ):
                     self._send()
         hits.clear()
 
+    def _buffer(self, replica: Replica, namespace: int, keys: list[bytes], *, to_followers: bool) -> None:
+        """Buffers `keys`, which `replica` has read, for its leader and with `to_followers` for all other replicas. It
+        sends the buffer whenever that fills a message.
+        """
+        for at in range(0, len(keys), KEYS_PER_MESSAGE):
+            some = keys[at : at + KEYS_PER_MESSAGE]
+            self._reads.setdefault((replica, namespace, to_followers), []).extend(some)
+            self._count += len(some)
+            if self._count >= KEYS_PER_MESSAGE:
+                self._send()
+
     def tick(self) -> None:
         """Sends the keys that were read on this node and are still buffered to the other replicas, for their LRU and
-        LFU orders. It also resets the limit on how many of the leaders' reads are sent per tick.
+        LFU orders. It also resets the limit on how many reads are sent to followers per tick.
         """
-        self._leader_keys_left = LEADER_KEYS_PER_TICK
+        self._sample_keys_left = SAMPLE_KEYS_PER_TICK
         self._send()
 
     def _send(self) -> None:
@@ -76,9 +89,10 @@ class ReadGossip:
         count them as used. Each node gets one message for all shards, unless it has too many unacknowledged ones.
         """
         messages: dict[NodeId, list[KeysRead]] = {}
-        for (replica, namespace), keys in self._reads.items():
+        for (replica, namespace, to_followers), keys in self._reads.items():
             for peer, node in peers_of(replica, self._registry):
-                messages.setdefault(node, []).append(KeysRead(peer, namespace, keys))
+                if to_followers or peer == replica.raft.leader:
+                    messages.setdefault(node, []).append(KeysRead(peer, namespace, keys))
         self._reads, self._count = {}, 0
         for node, message in messages.items():
             if self._in_flight.setdefault(node, 0) < MESSAGES_IN_FLIGHT_MAX:

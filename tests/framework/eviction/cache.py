@@ -31,6 +31,9 @@ class Cache:
 
     def __init__(self, nodes: InProcessCluster, policy: str, **limit: int) -> None:
         self.nodes = nodes
+        self.readers: list[InProcessNode] = []
+        """The nodes that take the linearizable reads in turn. If there are none, the leader takes them all."""
+        self._reads = 0
         self._settings = 0
         self.set(policy, **limit)
         nodes.tick(4)
@@ -50,8 +53,13 @@ class Cache:
 
     def read(self, keys: list[bytes], *, stale_at: InProcessNode | None = None) -> list[bool]:
         """Reads the keys, and returns for each whether it was a hit."""
-        node, consistency = (stale_at, Consistency.STALE) if stale_at else (self.nodes.lead(), Consistency.LINEARIZABLE)
-        asked = [self.nodes.ask(node, Get(key, CACHE), consistency=consistency, run=False) for key in keys]
+        consistency = Consistency.STALE if stale_at else Consistency.LINEARIZABLE
+        readers = [stale_at] if stale_at else self.readers or [self.nodes.lead()]
+        asked = [
+            self.nodes.ask(readers[number % len(readers)], Get(key, CACHE), consistency=consistency, run=False)
+            for number, key in enumerate(keys, self._reads)
+        ]
+        self._reads += len(keys)
         self.nodes.run()
         results = [each.result for each in asked if isinstance(each.result, GetResult)]
         assert len(keys) == len(results), "reads were refused"

@@ -5,7 +5,7 @@ import pytest
 from benchmarks.features.hit_ratios import POINTS_MAX, measure
 from raftcache.errors import QuotaExceeded
 from raftcache.shard.cache import eviction, eviction_warmup
-from raftcache.shard.cache.read_gossip import KEYS_PER_MESSAGE, LEADER_KEYS_PER_TICK, MESSAGES_IN_FLIGHT_MAX
+from raftcache.shard.cache.read_gossip import KEYS_PER_MESSAGE, MESSAGES_IN_FLIGHT_MAX, SAMPLE_KEYS_PER_TICK
 from raftcache.shard.rpc.messages import EVICTION_ORDER, GOSSIP_READS
 from raftcache.statemachine.model.limits import CEILINGS
 from raftcache.statemachine.operations import (
@@ -283,9 +283,9 @@ def test_a_busy_leader_tells_a_sample_of_its_reads() -> None:
     cache = full_cache("lru")
     cache.nodes.hold_calls = lambda call: call.kind == GOSSIP_READS.number
     for _ in range(2):
-        cache.read(HOT[:1] * 2 * LEADER_KEYS_PER_TICK + HOT)
+        cache.read(HOT[:1] * 2 * SAMPLE_KEYS_PER_TICK + HOT)
         cache.nodes.tick()
-    assert 2 * 2 * LEADER_KEYS_PER_TICK // KEYS_PER_MESSAGE == len(cache.nodes.held)
+    assert 2 * 2 * SAMPLE_KEYS_PER_TICK // KEYS_PER_MESSAGE == len(cache.nodes.held)
     assert HOT == hot_survivors(cache)
 
 
@@ -294,7 +294,7 @@ def test_reads_are_not_piled_up_for_a_silent_peer() -> None:
     cache = full_cache("lru")
     cache.nodes.hold_calls = lambda call: call.kind == GOSSIP_READS.number
     cache.read(HOT[:1] * KEYS_PER_MESSAGE * (MESSAGES_IN_FLIGHT_MAX + 2), stale_at=follower(cache))
-    assert 2 * MESSAGES_IN_FLIGHT_MAX == len(cache.nodes.held)
+    assert MESSAGES_IN_FLIGHT_MAX == [call.target for call in cache.nodes.held].count(cache.nodes.lead().node)
 
 
 @pytest.mark.slow
