@@ -18,7 +18,7 @@ import struct
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
 from raftcache.catalog.changes import job_steps, membership
@@ -38,6 +38,8 @@ from raftcache.raft.messages import (
     HardState,
     Heartbeat,
     LogEntry,
+    ReadIndexReply,
+    ReadIndexRequest,
     Ready,
     RequestVote,
     Role,
@@ -56,6 +58,7 @@ from raftcache.shard.replica import reads as node_reads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.request import Consistency, Request
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
 from raftcache.shard.watch import hub
@@ -117,8 +120,9 @@ class Bug:
     apply: Callable[[Patches], None]
     habitat: str | None = None
     """Where `make zoo` looks for the bug: "model" in `tests/framework/raft/vote_floor_model.py`, "planner" in worlds
-    with the balancer, "leases" in worlds with lease reads, a damage budget's name in worlds with that budget, and None
-    in any world. "tests" means that a test catches it by name, and `make zoo` leaves it out.
+    with the balancer, "leases" in worlds with lease reads, "followers" in worlds for reads at followers, a damage
+    budget's name in worlds with that budget, and None in any world. "tests" means that a test catches it by name, and
+    `make zoo` leaves it out.
     """
 
 
@@ -489,10 +493,17 @@ def heartbeat_commit_unclamped(patch: Patches) -> None:
 
 @_bug("a leader answers reads at once, without asking whether it still leads", "pitfall 17")
 def stale_leader_reads(patch: Patches) -> None:
-    def read_at_once(self: PendingReads, now_ns: int, *, by_lease: bool) -> None:
-        self._readable.extend(self.take_queued())
+    _read_without_a_round(patch, Role.LEADER)
 
-    patch.set(PendingReads, "start_round", read_at_once)
+
+def _read_without_a_round(patch: Patches, role: Role) -> None:
+    def start_round(self: PendingReads, now_ns: int, *, by_lease: bool) -> None:
+        if self._raft.role is role:
+            self._readable.extend(self.take_queued())
+        else:
+            original(self, now_ns, by_lease=by_lease)
+
+    original = patch.set(PendingReads, "start_round", start_round)
 
 
 @_bug("a new leader serves reads before it has committed in its term", "pitfall 13; etcd #7331")
@@ -504,8 +515,9 @@ def read_before_first_commit(patch: Patches) -> None:
             self._reads.open_round(index=self.log.commit, now_ns=self._now_ns)
             self._broadcast_heartbeat(voters_only=True)
             self._confirm_reads()
+        original(self)
 
-    patch.set(Raft, "_open_read_round", open_read_round)
+    original = patch.set(Raft, "_open_read_round", open_read_round)
     patch.set(Raft, "has_ready", lambda self: has_ready(self) or bool(self._reads.waiting))
 
 
@@ -544,6 +556,70 @@ def learner_confirms_reads(patch: Patches) -> None:
                 self._release_read(read.origin, read.context, done.index)
 
     patch.set(Raft, "_confirm_reads", confirm_reads)
+
+
+@_bug("a follower serves linearizable reads from what it has", "Redis: READONLY at a replica", "followers")
+def follower_reads_without_asking(patch: Patches) -> None:
+    _read_without_a_round(patch, Role.FOLLOWER)
+
+
+@_bug("reads are served as soon as they have a read index", "pitfall 15", "followers")
+def read_before_its_index_is_applied(patch: Patches) -> None:
+    on_applied = patch.set(PendingReads, "on_applied", lambda self, through: on_applied(self, Index(1 << 62)))
+
+
+@_bug("a leader and a learner that asks for a read index count as a quorum", "thesis §4.2.1", "followers")
+def learner_is_half_a_quorum(patch: Patches) -> None:
+    def is_quorum_with(self: Raft, peer: ReplicaId) -> bool:
+        return original(self, peer) or peer in self.configuration.learners
+
+    original = patch.set(Raft, "_is_quorum_with", is_quorum_with)
+
+
+@_bug("a follower's read counts only the new half of a joint configuration", "thesis §4.3", "followers")
+def read_ignores_outgoing_voters(patch: Patches) -> None:
+    def is_quorum_with(self: Raft, peer: ReplicaId) -> bool:
+        voters = self.configuration.voters
+        return len({self.id, peer}.intersection(voters)) >= majority_of(len(voters))
+
+    patch.set(Raft, "_is_quorum_with", is_quorum_with)
+
+
+@_bug("a follower's read takes the read index that an earlier read has asked for", "thesis §6.4", "followers")
+def read_joins_request_in_flight(patch: Patches) -> None:
+    def enqueue(self: PendingReads, request: Request) -> None:
+        joins = self._rounds and self._raft.role is Role.FOLLOWER
+        (self._rounds[max(self._rounds)] if joins else self._queue).append(request)
+
+    patch.set(PendingReads, "enqueue", enqueue)
+
+
+@_bug("a new leader sends a follower a read index before its first commit", "etcd #7331", "followers")
+def follower_answered_before_first_commit(patch: Patches) -> None:
+    def on_request(self: Raft, message: ReadIndexRequest) -> None:
+        if self.role is Role.LEADER and self._is_quorum_with(message.from_):
+            self._release_read(message.from_, message.context, self.log.commit)
+        else:
+            original(self, message)
+
+    original = patch.set(Raft, "_on_read_index_request", on_request)
+
+
+@_bug("a follower commits up to a read index whatever its log has there", "Raft §5.3, Log Matching", "followers")
+def read_index_commits_any_entry(patch: Patches) -> None:
+    def on_reply(self: Raft, message: ReadIndexReply) -> None:
+        self._commit_to(min(message.index, self.log.last_index))
+        original(self, message)
+
+    original = patch.set(Raft, "_on_read_index_reply", on_reply)
+
+
+@_bug("a follower judges expiry by the time of its last entry", "Redis before 3.2: replicas", "followers")
+def follower_reads_by_log_time(patch: Patches) -> None:
+    def on_reply(self: Raft, message: ReadIndexReply) -> None:
+        original(self, replace(message, time_ms=1))
+
+    original = patch.set(Raft, "_on_read_index_reply", on_reply)
 
 
 # --- Leases and locks ---------------------------------------------------------------------------------------------------
@@ -632,13 +708,13 @@ def watch_resumes_from_now(patch: Patches) -> None:
 
 @_bug("a watcher begins at the revision of the nearest replica", "a follower that lags reports old writes as news")
 def now_of_a_follower(patch: Patches) -> None:
-    def confirm(self: hub.WatchHub, feed: ShardFeed, cursors: list[WatchCursor], reply: Any) -> Any:
-        replica = self._registry.local(feed.shard)
-        if replica is not None and replica.machine is not None and all(cursor.from_now for cursor in cursors):
-            reply.result.revision = replica.machine.revision
-        return original(self, feed, cursors, reply)
+    def read_revision(self: hub.WatchHub, feed: ShardFeed) -> None:
+        from_now = all(cursor.from_now for cursor in feed.unconfirmed)
+        hub.Request = partial(Request, consistency=Consistency.STALE) if from_now else Request
+        original(self, feed)
+        hub.Request = Request
 
-    original = patch.set(hub.WatchHub, "_confirm", confirm)
+    original = patch.set(hub.WatchHub, "_read_revision", read_revision)
 
 
 # --- Retries, states, snapshots -----------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from collections import Counter as Tally
 from dataclasses import dataclass, field
 
 from tests.framework.raft.vote_floor_model import Violation, explore
-from tests.simulation.faults.plan import draw_plan, leased
+from tests.simulation.faults.plan import draw_plan, leased, reading_at_followers
 from tests.simulation.run import run
 from tests.simulation.zoo import BUGS, broken
 
@@ -22,6 +22,8 @@ TRIALS = 5
 BUDGET_S = 60.0
 SEEDS_PER_TRIAL = 10_000
 """The distance between the first seeds of two trials, so that they share none."""
+SPECIAL_PLANS = {"leases": leased, "followers": reading_at_followers}
+"""The functions that draw the plans for the habitats that have plans of their own."""
 
 
 @dataclass(slots=True)
@@ -59,7 +61,8 @@ def hunt(name: str, *, first_seed: int, budget_s: float = BUDGET_S) -> tuple[str
             return None
         for seeds in range(1, SEEDS_PER_TRIAL):
             seed, budget = first_seed + seeds, None if habitat in ("tests", "planner") else habitat
-            plan = leased(seed) if habitat == "leases" else draw_plan(seed, budget=budget, planner=habitat == "planner")
+            special = SPECIAL_PLANS.get(habitat or "")
+            plan = special(seed) if special else draw_plan(seed, budget=budget, planner=habitat == "planner")
             verdict = run(seed, plan)
             took = time.process_time() - started
             if verdict.problems:

@@ -5,6 +5,7 @@
 - `change_feed`: a replica's change notifications agree with its records.
 - `limits`: queues, caches and the log stay within their limits.
 - `quiescence`: a quiesced replica notices that it has lost its leader or its majority.
+- `read_index`: a follower's read index is recent, and a quorum has confirmed it.
 - `history`: what clients saw is linearizable.
 - `liveness`: every shard commits again once a majority has healed.
 - `convergence`: all replicas become equal once all faults have ended.

@@ -91,6 +91,8 @@ class _CommittedLog:
     top: int = 0
     acknowledged: int = 0
     """The highest index that was acknowledged to a client."""
+    read: int = 0
+    """The highest index at which a linearizable read was served to a client."""
     acknowledgements: list[tuple[int, int]] = field(default_factory=list)
     """The simulated time and the index of each acknowledgement that raised `acknowledged`, in ascending order."""
     leaders: dict[int, int] = field(default_factory=dict)
@@ -174,14 +176,15 @@ class InvariantChecker:
 
     def newest(self, shard: ShardId) -> int:
         """Returns the lowest index that a linearizable read must see if it begins now."""
-        return self.log(shard).acknowledged
+        return max(self.log(shard).acknowledged, self.log(shard).read)
 
     def read(self, shard: ShardId, index: Index, newest: int) -> None:
-        """Checks that a read served at `index` has seen `newest`, the last index that was acknowledged before it
-        began.
+        """Checks that a read served at `index` has seen `newest`, the last index that was acknowledged or read before
+        it began.
         """
         if index < newest:
-            self._world.fail("stale read", f"shard {shard}: read at {index}, {newest} had been acknowledged before")
+            self._world.fail("stale read", f"shard {shard}: read at {index}, {newest} had been acknowledged or read")
+        self.log(shard).read = max(self.log(shard).read, index)
 
     def read_stale(self, shard: ShardId, index: Index, as_of_ns: int) -> None:
         """Checks that a stale read served at `index` has seen all writes acknowledged before `as_of_ns`, as its age

@@ -33,7 +33,9 @@ PROMISES = ("VoteReply", "AppendEntriesReply", "RequestVote", "AppendEntries", "
 """The kinds of messages right after which a fault may crash the sender."""
 BUDGETS = ("minority", "scattered", "beyond")
 FIRST_LEASED_SEED = 1_798_236_000
-"""The lowest seed that may draw a plan for lease reads. Tests name lower seeds, whose plans must not change."""
+"""The lowest seed that may draw a plan for lease reads or for reads at followers. Tests name lower seeds, whose plans
+must not change.
+"""
 FIRST_DAMAGED_SEED = 1060
 """The lowest seed that may draw a budget for disk damage. Tests name lower seeds for their other faults."""
 
@@ -199,10 +201,12 @@ class _Script:
 
 def draw_plan(seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = None, planner: bool = False) -> Plan:
     """Returns the plan of a seed. Unless `budget` or `planner` is given, about a third of the seeds draw disk damage, a
-    fifth the balancer, and a tenth lease reads.
+    fifth the balancer, a tenth lease reads, and a tenth the plan for reads at followers.
     """
     if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 0:
         return leased(seed, safety_ms)
+    if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 5:
+        return reading_at_followers(seed, safety_ms)
     if budget is None and not planner and seed >= FIRST_DAMAGED_SEED:
         budget = random.Random(f"budget {seed}").choice([*BUDGETS, *[""] * 6])
         planner = not budget and random.Random(f"planner {seed}").random() < 0.3
@@ -235,6 +239,46 @@ def leased(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
         delay_ms_max=min(plan.delay_ms_max, 5),
         pause_ms_max=40,
         reads=0.5,
+        counters=0,
+        pipelines=0,
+    )
+
+
+def reading_at_followers(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
+    """Returns a plan for reads at followers: a network that is fast enough for them, many reads, keys with a TTL, and
+    leaders and members that change often.
+    """
+    draw, plan = random.Random(f"followers {seed}"), _draw_plan(seed, safety_ms)
+    script = _Script(draw, safety_ms)
+    script.every(1_200, lambda t: Fault(t, "isolate leader", for_ms=1_200, number=draw.getrandbits(8)))
+    script.every(1_000, lambda t: Fault(t, "transfer", draw.randint(1, 4), number=draw.getrandbits(8)))
+    script.every(2_000, lambda t: Fault(t, "pause", draw.randint(1, 4), for_ms=draw.choice([150, 1_200])))
+    script.every(2_000, lambda t: Fault(t, "slow disk", draw.randint(1, 4), for_ms=300))
+    return replace(
+        plan,
+        faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
+        settings=replace(
+            plan.settings, election_timeout_ticks=5, heartbeat_ticks=1, sync_inline_below_ns=-1, push_commits=False
+        ),
+        nodes=3,
+        spares=1,
+        shards=1,
+        operate_every_ms=draw.choice([150, 600]),
+        births_ms=(),
+        clones=False,
+        flips_node=0,
+        degraded="",
+        one_at_a_time=True,
+        features=("ttl",),
+        loss=min(plan.loss, 0.02),
+        sync_ms_max=draw.choice([5, 40]),
+        delay_ms_max=draw.choice([10, 30]),
+        clients=6,
+        client_timeout_ms=400,
+        faithful=False,
+        pause_ms_max=40,
+        reads=0.8,
+        value_bytes_max=1,
         counters=0,
         pipelines=0,
     )

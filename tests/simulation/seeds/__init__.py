@@ -5,6 +5,7 @@
 - `test_damage`: disks that damage their files.
 - `test_eviction`: namespaces that evict.
 - `test_expiry`: keys with a TTL.
+- `test_follower_reads`: linearizable reads at followers.
 - `test_jobs`: the balancer and jobs.
 - `test_leases`: leases and locks.
 - `test_quiescence`: groups that quiesce.

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.simulation.faults.plan import reading_at_followers
 from tests.simulation.run import run
 from tests.simulation.workloads.features import plan_with
 from tests.simulation.zoo import broken
@@ -21,7 +22,6 @@ def test_nothing_expires_early_and_nothing_comes_back() -> None:
     ("bug", "invariant"),
     [
         ("time_by_wall_clock", "expired early"),
-        ("renewal_not_logged", "expired early"),
         ("expired_by_estimate", "expired by the log"),
     ],
 )
@@ -31,3 +31,13 @@ def test_broken_expiry_is_caught(bug: str, invariant: str) -> None:
         found = next((each for seed in range(13, 50) for each in run(seed, plan_with(seed, "ttl")).problems), None)
     assert found is not None, f"{bug} survived"
     assert invariant == found.kind
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_renewal_that_is_not_logged_is_caught() -> None:
+    """A build whose reads do not log the renewal of a sliding TTL lets a key expire early."""
+    with broken("renewal_not_logged"):
+        found = next((each for seed in range(1, 40) for each in run(seed, reading_at_followers(seed)).problems), None)
+    assert found is not None, "the bug survived"
+    assert "expired early" == found.kind

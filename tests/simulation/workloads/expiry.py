@@ -4,6 +4,7 @@ expired early         a read missed the key before its TTL had passed since the 
                       passed since a read that found it was sent
 came back             a read found the key after another had missed it
 expired by the log    a read missed the key before any replica had applied an entry with that time
+due key read          a read found the key although the leader's time had reached its expiry when the read was sent
 in the end            every key that was due is removed
 """
 
@@ -74,12 +75,27 @@ class ExpiryWorkload(Feature):
             self.world.fail("expired by the log", f"{story.put.key!r} is missed, and the next leader may bring it back")
 
     def _read(self, story: KeyHistory) -> None:
-        self.ask(Get(story.put.key), partial(self._on_read, story, self.world.now_ns))
+        self.ask(Get(story.put.key), partial(self._on_read, story, self.world.now_ns, self._leader_time(story.put.key)))
 
-    def _on_read(self, story: KeyHistory, sent_ns: int, outcome: Outcome) -> None:
+    def _leader_time(self, key: bytes) -> tuple[int, int]:
+        """Returns the term and the shard time of the newest leader of the key's shard that knows the time, or zeros."""
+        times = [
+            (replica.raft.term, replica.clock.now_ms(node.clock.monotonic_ns()))
+            for node in self.world.nodes.values()
+            if node.engine is not None
+            and (replica := node.engine.local(self.world.shard_of(key))) is not None
+            and replica.is_clock_synced
+        ]
+        return max(times, default=(0, 0))
+
+    def _on_read(self, story: KeyHistory, sent_ns: int, leader_time: tuple[int, int], outcome: Outcome) -> None:
         put, sliding = story.put, story.put.ttl_kind is TtlKind.SLIDING
         if isinstance(outcome, GetResult) and outcome.entry is not None:
             story.expiry_ms = outcome.entry.expiry_ms
+            term, sent_ms = leader_time
+            # A later leader may continue from an earlier time.
+            if story.expiry_ms <= sent_ms and term == max(self.world.checker.log(self.world.shard_of(put.key)).leaders):
+                self.world.fail("due key read", f"{put.key!r} expires at {story.expiry_ms}, and is found at {sent_ms}")
             if story.misses:
                 self.world.fail("came back", f"{put.key!r} was expired, and has {outcome.entry.ttl_ms} ms left now")
             if sliding:

@@ -53,6 +53,7 @@ class SimulatedNetwork:
 
     def send(self, node: NodeId, shard: ShardId, message: Message) -> None:
         kind = type(message)
+        self._world.read_indexes.on_send(self._owner, shard, message)
         if kind is AppendEntriesReply or kind is VoteReply or kind is RequestVote:
             self._world.checker.promised(self._owner, message)
         elif kind is AppendEntries and self._world.isolates_on_change_ms and _changes_membership(message):

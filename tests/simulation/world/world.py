@@ -29,6 +29,7 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from tests.simulation.checkers.history import History
 from tests.simulation.checkers.invariants import InvariantChecker
+from tests.simulation.checkers.read_index import ReadIndexChecker
 from tests.simulation.faults.damage_budget import DamageBudget
 from tests.simulation.faults.plan import Plan, draw_plan
 from tests.simulation.workloads.clients import visit
@@ -73,6 +74,7 @@ class World:
         """The nodes that no fault hits any more. It is empty in the safety phase."""
         self.problems: list[Problem] = []
         self.checker = InvariantChecker(self)
+        self.read_indexes = ReadIndexChecker(self)
         self.budget = DamageBudget(self)
         self.history = History()
         """The operations of all clients, with their results."""
