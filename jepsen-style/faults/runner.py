@@ -287,6 +287,7 @@ class Run:
         try:
             await context.cluster.start_all()
             await context.cluster.wait_serving()
+            context.counts["reads served by followers"] = await context.cluster.follower_reads()
             await self.workload.finish(self._client("final"))
         except HARNESS_ERRORS as error:
             context.problems.append(f"the cluster did not come back: {error}")

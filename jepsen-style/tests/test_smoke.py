@@ -34,6 +34,7 @@ def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nem
     assert "ok" == verdict.kind, f"{verdict.reason} (seed {SEED}; everything is in {plan.folder})"
     assert facts.counts["ok"] > 0, facts.counts
     assert facts.counts["faults"] > 0, facts.counts
+    assert workload != "sessions" or facts.counts["reads served by followers"] > 0, facts.counts
     assert len(facts.history) == len(read_history(plan.folder / "history.jsonl"))
     assert all(expectation(op) for op in facts.history if op.op == "txn"), "or unknown transfers fit anywhere"
 

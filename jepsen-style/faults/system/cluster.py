@@ -219,6 +219,12 @@ class Cluster:
             found += [{"node": node.name, **state} for state in response["states"]]
         return found
 
+    async def follower_reads(self) -> int:
+        """Returns how many linearizable reads followers have served since their processes last started. Raises:
+        `CommandFailed`.
+        """
+        return sum([(await node.send_command("follower reads"))["count"] for node in self.nodes])
+
     # --- Membership ---------------------------------------------------------------------------------------------------
 
     async def ids(self) -> dict[str, int]:

@@ -122,6 +122,9 @@ class FaultHooks:
                 self.set_routes(request["routes"])
             case "states":
                 return {"states": self._on_loop(self._states)}
+            case "follower reads":
+                engine = self.node.engine if self.node is not None else None
+                return {"count": engine.pending.read_counts.by_follower if engine is not None else 0}
             case other:
                 raise ValueError(f"unknown request {other!r}")
         return {}
