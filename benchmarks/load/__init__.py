@@ -1,6 +1,6 @@
 """The load generators.
 
-- `loader`: our own generator, which keeps a fixed number of gRPC requests outstanding.
+- `loader`: our own generator, which keeps a fixed number of gRPC requests outstanding. Each has a deadline of its own.
 - `http2`: the minimal HTTP/2 client that it uses.
 - `messages`: gRPC framing, and hand-written protobuf messages for etcd.
 - `h2load`: runs the h2load tool, and parses its output.
