@@ -2,7 +2,7 @@
 log entry.
 
 Rules of this file:
-- only hits in LRU and LFU namespaces are sent, including those of stale reads;
+- only hits in LRU and S3-FIFO namespaces are sent, including those of stale reads;
 - one message per peer carries the reads of all shards. It is sent at each tick, and as soon as there are
   `KEYS_PER_MESSAGE` keys;
 - the leader chooses the victims, so it gets all reads of its followers. A follower needs them only in case it becomes the
@@ -36,7 +36,7 @@ MESSAGES_IN_FLIGHT_MAX: Final = 8
 
 class ReadGossip:
     """Sends the keys that this node's replicas have read to the other replicas, and applies the reads that they send.
-    This keeps all LRU and LFU eviction orders alike.
+    This keeps all LRU and S3-FIFO eviction orders alike.
     """
 
     def __init__(self, env: Env, registry: ReplicaRegistry) -> None:
@@ -50,7 +50,7 @@ class ReadGossip:
 
     def collect(self, replica: Replica, machine: StateMachine) -> None:
         """Takes the keys that the replica has just read from its state machine, and buffers them for the shard's other
-        replicas, whose LRU and LFU orders should count them as used. They are sent once a message is full, or at the
+        replicas, whose LRU and S3-FIFO orders should count them as used. They are sent once a message is full, or at the
         next tick.
         """
         hits = machine.table.hits
@@ -79,13 +79,13 @@ class ReadGossip:
 
     def tick(self) -> None:
         """Sends the keys that were read on this node and are still buffered to the other replicas, for their LRU and
-        LFU orders. It also resets the limit on how many reads are sent to followers per tick.
+        S3-FIFO orders. It also resets the limit on how many reads are sent to followers per tick.
         """
         self._sample_keys_left = SAMPLE_KEYS_PER_TICK
         self._send()
 
     def _send(self) -> None:
-        """Tells the other replicas which keys were read here since the last call, so that their LRU and LFU orders
+        """Tells the other replicas which keys were read here since the last call, so that their LRU and S3-FIFO orders
         count them as used. Each node gets one message for all shards, unless it has too many unacknowledged ones.
         """
         messages: dict[NodeId, list[KeysRead]] = {}
