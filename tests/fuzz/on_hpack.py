@@ -113,7 +113,7 @@ def _encode_lists(program: Program) -> None:
             assert fields == _pairs(reader.decode(block, raw=True)), block.hex()
             assert fields == mirror.decode(block).fields, block.hex()
             _compare_tables(encoder._table, reader)
-            assert not [name for name, _ in encoder._table.entries if name in NEVER_INDEXED], encoder._table.entries
+            assert not [entry.name for entry in encoder._table.entries if entry.name in NEVER_INDEXED], fields
             at, kept_block = kept.get(fields, (-1, b""))
             assert at != before or kept_block == block, f"{fields} is another block, and `changes` says it is not"
             if before == encoder.table_version:
@@ -149,6 +149,7 @@ def _expect(expected: Fields, found: HeaderList, fields_bytes_max: int) -> None:
 
 def _compare_tables(table: ours.DynamicTable, theirs: oracle.Decoder) -> None:
     expected = list(theirs.header_table.dynamic_entries)
-    assert expected == table.entries[::-1], f"{table.entries[::-1]}, expected {expected}"
-    size = sum(len(name) + len(value) + ENTRY_OVERHEAD_BYTES for name, value in table.entries)
+    found = [(entry.name, entry.value) for entry in reversed(table.entries)]
+    assert expected == found, f"{found}, expected {expected}"
+    size = sum(len(name) + len(value) + ENTRY_OVERHEAD_BYTES for name, value in found)
     assert size == table._bytes <= table.bytes_max, f"{size} bytes, {table._bytes} counted, {table.bytes_max} allowed"

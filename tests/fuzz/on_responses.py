@@ -77,7 +77,7 @@ def _played(data: bytes, client: Http2ClientConnection) -> object:
     calls.write()
     check_connection(client, LIMITS)
     assert not calls.waiting, f"{calls.waiting} never ended"
-    return calls.told, client._window, client._decoder._table.entries
+    return calls.told, client._window, [(entry.name, entry.value) for entry in client._decoder._table.entries]
 
 
 class _Calls:

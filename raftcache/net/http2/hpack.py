@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from raftcache.net.http2 import huffman
 from raftcache.net.http2.errors import HpackError
-from raftcache.net.http2.grpc_timeout import NO_TIMEOUT, TIMEOUT_FIELD, parse_timeout_ns
+from raftcache.net.http2.grpc_timeout import NO_TIMEOUT, TIMEOUT_FIELD, parse_coded_timeout, parse_timeout_ns
 from raftcache.net.http2.hpack_static import STATIC_INDEX, STATIC_NAME_INDEX, STATIC_TABLE
 
 Field = tuple[bytes, bytes]
@@ -44,7 +44,7 @@ _CACHED_BLOCKS_MAX: Final = 8
 full cache is cleared.
 """
 _CACHED_BLOCK_BYTES_MAX: Final = 512
-_CACHED_LISTS_MAX: Final = 16
+_CACHED_LISTS_MAX: Final = 8
 """The number of header lists cached per connection, enough for the methods that a client uses often. A full cache is
 cleared.
 """
@@ -89,6 +89,32 @@ class HeaderList:
         """A slot in which the gRPC layer caches what it parsed from these headers. The HTTP/2 layer does not use it."""
 
 
+class TableEntry:
+    """One header as HPACK sees it, with the bytes that it counts in a table and in a header list."""
+
+    __slots__ = ("name", "size", "timeout_ns", "value")
+
+    def __init__(self, name: bytes, value: bytes) -> None:
+        self.name = name
+        self.value = value
+        self.size = len(name) + len(value) + ENTRY_OVERHEAD_BYTES
+        self.timeout_ns = NO_TIMEOUT
+        """The real value of a separated `grpc-timeout`, or else `NO_TIMEOUT`."""
+
+
+_STATIC_ENTRIES: Final = [TableEntry(name, value) for name, value in STATIC_TABLE]
+
+
+class _RecentList:
+    """A header list that was decoded recently, with the entries by which an equal one is recognised."""
+
+    __slots__ = ("entries", "headers")
+
+    def __init__(self, entries: list[TableEntry], headers: HeaderList) -> None:
+        self.entries = entries
+        self.headers = headers
+
+
 class DynamicTable:
     """HPACK's dynamic table: the recently indexed headers of one direction of a connection, oldest first, bounded in
     size.
@@ -97,19 +123,26 @@ class DynamicTable:
     __slots__ = ("_bytes", "bytes_max", "entries")
 
     def __init__(self) -> None:
-        self.entries: list[Field] = []
+        self.entries: list[TableEntry] = []
         self._bytes = 0
         self.bytes_max = TABLE_BYTES_DEFAULT
         """The capacity of the table. Invariant: the sizes of all entries add up to at most this."""
 
-    def add(self, field: Field) -> None:
+    def add(self, entry: TableEntry) -> None:
         """Adds a header as the newest entry, and evicts the oldest ones as needed. An entry larger than the table
         empties it (RFC 7541 §4.4).
         """
-        self.entries.append(field)
-        self._bytes += len(field[0]) + len(field[1]) + ENTRY_OVERHEAD_BYTES
+        self.entries.append(entry)
+        self._bytes += entry.size
         if self._bytes > self.bytes_max:
             self._evict()
+
+    def index_of(self, name: bytes, value: bytes) -> int:
+        """Returns the HPACK index of the header with this name and value, or 0 if the table does not have it."""
+        for at, entry in enumerate(self.entries):
+            if entry.name == name and entry.value == value:
+                return _STATIC_COUNT + len(self.entries) - at
+        return 0
 
     def resize(self, bytes_max: int) -> None:
         """Sets the capacity of the table, and evicts the oldest entries until the rest fits."""
@@ -119,8 +152,7 @@ class DynamicTable:
     def _evict(self) -> None:
         """Removes the oldest entries of the HPACK table until the rest fits its capacity."""
         while self._bytes > self.bytes_max:
-            name, value = self.entries.pop(0)
-            self._bytes -= len(name) + len(value) + ENTRY_OVERHEAD_BYTES
+            self._bytes -= self.entries.pop(0).size
 
 
 class HpackDecoder:
@@ -143,8 +175,7 @@ class HpackDecoder:
         self._table = DynamicTable()
         self._cache: dict[bytes, tuple[HeaderList, int]] = {}
         """The header list and the `timeout_ns` of recent blocks that did not change the dynamic table."""
-        self._lists: dict[tuple[bytes, ...], HeaderList] = {}
-        """The recent header lists, by their names and values in alternation."""
+        self._lists: list[_RecentList] = []
         self.table_version = 0
         """A counter that grows whenever the dynamic table changes. A block that was decoded under another version may
         mean something else now.
@@ -170,7 +201,7 @@ class HpackDecoder:
         leaves the table unchanged is then cached. Raises: `HpackError` if it is malformed.
         """
         table, end = self._table, len(block)
-        strings: list[bytes] = []
+        entries: list[TableEntry] = []
         free_bytes = self._fields_bytes_max
         position, changed = 0, False
         self.timeout_ns = NO_TIMEOUT
@@ -181,7 +212,7 @@ class HpackDecoder:
                     index, position = first - 0x80, position + 1
                 else:
                     index, position = _decode_integer(block, position, 7)
-                name, value = self._entry(index)
+                entry = self._entry(index)
             elif first & 0xE0 == 0x20:  # §6.3: the table's size; §4.2: only where a block begins
                 if free_bytes < self._fields_bytes_max:
                     raise HpackError("a table size update inside of a header block")
@@ -194,20 +225,25 @@ class HpackDecoder:
             else:  # §6.2: literal, to be added to the table (01), or not (0000), or never by anybody (0001)
                 index, position = _decode_integer(block, position, 6 if first & 0x40 else 4)
                 if index:
-                    name = self._entry(index)[0]
+                    name = self._entry(index).name
                 else:
                     name, position = _decode_string(block, position)
-                value, position = _decode_string(block, position)
+                if self._separates_timeouts and name == TIMEOUT_FIELD:
+                    entry, position = _decode_timeout(block, position)
+                else:
+                    value, position = _decode_string(block, position)
+                    entry = TableEntry(name, value)
                 if first & 0x40:
-                    table.add((name, value))
+                    table.add(entry)
                     changed = True
             # RFC 9113 §6.5.2: the size of a list counts 32 bytes for each field. Past the limit the block is decoded to its
             # end, because the table must stay in step, but nothing more is kept: what a small block unfolds to is bounded.
-            free_bytes -= len(name) + len(value) + ENTRY_OVERHEAD_BYTES
+            free_bytes -= entry.size
             if free_bytes >= 0:
-                strings.append(name)
-                strings.append(self._separate_timeout(value) if name == TIMEOUT_FIELD else value)
-        headers = self._header_list(strings, self._fields_bytes_max - free_bytes)
+                entries.append(entry)
+                if entry.timeout_ns != NO_TIMEOUT:
+                    self.timeout_ns = entry.timeout_ns
+        headers = self._header_list(entries, self._fields_bytes_max - free_bytes)
         if changed:
             # Indexes mean something else from now on.
             self._cache.clear()
@@ -218,40 +254,33 @@ class HpackDecoder:
             self._cache[block] = (headers, self.timeout_ns)
         return headers
 
-    def _separate_timeout(self, value: bytes) -> bytes:
-        """Returns what the header list gets for this value of `grpc-timeout`. If the decoder separates timeouts and the
-        value is well-formed, that is `TIMEOUT_PLACEHOLDER`, and `timeout_ns` is set.
-        """
-        if self._separates_timeouts:
-            self.timeout_ns = parse_timeout_ns(value)
-        return value if self.timeout_ns == NO_TIMEOUT else TIMEOUT_PLACEHOLDER
-
-    def _header_list(self, strings: list[bytes], size: int) -> HeaderList:
-        """Returns the header list with the names and values that alternate in `strings`: the object of an equal recent
-        list, or else a new one. `size` is the bytes of the whole list, including headers that exceeded the limit.
+    def _header_list(self, entries: list[TableEntry], size: int) -> HeaderList:
+        """Returns the header list that consists of `entries`: the object of an equal recent list, or else a new one.
+        `size` is the bytes of the whole list, including headers that exceeded the limit.
         """
         too_large = size > self._fields_bytes_max
         may_cache = not too_large and size <= _CACHED_LIST_BYTES_MAX
-        key = tuple(strings)
-        headers = self._lists.get(key) if may_cache else None
-        if headers is None:
-            fields = [(strings[at], strings[at + 1]) for at in range(0, len(strings), 2)]
-            headers = HeaderList(tuple(fields), too_large)
-            if may_cache:
-                if len(self._lists) >= _CACHED_LISTS_MAX:
-                    self._lists.clear()
-                self._lists[key] = headers
+        if may_cache:
+            for recent in self._lists:
+                if _have_same_headers(recent.entries, entries):
+                    recent.entries = entries  # The next list will probably have these very objects.
+                    return recent.headers
+        headers = HeaderList(tuple([(entry.name, entry.value) for entry in entries]), too_large)
+        if may_cache:
+            if len(self._lists) >= _CACHED_LISTS_MAX:
+                self._lists.clear()
+            self._lists.append(_RecentList(entries, headers))
         return headers
 
-    def _entry(self, index: int) -> Field:
+    def _entry(self, index: int) -> TableEntry:
         """Returns the header at an HPACK index, from the static or the dynamic table. Raises: `HpackError` if there is
         none.
         """
         if 0 < index <= _STATIC_COUNT:
-            return STATIC_TABLE[index - 1]
+            return _STATIC_ENTRIES[index - 1]
         entries = self._table.entries
         if _STATIC_COUNT < index <= _STATIC_COUNT + len(entries):
-            return entries[_STATIC_COUNT - index]
+            return entries[len(entries) + _STATIC_COUNT - index]
         raise HpackError(f"index {index} of a table with {_STATIC_COUNT + len(entries)} entries")
 
 
@@ -298,9 +327,7 @@ class HpackEncoder:
         literal. The literal enters the dynamic table unless it is secret, large or unlikely to repeat.
         """
         name, value = field
-        index = STATIC_INDEX.get(field, 0)
-        if not index and field in self._table.entries:
-            index = _STATIC_COUNT + len(self._table.entries) - self._table.entries.index(field)
+        index = STATIC_INDEX.get(field, 0) or self._table.index_of(name, value)
         if index:
             parts.append(_encode_integer(index, 7, 0x80))
             return
@@ -312,11 +339,43 @@ class HpackEncoder:
             parts.append(_encode_integer(name_index, 4, 0x00))
         else:
             parts.append(_encode_integer(name_index, 6, 0x40))
-            self._table.add(field)
+            self._table.add(TableEntry(name, value))
             self.table_version += 1
         if not name_index:
             parts.append(_encode_string(name))
         parts.append(_encode_string(value))
+
+
+def _have_same_headers(first: list[TableEntry], second: list[TableEntry]) -> bool:
+    """Returns whether two lists have the same names and values in the same order."""
+    if len(first) != len(second):
+        return False
+    for at in range(len(first)):
+        one, other = first[at], second[at]
+        if one is not other and (one.value != other.value or one.name != other.name):
+            return False
+    return True
+
+
+def _decode_timeout(block: bytes, position: int) -> tuple[TableEntry, int]:
+    """Decodes the HPACK string at `position` as the value of `grpc-timeout`, and returns the header with the position
+    after it. A well-formed timeout is separated from the header, and a malformed one is not. Raises: `HpackError`.
+    """
+    timeout_ns, length, end = NO_TIMEOUT, 0, position
+    if position < len(block) and block[position] & 0x80:
+        end = position + 1 + (block[position] & 0x7F)
+        if end <= len(block):
+            timeout_ns, length = parse_coded_timeout(block, position + 1, end)
+    if timeout_ns == NO_TIMEOUT:
+        value, end = _decode_string(block, position)
+        timeout_ns, length = parse_timeout_ns(value), len(value)
+        if timeout_ns == NO_TIMEOUT:
+            return TableEntry(TIMEOUT_FIELD, value), end
+    entry = TableEntry(TIMEOUT_FIELD, TIMEOUT_PLACEHOLDER)
+    # The table must evict as the peer's does, so the entry has the size of the real value.
+    entry.size += length - len(TIMEOUT_PLACEHOLDER)
+    entry.timeout_ns = timeout_ns
+    return entry, end
 
 
 def _decode_integer(block: bytes, position: int, prefix_bits: int) -> tuple[int, int]:

@@ -45,6 +45,11 @@ def _codes() -> list[str]:
 _CODES: Final = _codes()
 
 
+def code_of(symbol: int) -> str:
+    """Returns the Huffman code of the byte `symbol`, as a string of 0s and 1s."""
+    return _CODES[symbol]
+
+
 def _tree() -> list[list[int]]:
     """Returns the inner nodes of the Huffman tree, root first. Each has two branches, which are the number of the next
     node or `~symbol`.

@@ -1,16 +1,17 @@
 """The `grpc-timeout` header: its syntax, and what it costs a server when it differs in every call."""
 
 import itertools
+from random import Random
 
 import hpack as oracle
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.net.http2 import frames
+from raftcache.net.http2 import frames, huffman
 from raftcache.net.http2.connection import Http2Limits
-from raftcache.net.http2.errors import PROTOCOL_ERROR
-from raftcache.net.http2.grpc_timeout import NO_TIMEOUT, parse_timeout_ns
+from raftcache.net.http2.errors import PROTOCOL_ERROR, HpackError
+from raftcache.net.http2.grpc_timeout import NO_TIMEOUT, parse_coded_timeout, parse_timeout_ns
 from raftcache.net.http2.hpack import TIMEOUT_PLACEHOLDER, Fields, HpackDecoder
 from raftcache.net.http2.server import Http2ServerConnection
 from raftcache.net.http2.stream import HeadersReceived
@@ -59,6 +60,40 @@ def serve(requests: list[Fields]) -> tuple[list[HeadersReceived], bytes]:
 def test_timeouts_are_parsed(value: bytes, ns: int) -> None:
     """`grpc-timeout` is parsed in every unit, up to the maximum number of digits, and nothing else is a timeout."""
     assert ns == parse_timeout_ns(value)
+    coded = huffman.encode(value)
+    assert (ns, 0 if ns == NO_TIMEOUT else len(value)) == parse_coded_timeout(b"x" + coded + b"x", 1, len(coded) + 1)
+
+
+def test_a_coded_timeout_is_parsed_as_its_decoded_text() -> None:
+    """Parsing Huffman-coded bytes directly gives what decoding and parsing gives, also if they are damaged."""
+    random = Random(1)
+    for _ in range(3_000):
+        text = bytes(random.choices(b"0123456789", k=random.randrange(10)) + random.choices(b"HMSmuna"))
+        coded = bytearray(huffman.encode(text) + b"\xff" * (random.random() < 0.1))
+        if random.random() < 0.5:
+            coded[random.randrange(len(coded))] ^= 1 << random.randrange(8)
+        try:
+            text = huffman.decode(bytes(coded))
+        except HpackError:
+            text = b""
+        ns = parse_timeout_ns(text)
+        assert (ns, 0 if ns == NO_TIMEOUT else len(text)) == parse_coded_timeout(bytes(coded), 0, len(coded)), coded
+
+
+@pytest.mark.parametrize("coded", [False, True])
+def test_separated_timeouts_fill_the_table_by_their_real_size(coded: bool) -> None:
+    """The decoder's table has as many entries as the encoder's, whatever the lengths of the timeouts."""
+    decoder, encoder = HpackDecoder(1 << 20, separates_timeouts=True), oracle.Encoder()
+    for number in range(200):
+        decoder.decode(encoder.encode([(TIMEOUT, b"%du" % (number << number % 19))], huffman=coded))
+        assert len(encoder.header_table.dynamic_entries) == len(decoder._table.entries)
+
+
+@pytest.mark.parametrize("rest", [b"", b"\x83\x0d", b"\xff"])
+def test_a_block_that_ends_inside_of_a_timeout_is_refused(rest: bytes) -> None:
+    """A header block that ends before or within the value of `grpc-timeout` is malformed."""
+    with pytest.raises(HpackError):
+        HpackDecoder(1 << 20, separates_timeouts=True).decode(b"\x40\x0c" + TIMEOUT + rest)
 
 
 def test_calls_that_differ_only_in_their_deadline_share_one_header_list() -> None:
@@ -101,4 +136,5 @@ def test_separating_timeouts_changes_nothing_else(lists: list[list[tuple[bytes, 
             (name, TIMEOUT_PLACEHOLDER if hide else value) for (name, value), hide in zip(fields, hidden, strict=True)
         )
         assert expected == decoder.decode(encoder.encode(fields, huffman=False)).fields
-        assert parse_timeout_ns(dict(fields).get(TIMEOUT, b"")) == decoder.timeout_ns
+        timeouts = [value for _, value in itertools.compress(fields, hidden)]
+        assert (parse_timeout_ns(timeouts[-1]) if timeouts else NO_TIMEOUT) == decoder.timeout_ns

@@ -181,5 +181,5 @@ def test_the_cache_of_lists_is_bounded() -> None:
     for number in range(100):
         ours.decode(encoder.encode(((b"x-a", b"%d" % number),)))
     ours.decode(encoder.encode(((b"x-a", b"v" * 3_000),)))
-    assert 0 < len(ours._lists) <= 16
-    assert max(len(value) for _, value in ours._lists) == 2
+    assert 0 < len(ours._lists) <= 8
+    assert 2 == max(len(recent.entries[0].value) for recent in ours._lists)
