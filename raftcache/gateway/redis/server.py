@@ -17,6 +17,7 @@ from raftcache.gateway.redis.execution import leader_call
 from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand
 from raftcache.gateway.redis.execution.executor import LeaderExecutor
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
+from raftcache.gateway.redis.lua.speculation import Speculator
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv, RedisSettings
 from raftcache.gateway.redis.state.services import RedisServices
@@ -55,6 +56,7 @@ class RedisServer:
             message_bytes_max=gateway.settings.batch_reply_bytes_max,
             turn_ns=settings.turn_ns,
         )
+        self._speculator = Speculator(self._interpreter, env.schedule)
         self.table: CommandTable = CommandTable()
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
         self.commands: list[RedisCommand[RedisClient]] = [
@@ -63,7 +65,7 @@ class RedisServer:
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,
-            *ScriptCommands(gateway, relay, self._interpreter, self.table).commands(),
+            *ScriptCommands(gateway, relay, self._interpreter, self._speculator, self.table).commands(),
             *server.COMMANDS,
             InfoCommand().command(),
             *pubsub.COMMANDS,
@@ -106,5 +108,6 @@ class RedisServer:
             self.env.schedule()
         self.dispatcher.turn()
         self._executor.turn()
+        self._speculator.flush()
         self._interpreter.turn()
         self._executor.submit()

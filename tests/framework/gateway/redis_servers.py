@@ -14,13 +14,14 @@ import hiredis
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
 from raftcache.gateway.redis.connection import RedisConnection
+from raftcache.gateway.redis.execution.leader_call import TOPIC
 from raftcache.gateway.redis.server import RedisServer
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ShardId
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.server.listeners import build_routes
 from raftcache.statemachine.model.limits import KvLimits
-from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, RecordedRpc
 
 Words = str | Sequence[bytes]
 LONG_DEADLINE = RedisSettings(deadline_ms=20_000)
@@ -136,6 +137,36 @@ class RedisServers:
         """Returns a client of `node`, by default of a node that does not lead the first shard."""
         server = self.by_node[node or next(each for each in self.nodes if not each.leads())]
         return Wire(self, server.connect(ClientListener(server.env.limiter, server.connect)))
+
+    def send_together(
+        self,
+        *pipelines: Sequence[Words],
+        wires: Sequence[Wire] = (),
+        late: Sequence[RecordedRpc] = (),
+        run: bool = True,
+    ) -> Sequence[Wire]:
+        """Sends each pipeline from a client of its own, so that their leader calls reach the leader in this order and in
+        one iteration of its event loop, behind the `late` RPCs. Returns the clients, which are `wires` or new ones.
+        """
+        nodes = self.nodes
+        wires = wires or [self.connect() for _ in pipelines]
+        nodes.held, nodes.hold_calls = list(late), lambda call: TOPIC in call.payload
+        for wire, commands in zip(wires, pipelines, strict=True):
+            wire.send(*commands)
+            nodes.run()
+        held, nodes.held, nodes.hold_calls = nodes.held, [], lambda call: False
+        assert len(held) == len(late) + len(pipelines)
+        for call in held:
+            nodes.let_go(call)
+        nodes.deliver_mail()
+        if run:
+            nodes.run()
+        return wires
+
+    def together(self, *pipelines: Sequence[Words], wires: Sequence[Wire] = ()) -> list[object]:
+        """Sends the pipelines as `send_together` does, and returns the last reply of each."""
+        wires = self.send_together(*pipelines, wires=wires)
+        return [wire.replies(len(commands))[-1] for wire, commands in zip(wires, pipelines, strict=True)]
 
     def tick(self) -> None:
         self.nodes.tick()

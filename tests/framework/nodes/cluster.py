@@ -534,6 +534,13 @@ class InProcessCluster:
 
         self.post(call.origin, call.target, arrive)
 
+    def deliver_mail(self) -> None:
+        """Delivers all messages that are in transit, without running any node's callbacks in between."""
+        mail, self.mail = self.mail, deque()
+        for origin, target, function in mail:
+            if self.nodes[target].server is not None and not self.is_cut(origin, target):
+                function(self.nodes[target])
+
     # --- Time ---
 
     def run(self) -> None:

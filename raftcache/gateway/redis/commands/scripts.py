@@ -2,7 +2,8 @@
 
 The client's node caches the scripts and turns EVALSHA into EVAL, so a new leader needs no cache. At the slot's leader,
 a script is one command of a `LeaderCall`: the `LuaInterpreter` runs it, and its `redis.call`s run on the call's
-`SlotView`. Only their effect enters the log.
+`SlotView`. Only their effect enters the log. A script first gets a speculative run, together with the scripts that
+follow it in its batch (see `lua.speculation`).
 
 A refusal that Redis does not have ends the script without effect, even inside `redis.pcall`.
 
@@ -23,8 +24,19 @@ from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
+from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Lookahead, Mispredicted, Transcript
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
+from raftcache.gateway.redis.lua.speculation import (
+    MESSAGE_BYTES,
+    SCRIPT_BYTES_MAX,
+    SCRIPT_PARTS_MAX,
+    SCRIPTS_MAX,
+    VALUE_BYTES_MAX,
+    ScriptGroup,
+    Speculator,
+)
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, is_error, keyword, refusal, text
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
 from raftcache.node.relay import Relay
@@ -35,6 +47,7 @@ first; after NOSCRIPT, clients send the source again.
 """
 SCRIPT_OVERHEAD_BYTES: Final = 256
 
+_EVALS: Final[list[bytes]] = [b"EVAL", b"EVAL_RO"]
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"]
 
@@ -83,6 +96,17 @@ class _ScriptBridge:
             self._refusal = refused
             return []
 
+    def replay(self, transcript: Transcript) -> bool:
+        """Runs the commands that the script has called in a speculative run, for as long as each gets the reply that
+        was predicted. Returns whether all did, which makes the run's result valid.
+
+        Raises: `RaftCacheError` if raftcache refuses a command.
+        """
+        for place, arguments in enumerate(transcript.calls):
+            if self._view.meter.encode(self._call(arguments), 2, kept=False) != transcript.predictions[place]:
+                return False
+        return True
+
     def _call(self, arguments: list[bytes]) -> object:
         """Runs one `redis.call` of the script, and returns its reply or its `CommandError`."""
         try:
@@ -119,12 +143,16 @@ class _ScriptBridge:
 class ScriptCommands:
     """Implements EVAL, EVALSHA and SCRIPT for one node, and keeps the node's cache of script sources."""
 
-    def __init__(self, gateway: Gateway, relay: Relay, interpreter: LuaInterpreter, table: CommandTable) -> None:
-        """Sets up a node's Lua scripting commands with an empty script cache. Scripts run in `interpreter`, and can
-        call the commands in `table`. `relay` carries SCRIPT LOAD and SCRIPT FLUSH to the other nodes.
+    def __init__(
+        self, gateway: Gateway, relay: Relay, interpreter: LuaInterpreter, speculator: Speculator, table: CommandTable
+    ) -> None:
+        """Sets up a node's Lua scripting commands with an empty script cache. Scripts run in `interpreter`, first
+        speculatively through `speculator`, and can call the commands in `table`. `relay` carries SCRIPT LOAD and SCRIPT
+        FLUSH to the other nodes.
         """
         self._gateway = gateway
         self._interpreter = interpreter
+        self._speculator = speculator
         self._table = table
         self._cache: OrderedDict[bytes, bytes] = OrderedDict()
         """The cached script sources by their SHA-1, the least recently used first."""
@@ -147,28 +175,98 @@ class ScriptCommands:
         ]
 
     def _eval(self, view: SlotView, arguments: list[bytes]) -> object:
-        """Runs EVAL or EVAL_RO at the slot's leader. Returns a deferred reply that runs the script in the Lua process,
-        on the keys of `view`.
+        """Runs EVAL or EVAL_RO at the slot's leader, on the keys of `view`. Returns the script's reply if a speculative
+        run of it is valid, and otherwise a deferred reply that starts a speculative or an ordinary run.
+
+        Raises: `Mispredicted` if a speculative run turns out to be invalid.
         """
-        keys = _eval_keys(arguments)
         code, flags = _split_shebang(arguments[1])
+        lookahead = view.lookahead
+        transcript: Transcript | None = None
+        if lookahead.transcripts and lookahead.transcripts[0][0] is arguments:
+            transcript = lookahead.transcripts.popleft()[1]
+        elif lookahead.speculates and (speculative := self._speculate(view, code)) is not None:
+            return speculative
         # The client's node has authorized only the declared keys.
-        allowed = None if self._gateway.authorizer is ALLOW_ALL else set(keys)
-        calls = _ScriptBridge(
-            self._table,
-            view,
-            arguments[1],
-            allowed,
-            writes=keyword(arguments[0]) == b"EVAL" and b"no-writes" not in flags,
-        )
-        request = [code, b"%d" % view.call.protocol, *arguments[2:]]
-
-        def start(done: Callable[[object], None]) -> None:
-            self._interpreter.run(
-                ScriptRun(request, view.call.sender, view.call.deadline_ns, calls.respond, partial(calls.end, done))
+        allowed = None if self._gateway.authorizer is ALLOW_ALL else set(_eval_keys(arguments))
+        writes = len(arguments[0]) == len(b"EVAL") and b"no-writes" not in flags
+        bridge = _ScriptBridge(self._table, view, arguments[1], allowed, writes=writes)
+        if transcript is None:
+            self._speculator.count_ordinary_run(code)
+            return DeferredReply(
+                partial(self._start_script, bridge, view.call, [code, b"%d" % view.call.protocol, *arguments[2:]])
             )
+        if bridge.replay(transcript):
+            return EncodedReply(transcript.result)
+        self._speculator.back_off(code)
+        lookahead.speculates = False
+        lookahead.transcripts.clear()
+        raise Mispredicted
 
-        return DeferredReply(start)
+    def _start_script(
+        self, bridge: _ScriptBridge, call: LeaderCall, request: list[bytes], done: Callable[[object], None]
+    ) -> None:
+        """Starts an ordinary run of a script of `call`, whose commands `bridge` runs. `request` is its first message to
+        the Lua process, and `done` gets its reply or error.
+        """
+        self._interpreter.run(
+            ScriptRun(request, call.sender, call.deadline_ns, bridge.respond, partial(bridge.end, done))
+        )
+
+    def _speculate(self, view: SlotView, code: bytes) -> DeferredReply | None:
+        """Returns a deferred reply that gives a speculative run to the script that is next on `view`, whose source is
+        `code`, and to the scripts directly behind it in its batch. Returns None if that script should get an ordinary
+        run.
+        """
+        if self._speculator.is_backing_off(code):
+            return None
+        group = ScriptGroup(view.call.deadline_ns)
+        scripts: list[list[bytes]] = []
+        for arguments, protocol in view.lookahead.commands_from(view.call, view.position, SCRIPTS_MAX):
+            if group.size >= MESSAGE_BYTES or not self._add_to_group(group, view, arguments, protocol):
+                break
+            scripts.append(arguments)
+        return DeferredReply(partial(self._start_group, group, view.lookahead, scripts)) if scripts else None
+
+    def _add_to_group(self, group: ScriptGroup, view: SlotView, arguments: list[bytes], protocol: int) -> bool:
+        """Adds a command to `group`, with the values that its keys have in `view`, if it is a script that is fit for a
+        speculative run. Returns whether it is. `protocol` is the RESP version of its client.
+        """
+        if keyword(arguments[0]) not in _EVALS or len(arguments) > 3 + SCRIPT_PARTS_MAX:
+            return False
+        size = 0
+        for argument in arguments:
+            size += len(argument)
+        try:
+            code, keys = _split_shebang(arguments[1])[0], _eval_keys(arguments)
+        except CommandError:
+            return False
+        if size > SCRIPT_BYTES_MAX or self._speculator.is_backing_off(code):
+            return False
+        for key in keys:
+            if key not in group.keys:
+                item = view.peek(key, VALUE_BYTES_MAX)
+                if item is not None and len(item.value) > VALUE_BYTES_MAX:
+                    self._speculator.back_off(code)
+                    return False
+                group.add_key(key, None if item is None else item.value, 0 if item is None else item.expiry.left_ms)
+        group.add_script([code, b"3" if protocol == 3 else b"2", *arguments[2:]], size)
+        return True
+
+    def _start_group(
+        self, group: ScriptGroup, lookahead: Lookahead, scripts: list[list[bytes]], done: Callable[[object], None]
+    ) -> None:
+        """Starts the speculative runs of `group`, whose commands are `scripts`. When they have ended, it leaves their
+        transcripts in `lookahead`, and tells `done` that the first script is yet to run.
+        """
+
+        def on_transcripts(transcripts: list[Transcript]) -> None:
+            lookahead.transcripts.clear()
+            for place, arguments in enumerate(scripts[: len(transcripts) + 1]):
+                lookahead.transcripts.append((arguments, transcripts[place] if place < len(transcripts) else None))
+            done(NOT_RUN)
+
+        self._speculator.add(group, on_transcripts)
 
     # --- The script cache ---------------------------------------------------------------------------------------------
 

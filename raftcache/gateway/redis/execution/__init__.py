@@ -7,6 +7,7 @@ about connections.
 - `executor`: runs leader calls in batches, and runs them again after a conflict.
 - `batch`: which calls commit together, and the operation that commits or confirms them.
 - `running_call`: the progress of one leader call through its commands.
+- `lookahead`: the commands of a batch that are still to run, for speculative runs of scripts.
 - `command_table`: the definition of a command, and the lookup by name.
 - `slot_view`: the keys of a slot, overlaid with the uncommitted writes of a batch and of one call.
 - `leader_call`: the list of commands that a node sends to a leader, and its result.

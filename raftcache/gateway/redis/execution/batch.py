@@ -93,7 +93,7 @@ class CallBatch:
 
     def begin(self, reader: LeaderReader, now_ns: int) -> BatchView:
         """Starts a run of the batch's calls on the keys that `reader` reads, and returns its empty view."""
-        view = self.view = BatchView(reader, self.slot, self.namespace)
+        view = self.view = BatchView(reader, [run.call for run in self.unfinished])
         self._held_bytes, self._ends_ns = 0, now_ns + BATCH_NS
         return view
 

@@ -34,6 +34,7 @@ from raftcache.gateway.redis.execution.leader_call import (
     CONTENDED,
     decode_leader_call,
 )
+from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.node.leader_reader import LeaderReader
@@ -197,6 +198,8 @@ class LeaderExecutor:
             try:
                 if not self._run_call(batch, view, run):
                     return
+            except Mispredicted:
+                run.reset()
             except RaftCacheError as refusal:
                 if run.alone:
                     raise
@@ -222,7 +225,7 @@ class LeaderExecutor:
         Returns True when the call has finished, or was left for the next batch. Returns False if the batch will continue
         later, because a command replies asynchronously or the time budget is spent.
 
-        Raises: `RaftCacheError` if the call is refused, or has reached its deadline.
+        Raises: `RaftCacheError` if the call is refused, or has reached its deadline; `Mispredicted` if it must begin again.
         """
         if run.failure is not None:
             raise run.failure
@@ -234,7 +237,8 @@ class LeaderExecutor:
             batch.postpone_unfinished()
             return True
         while run.has_next_command():
-            reply = self._table.run(view, call.commands[len(run.replies)])
+            view.position = len(run.replies)
+            reply = self._table.run(view, call.commands[view.position])
             if isinstance(reply, DeferredReply):
                 reply.start(partial(self._on_deferred_reply, batch, run))
                 return False
@@ -256,7 +260,7 @@ class LeaderExecutor:
         """
         if isinstance(reply, RaftCacheError):
             run.failure = reply
-        else:
+        elif reply is not NOT_RUN:
             try:
                 run.add_reply(reply)
             except RaftCacheError as failure:

@@ -19,6 +19,7 @@ from typing import Final
 
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
+from raftcache.gateway.redis.execution.lookahead import Lookahead
 from raftcache.ids import Slot
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.statemachine.model.limits import KvLimits, check_value
@@ -27,6 +28,9 @@ from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_
 from raftcache.statemachine.operations import Delete, KeyEntry, KeyOperation, Put, Touch
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
+
+PEEKED_KEYS_MAX: Final = 256
+"""The most keys that a batch keeps although no command has looked at them. No limit counts their memory."""
 
 
 @dataclass(slots=True)
@@ -71,6 +75,16 @@ class ViewEntry:
     expiry: KeyExpiry
 
 
+def _item_of(entry: KeyEntry | None) -> ViewEntry | None:
+    """Returns a stored key as Redis commands see it, or None for an absent one. A sliding TTL that the read will renew
+    counts as renewed.
+    """
+    if entry is None:
+        return None
+    left_ms = entry.sliding_ms if entry.sliding_ms and needs_renewal(entry) else entry.ttl_ms
+    return ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms))
+
+
 class BatchView:
     """The keys of one slot and namespace as the leader calls of a batch have left them so far. A leader call is a list
     of Redis commands that run atomically.
@@ -78,10 +92,14 @@ class BatchView:
     The changes stay in memory. `seen` and `changes` describe their net effect for the Raft log.
     """
 
-    def __init__(self, reader: LeaderReader, slot: Slot, namespace: int) -> None:
+    def __init__(self, reader: LeaderReader, calls: list[LeaderCall]) -> None:
+        """Creates the view, still without changes, on which `calls` will run in order. `reader` reads their keys."""
         self.reader = reader
-        self.slot = slot
-        self.namespace = namespace
+        self.slot: Slot = calls[0].slot
+        self.namespace = calls[0].namespace
+        self.lookahead = Lookahead(calls)
+        self.peeked: dict[bytes, KeyEntry | None] = {}
+        """The keys that `SlotView.peek` has read from the shard, and at which no command has looked yet."""
         self.stored: dict[bytes, KeyEntry | None] = {}
         """The keys whose stored state a call has looked at; None stands for an absent key."""
         self.changed: dict[bytes, ViewEntry | None] = {}
@@ -127,6 +145,9 @@ class SlotView:
         self.limits = limits
         self.meter = meter
         self.call = call
+        self.position = 0
+        """The position in `call` of the command that is running."""
+        self.lookahead = batch.lookahead
         self.slot = batch.slot
         self.now_ms = batch.reader.time_of_day_ms
         """The Unix time in milliseconds, by the wall clocks of a majority of the shard's voters. It does not advance
@@ -164,12 +185,7 @@ class SlotView:
         if key in self._before:
             return self._before[key]
         check_call_size(keys=len(self._before) + 1)
-        item: ViewEntry | None = None
-        if key in self._batch.changed:
-            item = self._batch.changed[key]
-        elif (entry := self._stored_entry(key)) is not None:
-            left_ms = entry.sliding_ms if entry.sliding_ms and needs_renewal(entry) else entry.ttl_ms
-            item = ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms))
+        item = self._batch.changed[key] if key in self._batch.changed else _item_of(self._stored_entry(key))
         self.meter.count_read(RESULT_OVERHEAD_BYTES + (0 if item is None else len(item.value)))
         self._before[key] = item
         return item
@@ -182,8 +198,27 @@ class SlotView:
         if key in batch.stored:
             return batch.stored[key]
         if key not in self._stored:
-            self._stored[key] = batch.reader.get(key, batch.namespace, batch.slot)
+            peeked = key in batch.peeked
+            self._stored[key] = batch.peeked.pop(key) if peeked else batch.reader.get(key, batch.namespace, batch.slot)
         return self._stored[key]
+
+    def peek(self, key: bytes, kept_bytes_max: int) -> ViewEntry | None:
+        """Returns what `get` would return, without making the key a condition of the commit or counting its memory. So
+        no reply may depend on the result. A value of up to `kept_bytes_max` bytes is kept for a later `get`.
+        """
+        batch = self._batch
+        if key in self._changed:
+            return self._changed[key]
+        if key in batch.changed:
+            return batch.changed[key]
+        if key in batch.stored or key in self._stored:
+            return _item_of(self._stored_entry(key))
+        if key in batch.peeked:
+            return _item_of(batch.peeked[key])
+        entry = batch.reader.get(key, batch.namespace, batch.slot)
+        if len(batch.peeked) < PEEKED_KEYS_MAX and (entry is None or len(entry.value) <= kept_bytes_max):
+            batch.peeked[key] = entry
+        return _item_of(entry)
 
     def look_up(self, key: bytes) -> ViewEntry | None:
         """Returns the key's value and expiry, or None if the key is absent, and counts a keyspace hit or miss for INFO."""

@@ -1,9 +1,11 @@
 """Runs Lua scripts in a sandboxed child process, which the kernel kills at the CPU limit.
 
 - `interpreter`: queues the node's scripts, and serves their requests from the event loop.
+- `speculation`: runs many scripts in one round trip to the process, on predicted replies.
 - `child_process`: starts the process, and exchanges messages with it.
 - `process`: the program that the process runs.
 
 The process loads `sandbox.lua`, which defines what a script can access. `resp.lua` converts replies, `errors.lua` words
-errors as Redis does, and `cjson.lua`, `cmsgpack.lua` and `bit.lua` are the libraries that Redis offers to scripts.
+errors as Redis does, and `predict.lua` predicts replies for speculative runs. `cjson.lua`, `cmsgpack.lua` and `bit.lua`
+are the libraries that Redis offers to scripts.
 """

@@ -1,5 +1,5 @@
--- The sandbox in which scripts run, and its side of the messages that `interpreter.py` describes. This chunk returns the function
--- that serves one script.
+-- The sandbox in which scripts run, and its side of the messages that `interpreter.py` and `speculation.py` describe. This chunk
+-- returns the function that serves one request.
 --
 -- Rules of this file:
 -- - A script can access only the globals in `shared`.
@@ -15,19 +15,29 @@ local function library(name, ...)
 end
 
 local errors = library("errors")
+local predict = library("predict")
 local resp = library("resp")
 local EXIT_NO_MEMORY = 3
 local NO_MEMORY = "not enough memory"
 local KEPT_KIB_MAX = 4096 -- Memory kept between scripts (compiled code and garbage), which the next script cannot use.
 local UNPACKED_MAX = 7997 -- The 8,000 stack slots of a C function, less the arguments of `unpack`.
 local SOURCE = "@user_script"
+local SPECULATIVE_INSTRUCTIONS_MAX = 20000 -- About 0.2 ms. Beside a longer run, the round trips of an ordinary one matter little.
+local TRANSCRIPT_BYTES_MAX = 4096 -- The node checks a transcript in one step, and does not count its memory.
+local PART_BYTES = 32 -- What each part of a transcript counts for besides its own bytes.
 
 local globals, protocol, seeded -- The state of the running script.
+local entries -- During speculative runs, the keys that `predict` knows; otherwise nil.
+local transcript, transcript_bytes -- The parts of the speculative run's transcript so far, or nil once it is given up, and their size.
 
 -- Messages -----------------------------------------------------------------------------------------------------------
 
+local byte, char, concat, floor = string.byte, string.char, table.concat, math.floor
+local SMALL_WORDS, DECIMALS = {}, {}
+for n = 0, 255 do SMALL_WORDS[n], DECIMALS[n] = char(n, 0, 0, 0), tostring(n) end
+
 local function word(n)
-  return string.char(n % 256, math.floor(n / 2 ^ 8) % 256, math.floor(n / 2 ^ 16) % 256, math.floor(n / 2 ^ 24))
+  return SMALL_WORDS[n] or char(n % 256, floor(n / 2 ^ 8) % 256, floor(n / 2 ^ 16) % 256, floor(n / 2 ^ 24))
 end
 
 local function read(size)
@@ -35,23 +45,34 @@ local function read(size)
   return data and #data == size and data or os.exit(0)
 end
 
-local function read_word()
-  local a, b, c, d = read(4):byte(1, 4)
+local function word_at(data, at)
+  local a, b, c, d = byte(data, at, at + 3)
   return a + 256 * (b + 256 * (c + 256 * d))
 end
 
 local function receive()
-  local parts = {}
-  for i = 1, read_word() do parts[i] = read_word() end
-  for i = 1, #parts do parts[i] = read(parts[i]) end
+  local parts, count = {}, word_at(read(4), 1)
+  local sizes = read(4 * count)
+  for i = 1, count do parts[i] = read(word_at(sizes, 4 * i - 3)) end
   return parts
 end
 
+-- Returns the head of a packed list, which is the number of `parts` and the length of each, and the length of the whole list.
+local function head_of(parts)
+  local words, size = { word(#parts) }, 4
+  for i = 1, #parts do
+    words[i + 1], size = word(#parts[i]), size + 4 + #parts[i]
+  end
+  return concat(words), size
+end
+
+local function packed(parts)
+  return head_of(parts) .. concat(parts)
+end
+
 local function send(parts)
-  local size = 4
-  for i = 1, #parts do size = size + 4 + #parts[i] end
-  io.write(word(size), word(#parts))
-  for i = 1, #parts do io.write(word(#parts[i])) end
+  local head, size = head_of(parts)
+  io.write(word(size), head)
   for i = 1, #parts do io.write(parts[i]) end
   io.flush()
 end
@@ -61,8 +82,25 @@ local function or_exit(ok, result)
   return result
 end
 
--- Sends a request to the node, and returns its response. An empty response aborts the script.
+-- Appends a part to the transcript of a speculative run, or gives the run up if the part is missing or does not fit.
+local function transcribe(part)
+  transcript_bytes = transcript_bytes + PART_BYTES + (part and #part or TRANSCRIPT_BYTES_MAX)
+  if transcript_bytes > TRANSCRIPT_BYTES_MAX then transcript = nil end
+  if transcript then transcript[#transcript + 1] = part end
+end
+
+-- Sends a request to the node, and returns its response. An empty response aborts the script. In a speculative run it predicts the
+-- response instead, and aborts the script if it cannot.
 local function ask(parts)
+  if entries then
+    local reply = transcript and predict(entries, parts)
+    if reply then
+      transcribe(DECIMALS[#parts - 2])
+      for i = 3, #parts do transcribe(parts[i]) end
+    end
+    transcribe(reply)
+    return transcript and reply or error("this run is void")
+  end
   or_exit(pcall(send, parts))
   return or_exit(pcall(receive))[1] or error("this run is void")
 end
@@ -89,7 +127,7 @@ local function failure(text)
 end
 
 function redis.pcall(...)
-  local parts, count = { "call", tostring(protocol), ... }, select("#", ...)
+  local parts, count = { "call", DECIMALS[protocol], ... }, select("#", ...)
   if count == 0 then return failure("Please specify at least one argument for this redis lib call") end
   for i = 3, count + 2 do
     if type(parts[i]) == "number" then
@@ -289,9 +327,9 @@ end
 
 local compiled = {}
 
-local function serve_one()
-  local request = receive()
-  local text, client_protocol, key_count = request[1], request[2], tonumber(request[3])
+-- Runs the script whose request is the parts `first` to `last` of `request`, and returns its encoded reply.
+local function evaluate(request, first, last)
+  local text, client_protocol, key_count = request[first], request[first + 1], tonumber(request[first + 2])
   local chunk, result = compiled[text], nil
   protocol, seeded, errors.line = 2, nil, 1
   if not chunk then
@@ -302,12 +340,58 @@ local function serve_one()
     result = failure("Error compiling script (new function): " .. result)
   elseif key_count then
     local keys, arguments = {}, {}
-    for i = 4, #request do table.insert(i - 3 <= key_count and keys or arguments, request[i]) end
+    local last_key = first + 2 + key_count
+    for i = 1, key_count do keys[i] = request[first + 2 + i] end
+    for i = 1, last - last_key do arguments[i] = request[last_key + i] end
     result = run(chunk, text, keys, arguments)
   end
   local reply = resp.encode(result, client_protocol == "3", protocol == 3)
   if not reply then pcall(missing, "a reply that is nested more than 100 deep") end
   return reply or ""
+end
+
+-- The hook that gives up a long speculative run. It interrupts only the script's own code, so that the sandbox stays in order. If a
+-- script evades it, the kernel kills the process as usual.
+local function give_up()
+  transcript = nil
+  if debug.getinfo(2, "S").source == SOURCE then error("this run is void") end
+end
+
+-- Runs a script as `evaluate` does, but speculatively. Returns its packed transcript, or nil if the run was given up.
+local function speculate(request, first, last)
+  transcript, transcript_bytes = {}, 0
+  debug.sethook(give_up, "", SPECULATIVE_INSTRUCTIONS_MAX)
+  local ok, reply = unless_out_of_memory(pcall(evaluate, request, first, last))
+  debug.sethook()
+  transcribe(ok and reply)
+  return transcript and packed(transcript)
+end
+
+-- Runs the groups of scripts in `request` speculatively, and returns the packed list of their transcripts.
+local function speculate_all(request)
+  local transcripts, at = {}, 3
+  while request[at] do
+    local key_count, script_count = tonumber(request[at]), tonumber(request[at + 1])
+    entries, at = {}, at + 2
+    for _ = 1, key_count do
+      local ttl = tonumber(request[at + 2])
+      entries[request[at]], at = { value = ttl >= 0 and request[at + 1], ttl = ttl >= 0 and ttl or 0 }, at + 3
+    end
+    local latest = true
+    for _ = 1, script_count do
+      local last = at + tonumber(request[at])
+      latest = latest and speculate(request, at + 1, last)
+      transcripts[#transcripts + 1], at = latest or "", last + 1
+    end
+  end
+  entries, transcript = nil, nil
+  return packed(transcripts)
+end
+
+local function serve_one()
+  local request = receive()
+  if request[2] == "speculate" then return speculate_all(request) end
+  return evaluate(request, 1, #request)
 end
 
 return function()

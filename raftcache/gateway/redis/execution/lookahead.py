@@ -1,0 +1,62 @@
+"""Lets a script see the commands that follow it in its batch, and keeps the speculative runs of the scripts among them.
+
+A batch is a series of leader calls that commit together, and a leader call is a list of Redis commands. The module
+`lua.speculation` explains speculative runs.
+"""
+
+from collections import deque
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
+
+NOT_RUN: Final = object()
+"""The deferred reply of a command that has only prepared its run. The executor then runs the command again."""
+
+
+class Mispredicted(Exception):
+    """Raised when a command of a script has got another reply than the script's speculative run has assumed. The leader
+    call's writes are then void, and it must run again.
+    """
+
+
+@dataclass(slots=True)
+class Transcript:
+    """What a script did in a speculative run, in which the replies to its commands were predicted. The run is valid if
+    those commands really get those replies.
+    """
+
+    calls: list[list[bytes]]
+    """The arguments of each command that the script has called, in order."""
+    predictions: list[bytes]
+    """The reply in RESP2 that the script was given for each command in `calls`."""
+    result: bytes
+    """The encoded reply of the script."""
+
+
+class Lookahead:
+    """The Redis commands of one batch that have not run yet, and the transcripts of speculative runs of its scripts."""
+
+    def __init__(self, calls: list[LeaderCall]) -> None:
+        self.speculates = True
+        """Whether scripts of the batch may run speculatively. They may not once a prediction was wrong."""
+        self.transcripts: deque[tuple[list[bytes], Transcript | None]] = deque()
+        """The arguments of the next scripts in order, each with its transcript, or with None if its speculative run was
+        given up.
+        """
+        self._calls = deque(calls)
+
+    def commands_from(self, call: LeaderCall, position: int, most: int) -> list[tuple[list[bytes], int]]:
+        """Returns up to `most` commands of the batch in order, beginning with the one at `position` in `call`. Each is
+        paired with the RESP version of its client. No earlier call may be passed afterwards.
+        """
+        while self._calls[0] is not call:
+            self._calls.popleft()
+        found: list[tuple[list[bytes], int]] = []
+        for each in self._calls:
+            for place in range(position, min(len(each.commands), position + most - len(found))):
+                found.append((each.commands[place], each.protocol))  # noqa: PERF401 - most calls have one command
+            if len(found) == most:
+                break
+            position = 0
+        return found

@@ -1,0 +1,207 @@
+"""Runs many Lua scripts in one round trip to the Lua process, by speculation.
+
+A round trip costs more CPU time than all the rest of a short script, and an ordinary run needs one for each command that
+the script calls. So the scripts of all slots first go to the process in one message, with the values of their declared
+keys. There `predict.lua` predicts the replies of the most common commands. Each script comes back as a `Transcript`.
+
+The node then runs the commands of a transcript itself. If each gets the predicted reply, the script has seen what an
+ordinary run would have shown it, and its result stands. Otherwise it gets an ordinary run. So a wrong prediction only
+costs time, and every limit and permission is checked as usual.
+
+    node ── "", `speculate`, for each group: ─► process
+              number of keys, number of scripts
+              for each key: key, value, TTL in milliseconds (0: none; -1: the key is absent)
+              for each script: number of parts, the parts of an ordinary request
+         ◄── `reply`, a packed list with one part for each script ──
+
+That part is empty if the run was given up. Otherwise it is a packed list: for each call its number of arguments, the
+arguments and the predicted reply; then the script's reply.
+
+Rules of this file:
+- The scripts of a group use one slot, and each is predicted to see the writes of those before it.
+- A run is given up if it needs anything but a predicted command on a known key, fails, or is long. The later scripts of
+  its group are then not run.
+- One message is in flight. The groups that are added meanwhile are the next.
+- A message has the CPU limit of one script. If the process is killed, all its scripts get an ordinary run, which finds
+  the one that is to blame.
+"""
+
+import struct
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.execution.lookahead import Transcript
+from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
+from raftcache.gateway.redis.protocol.packing import unpack
+from raftcache.gateway.redis.protocol.replies import EncodedReply
+
+SCRIPTS_MAX: Final = 64
+"""The most scripts in a group. A message takes no further group once it has this many, which take about 2 ms."""
+MESSAGE_BYTES: Final = 256 << 10
+"""A group takes no further script, and a message no further group, once it has this many bytes."""
+SCRIPT_BYTES_MAX: Final = 64 << 10
+"""The most bytes of source, keys and arguments of a script that runs speculatively."""
+SCRIPT_PARTS_MAX: Final = 32
+"""The most keys and arguments of a script that runs speculatively."""
+VALUE_BYTES_MAX: Final = 1024
+"""The longest value that is sent to the Lua process. A script that declares a longer one gets an ordinary run."""
+BACKOFF_RUNS: Final = 16
+"""How many ordinary runs a script gets after a speculative one was given up. So a script that always needs other
+commands wastes few round trips, and one that rarely does is soon tried again.
+"""
+BACKOFFS_MAX: Final = 1024
+"""The most scripts whose backoff is remembered. Beyond that, all are forgotten."""
+
+_SENDER: Final = -1
+"""The number under which speculative runs take turns with the ordinary runs of each client's connection."""
+
+
+class ScriptGroup:
+    """Consecutive Lua scripts of one slot that are to run speculatively, with the values of their keys."""
+
+    def __init__(self, deadline_ns: int) -> None:
+        self.deadline_ns = deadline_ns
+        """The monotonic time by which the first script must have ended."""
+        self.keys: set[bytes] = set()
+        """The keys whose values have been added."""
+        self.sources: list[bytes] = []
+        """The source of each script, in order."""
+        self.size = 0
+        """The bytes of the values and scripts that have been added."""
+        self._key_parts: list[bytes] = []
+        self._script_parts: list[bytes] = []
+
+    def add_key(self, key: bytes, value: bytes | None, ttl_ms: int) -> None:
+        """Adds the value that `key` has before the first script, or None if it is absent. A `ttl_ms` of 0 means that the
+        key does not expire.
+        """
+        self.keys.add(key)
+        self._key_parts += [key, value or b"", b"-1" if value is None else b"%d" % ttl_ms]
+        self.size += len(key) + len(value or b"")
+
+    def add_script(self, request: list[bytes], size: int) -> None:
+        """Adds the next script, given as the `request` of a `ScriptRun` that has `size` bytes."""
+        self.sources.append(request[0])
+        self._script_parts.append(b"%d" % len(request))
+        self._script_parts += request
+        self.size += size
+
+    def parts(self) -> list[bytes]:
+        """Returns the group as parts of a message to the Lua process."""
+        return [b"%d" % len(self.keys), b"%d" % len(self.sources), *self._key_parts, *self._script_parts]
+
+
+OnTranscripts = Callable[[list[Transcript]], None]
+"""A callback that gets the transcripts of the first scripts of a group, up to the first run that was given up."""
+
+
+class Speculator:
+    """Sends groups of Lua scripts to the Lua process for speculative runs, many groups in one message, and remembers for
+    which scripts that has been in vain.
+    """
+
+    def __init__(self, interpreter: LuaInterpreter, schedule: Callable[[], None]) -> None:
+        """Creates an idle sender of speculative runs to `interpreter`. It calls `schedule` when it has work, and the
+        owner must then call `flush`.
+        """
+        self._interpreter = interpreter
+        self._schedule = schedule
+        self._waiting: deque[tuple[ScriptGroup, OnTranscripts]] = deque()
+        self._in_flight = False
+        self._backoffs: dict[int, int] = {}
+        """How many more ordinary runs each script gets before the next speculative one, by the hash of its source."""
+
+    def is_backing_off(self, source: bytes) -> bool:
+        """Returns whether the script `source` should get an ordinary run, because a recent speculative one was given
+        up.
+        """
+        return bool(self._backoffs) and hash(source) in self._backoffs
+
+    def back_off(self, source: bytes) -> None:
+        """Notes that a speculative run of the script `source` was in vain, so that its next runs are ordinary ones."""
+        if len(self._backoffs) >= BACKOFFS_MAX:
+            self._backoffs.clear()
+        self._backoffs[hash(source)] = BACKOFF_RUNS
+
+    def count_ordinary_run(self, source: bytes) -> None:
+        """Counts one ordinary run of the script `source` towards the end of its backoff, if it has one."""
+        left = self._backoffs.pop(hash(source), 0) - 1
+        if left > 0:
+            self._backoffs[hash(source)] = left
+
+    def add(self, group: ScriptGroup, done: OnTranscripts) -> None:
+        """Queues a group of scripts for the next message. `done` is called exactly once, in a later step."""
+        self._waiting.append((group, done))
+        self._schedule()
+
+    def flush(self) -> None:
+        """Passes the oldest waiting groups to the interpreter as one message, unless one is in flight."""
+        if self._in_flight or not self._waiting:
+            return
+        request = [b"", b"speculate"]
+        sent: list[tuple[ScriptGroup, OnTranscripts]] = []
+        scripts = size = 0
+        deadline_ns = self._waiting[0][0].deadline_ns
+        while self._waiting and scripts < SCRIPTS_MAX and size < MESSAGE_BYTES:
+            sent.append(self._waiting.popleft())
+            group = sent[-1][0]
+            request += group.parts()
+            scripts, size = scripts + len(group.sources), size + group.size
+            deadline_ns = min(deadline_ns, group.deadline_ns)
+        self._in_flight = True
+        self._interpreter.run(ScriptRun(request, _SENDER, deadline_ns, _abort, partial(self._on_response, sent)))
+
+    def _on_response(
+        self, sent: list[tuple[ScriptGroup, OnTranscripts]], outcome: EncodedReply | RaftCacheError
+    ) -> None:
+        """Gives each group of a message the transcripts of its scripts. After an error there are none."""
+        self._in_flight = False
+        if self._waiting:
+            self._schedule()
+        transcripts = _decode_transcripts(outcome.data) if isinstance(outcome, EncodedReply) else []
+        at = 0
+        for group, done in sent:
+            found: list[Transcript] = []
+            for source in group.sources:
+                place = at + len(found)
+                transcript = transcripts[place] if place < len(transcripts) else None
+                if transcript is None:
+                    self.back_off(source)
+                    break
+                found.append(transcript)
+            at += len(group.sources)
+            done(found)
+
+
+def _abort(request: list[bytes]) -> list[bytes]:
+    """Returns the response that aborts a script. A speculative run makes no request."""
+    return []
+
+
+def _decode_transcripts(data: bytes) -> list[Transcript | None]:
+    """Parses the Lua process' response to speculative runs, and returns the transcript of each script, or None if its
+    run was given up. It returns nothing if the response is malformed, because that process is not trusted.
+    """
+    try:
+        return [_decode_transcript(unpack(each)) if each else None for each in unpack(data)]
+    except (ValueError, IndexError, struct.error):
+        return []
+
+
+def _decode_transcript(parts: list[bytes]) -> Transcript:
+    """Returns the transcript of one script from its parts. Raises: `ValueError` or `IndexError` if they are
+    malformed.
+    """
+    transcript = Transcript([], [], parts[-1])
+    at = 0
+    while at < len(parts) - 1:
+        end = at + 1 + int(parts[at])
+        if end <= at + 1:
+            raise ValueError("a call of a script has no arguments")
+        transcript.calls.append(parts[at + 1 : end])
+        transcript.predictions.append(parts[end])
+        at = end + 1
+    return transcript
