@@ -1,0 +1,222 @@
+"""The scripts and transactions that wait for a slot commit together, and each still behaves as if it were alone."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftcache.gateway.gateway import GatewaySettings
+from raftcache.gateway.redis.execution.batch import BATCH_CALLS_MAX, BATCH_NS
+from raftcache.gateway.redis.execution.leader_call import TOPIC
+from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.ttl import TtlKind
+from raftcache.statemachine.operations import Put, TimeToLive
+from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisServers, script
+
+INCR = script(COUNT, "n")
+SET = "redis.call('set', KEYS[1], %s) return 1"
+
+
+@pytest.fixture
+def servers() -> RedisServers:
+    """A cluster whose default follower has a session for scripts."""
+    servers = RedisServers()
+    servers.connect().call(script(COUNT, "session"))
+    return servers
+
+
+def last_index(servers: RedisServers) -> int:
+    return servers.nodes.lead().replica().raft.last_index
+
+
+def namespace_of(servers: RedisServers) -> int:
+    return servers.by_node[servers.nodes.lead()].env.gateway.routes.namespace("redis-0")
+
+
+def test_the_scripts_of_one_key_share_a_log_entry_and_take_no_read_round(servers: RedisServers) -> None:
+    """Each sees the writes of those before it."""
+    before, rounds = last_index(servers), len(servers.nodes.lead().observer.confirmed_ns)
+    assert list(range(1, 21)) == servers.together(*[[INCR]] * 20)
+    assert (before + 1, rounds) == (last_index(servers), len(servers.nodes.lead().observer.confirmed_ns))
+
+
+def test_the_scripts_of_different_slots_share_a_log_entry_or_a_read_round(servers: RedisServers) -> None:
+    """Those that write take one entry together, and those that turn out to change nothing take one round."""
+    before, rounds = last_index(servers), len(servers.nodes.lead().observer.confirmed_ns)
+    assert [1] * 20 == servers.together(*[[script(COUNT, f"k{number}")] for number in range(20)])
+    reads = [[script("return redis.call('get', KEYS[1])", f"k{number}")] for number in range(20)]
+    assert [b"1"] * 20 == servers.together(*reads)
+    assert (before + 1, rounds + 1) == (last_index(servers), len(servers.nodes.lead().observer.confirmed_ns))
+
+
+def test_a_script_runs_once_however_many_keys_it_has_not_declared(servers: RedisServers) -> None:
+    """The namespace counts one read for each key."""
+    source = "local n = 0 for i = 1, 100 do n = n + redis.call('exists', KEYS[1] .. i) end return n"
+    wire, stats = servers.connect(), servers.nodes.lead().replica().machine.namespaces.stats[namespace_of(servers)]
+    wire.call("MSET {q} 1 {q}7 1 {q}99 1")
+    misses = stats.misses
+    assert (2, 98) == (wire.call(script(source, "{q}")), stats.misses - misses)
+
+
+@pytest.mark.parametrize(
+    ("source", "said"),
+    [
+        ("while true do end", "script_cpu_ms"),
+        ("while true do pcall(coroutine.wrap(function() while true do end end)) end", "script_cpu_ms"),
+        ("local s = 'x' while true do s = s .. s end", "script_memory_bytes"),
+        ("redis.call('get', 'elsewhere')", "CROSSSLOT"),
+    ],
+    ids=["loop", "loop that evades hooks", "memory", "refusal"],
+)
+def test_a_script_that_is_stopped_harms_no_other_of_its_batch(source: str, said: str) -> None:
+    """The scripts before and behind it count once, and see nothing of what it wrote."""
+    servers = RedisServers(settings=replace(LONG_DEADLINE, script_cpu_ms=50, script_memory_bytes=16 << 20))
+    servers.connect().call(script(COUNT, "session"))
+    bad = script(f"redis.call('set', KEYS[1], 100) redis.call('set', '{{n}}trace', 1) {source}", "n", "{n}trace")
+    first, second, stopped, third = servers.together([INCR], [INCR], [bad], [INCR])
+    assert (1, 2, True, 3) == (first, second, said in stopped, third)
+    assert [b"3", None] == servers.connect().call("MGET n {n}trace")
+
+
+def test_slow_scripts_do_not_delay_the_commit_of_those_before_them() -> None:
+    """The time of the batch runs out inside a transaction, which begins again in the next batch and counts once."""
+    servers = RedisServers(settings=replace(LONG_DEADLINE, turn_ns=0))
+    servers.connect().call(script(COUNT, "session"))
+    leader, slow = servers.nodes.lead(), script("redis.call('ping') " + COUNT, "n")
+    interpreter = servers.by_node[leader]._interpreter
+    wires = servers.send_together([INCR], ["MULTI", slow, slow, "EXEC"], run=False)
+    while not any(scripts[0].request[0] == slow[1] for scripts in interpreter._scripts.values()):
+        assert leader.scheduler.step()
+    leader.clock.advance_ns(BATCH_NS)
+    assert (1, [2, 3]) == (wires[0].replies(1)[-1], wires[1].replies(4)[-1])
+    assert 2 == servers.nodes.lead().replica().machine.table.get(b"n", namespace_of(servers)).version
+
+
+@pytest.mark.parametrize(
+    ("calls", "value"), [(BATCH_CALLS_MAX + 1, "1"), (4, "('x'):rep(400000)")], ids=["calls", "bytes"]
+)
+def test_a_batch_is_bounded(servers: RedisServers, calls: int, value: str) -> None:
+    """One call too many makes a second commit, which the key's version counts."""
+    assert [1] * calls == servers.together(*[[script(SET % value, "k")]] * calls)
+    assert 2 == servers.nodes.lead().replica().machine.table.get(b"k", namespace_of(servers)).version
+
+
+def test_watch_sees_the_earlier_calls_of_its_batch(servers: RedisServers) -> None:
+    """Of two transactions that watch one key, present or absent, only the first commits."""
+    for _ in range(2):
+        wires = [servers.connect() for _ in range(2)]
+        assert [b"OK"] * 2 == [wire.call("WATCH n") for wire in wires]
+        first, second = servers.together(*[["MULTI", "INCR n", "EXEC"]] * 2, wires=wires)
+        assert (list, None) == (type(first), second)
+    assert b"2" == wires[0].call("GET n")
+
+
+def test_watch_notices_a_key_that_two_waiting_scripts_create_and_delete(servers: RedisServers) -> None:
+    """Their net effect would be none, so they do not share a commit."""
+    wire = servers.connect()
+    wire.call("WATCH k")
+    assert [1, 1] == servers.together([script(SET % 1, "k")], [script("return redis.call('del', KEYS[1])", "k")])
+    assert wire.pipeline("MULTI", "SET k 1", "EXEC")[-1] is None
+
+
+def test_a_call_sees_the_ttl_that_an_earlier_one_has_set(servers: RedisServers) -> None:
+    """The later write keeps it, and the commit stores it."""
+    expire, left = "return redis.call('expire', KEYS[1], 60)", "return redis.call('ttl', KEYS[1])"
+    assert [1, 1, 2, 60] == servers.together([INCR], [script(expire, "n")], [INCR], [script(left, "n")])
+    assert [b"2", 60] == servers.connect().pipeline("GET n", "TTL n")
+
+
+@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+def test_a_key_that_a_script_found_expired_is_expired_in_the_log(servers: RedisServers, command: str) -> None:
+    """Otherwise a leader with a slower clock would bring it back."""
+    wire, leader = servers.connect(), servers.nodes.lead()
+    wire.call("SET k v PX 20")
+    leader.clock.advance_ns(30_000_000)
+    assert 0 == wire.call(script("return redis.call('exists', KEYS[1])", "k", command=command))
+    entry = leader.replica().machine.table.stored(b"k", namespace_of(servers))
+    assert entry is None or entry.expiry_ms <= leader.replica().machine.clock_ms
+
+
+@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+def test_a_script_that_reads_a_key_renews_its_sliding_ttl(servers: RedisServers, command: str) -> None:
+    """It sees the renewed TTL, too."""
+    leader, namespace = servers.nodes.lead(), namespace_of(servers)
+    servers.nodes.ask(leader, Put(b"k", b"v", ttl_ms=1000, ttl_kind=TtlKind.SLIDING, namespace=namespace))
+    servers.nodes.tick(5)
+    assert 1000 == servers.connect().call(script("return redis.call('pttl', KEYS[1])", "k", command=command))
+    assert 1000 == servers.nodes.ask(leader, TimeToLive(b"k", namespace)).result.entry.ttl_ms
+
+
+def test_a_full_shard_refuses_only_the_calls_of_a_batch_that_add_data(servers: RedisServers) -> None:
+    """The batch is refused as a whole, and its calls then run one by one."""
+    servers.connect().call("SET {t}old 1")
+    servers.nodes.lead().replica().space.local_refusal = "the state is full"
+    calls = [script(COUNT, "{t}new")], [script("return redis.call('del', KEYS[1])", "{t}old")]
+    assert ["OOM the state is full", 1] == servers.together(*calls)
+
+
+def test_a_quota_refuses_only_the_call_that_exceeds_it() -> None:
+    """The calls around it commit, and see nothing of it."""
+    servers = RedisServers(settings=replace(LONG_DEADLINE, database_bytes_max=100_000))
+    servers.connect().call(script(COUNT, "session"))
+    large = script("redis.call('incr', KEYS[1]) redis.call('set', '{n}large', ('x'):rep(200000))", "n")
+    first, refused, second = servers.together([INCR], [large], [INCR])
+    assert (1, "OOM", 2) == (first, refused.split()[0], second)
+
+
+def test_calls_that_fit_the_limits_alone_succeed_together() -> None:
+    """Their common commit would exceed `limits.transaction_bytes_max`."""
+    servers = RedisServers(limits=(KvLimits(transaction_bytes_max=50_000), GatewaySettings()))
+    servers.connect().call(script(COUNT, "session"))
+    assert [1, 1] == servers.together(*[[script(SET % "('x'):rep(30000)", key)] for key in ("{t}a", "{t}b")])
+
+
+def test_a_key_that_an_earlier_call_has_read_counts_against_the_limits_of_a_later_one() -> None:
+    """So a call is refused in a batch exactly if it is refused alone."""
+    servers = RedisServers(limits=(KvLimits(), GatewaySettings(batch_reply_bytes_max=100_000)))
+    servers.connect().pipeline([b"SET", b"{t}a", bytes(60_000)], [b"SET", b"{t}b", bytes(60_000)], INCR)
+    source = "for _, key in ipairs(KEYS) do redis.call('strlen', key) end return 1"
+    alone, refused = servers.together([script(source, "{t}a")], [script(source, "{t}a", "{t}b")])
+    assert (1, True) == (alone, "limits.batch_reply_bytes_max" in refused)
+
+
+def test_the_calls_of_a_batch_count_once_when_its_leader_dies(servers: RedisServers) -> None:
+    """No response leaves the leader, and the next one has the reply of each call."""
+    leader = servers.nodes.lead()
+    servers.nodes.lose_answers = lambda call: call.target == leader.node
+    wires = servers.send_together(*[[INCR]] * 5)
+    leader.crash()
+    assert [1, 2, 3, 4, 5] == [wire.replies(1)[0] for wire in wires]
+    assert b"5" == wires[0].call("GET n")
+
+
+def test_a_late_first_attempt_does_not_spoil_the_batch_that_it_joins(servers: RedisServers) -> None:
+    """Its retry has committed long ago, so the others must not see its write."""
+    nodes, wire = servers.nodes, servers.connect()
+    nodes.hold_calls = lambda call: TOPIC in call.payload and not nodes.held
+    assert 1 == wire.call(INCR)
+    wires = servers.send_together([INCR], [INCR], late=[nodes.held[0]])
+    assert [2, 3] == [each.replies(1)[0] for each in wires]
+
+
+@pytest.mark.parametrize("command", ["EVAL", "EVAL_RO"])
+def test_a_deposed_leader_answers_no_script_from_its_own_state(command: str) -> None:
+    """It still takes itself for the leader, and the script changes nothing."""
+    servers = RedisServers(settings=RedisSettings(deadline_ms=500))
+    old = servers.nodes.lead()
+    wire = servers.connect(old)
+    read = script("return redis.call('get', KEYS[1])", "k", command=command)
+    assert (b"OK", b"old") == (wire.call("SET k old"), wire.call(read))
+    servers.nodes.isolate(old)
+    assert wire.call(read).split()[0] in ("TRYAGAIN", "UNCERTAIN")
+
+
+def test_damage_that_a_script_reads_starts_a_rebuild(servers: RedisServers) -> None:
+    """The script gets the true value from the next leader."""
+    wire, leader = servers.connect(), servers.nodes.lead()
+    wire.call("SET n 41")
+    damaged = leader.replica().machine
+    (key,) = [key for key in damaged.table.records.active if key.endswith(b"\0\0\0%cn" % namespace_of(servers))]
+    damaged.table.records.active[key] = damaged.table.records.active[key].replace(b"41", b"77")
+    assert 42 == wire.call(INCR)
+    assert leader.replica().machine is not damaged
