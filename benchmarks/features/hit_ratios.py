@@ -1,8 +1,8 @@
 """Hit ratios of the eviction policies: `python -m benchmarks.features.hit_ratios [FILE...]`.
 
 Without files it plays generated traces, and compares each policy with its exact reference. Three nodes run in this
-process, on simulated disks and clocks, so the figures are the same on every machine. In the middle of each trace the
-leader crashes. It exits with 1 if a policy is more than `POINTS_MAX` from its reference.
+process, on simulated disks and clocks, so the figures are the same on every machine. They take the reads in turn, and in
+the middle of each trace the leader crashes. It exits with 1 if a policy is more than `POINTS_MAX` from its reference.
 
 With files it plays recorded traces on the policies alone, beside W-TinyLFU. A file has one key on each line, or with
 `--key-bytes` binary keys of that length. It may be compressed with gzip or xz.
@@ -46,8 +46,12 @@ def measure(policy: str, name: str, percent: int, keys: int = KEYS) -> Ratios:
     requests, capacity = trace(name, keys=keys, requests=REQUESTS_PER_KEY * keys), keys * percent // 100
     middle, at_once = len(requests) // 2, max(4, capacity // 25)
     cache = Cache(InProcessCluster(3), policy, keys_max=capacity)
+    cache.readers = list(cache.nodes)
     before = cache.play(requests[:middle], at_once)
-    cache.nodes.lead().crash()
+    leader = cache.nodes.lead()
+    leader.crash()
+    cache.readers.remove(leader)
+    cache.nodes.lead()
     after = cache.play(requests[middle : middle + keys], at_once)
     hits = before + after + cache.play(requests[middle + keys :], at_once)
     exact = REFERENCES[policy](requests, capacity)
