@@ -6,6 +6,7 @@
 - `measurement`: the record of one load, and the summary of several runs.
 - `statistics`: percentiles, medians and ratios.
 - `usage`: CPU time, memory and disk space, read from the operating system.
+- `page_cache`: keeps files in the page cache during a measurement.
 - `perf`: profiles processes with Linux' `perf`.
 - `prometheus`: reads a node's metrics.
 - `idle_loop`: the lag of an idle event loop, as a baseline.

@@ -88,6 +88,11 @@ def written_bytes(pid: int) -> int:
     return int(_tree_total(pid, "io", parse_written_bytes))
 
 
+def major_faults(pid: int) -> int:
+    """Returns how often a process has waited for a page of a mapped file that was not in the page cache."""
+    return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[9])
+
+
 def memory(pid: int) -> Memory:
     """Returns the current resident memory of a process."""
     return parse_memory(Path(f"/proc/{pid}/status").read_text())

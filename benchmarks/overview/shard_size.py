@@ -2,7 +2,8 @@
 
 The shard is filled in key order up to each size, and then its keys are overwritten at random. A measurement runs from
 the end of one checkpoint to the end of a later one, so it holds whole checkpoint cycles. CPU time and written bytes
-include the node's child processes. The node has its default settings, except that it logs its checkpoints.
+include the node's child processes. The node has its default settings, except that it logs its checkpoints. The
+shard's file is kept in the page cache while it is overwritten, and `major_faults` says how well that worked.
 """
 
 import contextlib
@@ -20,7 +21,7 @@ import grpc
 
 from benchmarks.load.loader import Requests, run_unary
 from benchmarks.load.messages import field, framed
-from benchmarks.measure import usage
+from benchmarks.measure import page_cache, usage
 from benchmarks.measure.measurement import Measurement
 from benchmarks.measure.systems import PUT, SHARD, Raftcache
 from benchmarks.overview.sampler import Sampler, show
@@ -104,6 +105,7 @@ class Reading:
     own_cpu_seconds: float
     machine_cpu_seconds: float
     written_bytes: int
+    major_faults: int
 
 
 class GrowingShard:
@@ -154,7 +156,10 @@ class GrowingShard:
                     self._raise_peaks(peaks)
                 yield request
 
-        problems = self._send(requests())
+        with page_cache.resident(list(self._node.data.rglob("data.mdb"))) as locked:
+            if not locked:
+                say("  the shard could not be locked into the page cache: raise `ulimit -l`")
+            problems = self._send(requests())
         if not self._is_enough(readings):
             raise TimeoutError(f"only {len(readings)} checkpoints were taken in {OVERWRITE_SECONDS_MAX:g} s")
         first, last, cycles = readings[0], readings[-1], len(readings) - 1
@@ -167,6 +172,7 @@ class GrowingShard:
         measurement.others_cpu_share = round(max(0.0, others / seconds / (os.cpu_count() or 1)), 3)
         written = last.written_bytes - first.written_bytes
         measurement.details = {**self._size(), "cycles": cycles, "written_bytes": written, **peaks}
+        measurement.details["major_faults"] = last.major_faults - first.major_faults
         measurement.problems = problems
         return measurement
 
@@ -224,7 +230,9 @@ class GrowingShard:
     def _read(self, puts: int) -> Reading:
         pid = self.pid
         cpu, written = usage.cpu_seconds(pid), usage.written_bytes(pid)
-        return Reading(puts, time.monotonic(), cpu, time.process_time(), usage.busy_seconds(), written)
+        return Reading(
+            puts, time.monotonic(), cpu, time.process_time(), usage.busy_seconds(), written, usage.major_faults(pid)
+        )
 
     def _raise_peaks(self, peaks: dict[str, int]) -> None:
         peaks["disk_bytes"] = max(peaks["disk_bytes"], usage.disk_bytes(self._node.data))
