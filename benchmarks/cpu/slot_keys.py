@@ -30,7 +30,7 @@ def main() -> None:
         try:
             compare(records)
         finally:
-            records.close(synced=False)
+            records.close()
 
 
 def compare(records: LmdbRecords) -> None:

@@ -24,10 +24,10 @@ def directory(data: Path, seed: int) -> dict[Path, bytes]:
     """Files with the names and the shapes of a node's."""
     random = Random(seed)
     sizes = {"log/01.wal": 9000, "log/02.wal": 20000, SPARE: 64, "log/hard_state.a": 99, "log/hard_state.b": 99}
-    for name, size in (sizes | {"identity.json": 99, "replicas/1/checkpoints/7-1/header.json": 99}).items():
+    for name, size in (sizes | {"identity.json": 99, "replicas/1/checkpoint.json": 99}).items():
         (data / name).parent.mkdir(parents=True, exist_ok=True)
         (data / name).write_bytes(random.randbytes(size) + bytes(9000))
-    with lmdb.open(str(data / "replicas/1/live"), sync=False, lib_version=0) as live, live.begin(write=True) as txn:
+    with lmdb.open(str(data / "replicas/1/state-1"), sync=False, lib_version=0) as live, live.begin(write=True) as txn:
         for key in range(40):
             txn.put(b"%d" % key, bytes([seed]) * (300 if key else 9000))
     return contents(data)
@@ -55,7 +55,7 @@ def test_damage_is_where_it_is_said_to_be(tmp_path: Path) -> None:
 def test_bytes_in_use_are_all_present_values_and_no_former_ones(tmp_path: Path) -> None:
     """LMDB's free pages keep old values, where damage would prove nothing."""
     directory(tmp_path, 0xAB)
-    content = directory(tmp_path, 0xCD)[tmp_path / "replicas/1/live/data.mdb"]
+    content = directory(tmp_path, 0xCD)[tmp_path / "replicas/1/state-1/data.mdb"]
     used = b"".join(content[span.start : span.stop] for span in lmdb_spans(content))
     assert b"\xab" * 8 in content
     assert b"\xab" * 8 not in used

@@ -274,10 +274,8 @@ class StorageSection:
         64 * MIB,
         64 * KIB,
         64 * GIB,
-        description="A shard writes a checkpoint after this many bytes of log. This bounds what a restart replays: 64 "
-        "MiB hold about half a million commands of 130 bytes, which take about 5 s. With a state of "
-        "gigabytes checkpoints are rarer, so that they take at most a third of a node's time; the log may "
-        "then grow to log_bytes_max. With many shards they are more frequent, because the shards share "
+        description="A shard takes a checkpoint after at most this many bytes of log. This bounds what a restart replays: 64 "
+        "MiB hold about half a million commands of 130 bytes, which take about 5 s. With many shards they are more frequent, because the shards share "
         "half of log_bytes_max.",
     )
     scrub_bytes_per_second: int = _size(
@@ -304,13 +302,12 @@ class StorageSection:
         "replica catches up, the log may grow to eight times this size, as long as twice "
         "disk_free_bytes_min is free.",
     )
-    map_bytes: int = _size(
-        16 * GIB,
-        16 * MIB,
+    shard_bytes_max: int = _size(
+        0,
+        0,
         16 * TIB,
-        description="The maximum size of one shard's live state (LMDB's map size). It reserves address space, not "
-        "disk, and cannot grow while in use, so it is large from the start. At 90 % the shard refuses "
-        "writes and still serves reads and deletes; the last 10 % is for writes in flight.",
+        description="The maximum size of one shard's records on disk. With 0, only the disk limits it. At 90 % the "
+        "shard refuses writes and still serves reads and deletes; the last 10 % is for writes in flight.",
     )
     watch_history_bytes: int = _size(
         16 * MIB,

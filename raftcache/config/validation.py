@@ -166,9 +166,9 @@ def _capacity_requirements(config: Config) -> tuple[_SizeRequirement, ...]:
         ("storage.log_bytes_max", storage.log_bytes_max, 4 * storage.segment_bytes, "four segments"),
         ("storage.log_bytes_max", storage.log_bytes_max, storage.log_bytes_per_checkpoint, "log_bytes_per_checkpoint"),
         (
-            # Writes are refused when the map is 90 % full. The writes in flight must fit into the last 10 %.
-            "storage.map_bytes",
-            storage.map_bytes,
+            # Writes are refused when a shard is 90 % full. The writes in flight must fit into the last 10 %.
+            "storage.shard_bytes_max",
+            storage.shard_bytes_max or 10 * limits.in_flight_bytes_max,
             10 * limits.in_flight_bytes_max,
             "ten times limits.in_flight_bytes_max",
         ),

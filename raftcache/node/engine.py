@@ -22,7 +22,6 @@ Rules of this file:
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
@@ -30,7 +29,7 @@ from raftcache.catalog.metadata import ClusterMetadata, NodeMetadata
 from raftcache.controller.balancer.load_reports import LOAD_REPORT, LoadReporter
 from raftcache.controller.controller import Controller
 from raftcache.controller.job_runner import COUNT_LED_SHARDS, count_led_shards
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import Corruption
 from raftcache.ids import CATALOG_SHARD, NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import (
     AppendEntries,
@@ -75,6 +74,7 @@ from raftcache.shard.routing.router import Router
 from raftcache.shard.rpc import messages as rpcs
 from raftcache.shard.state.backups import BackupCopies
 from raftcache.shard.state.checkpoints import Checkpointer
+from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
 from raftcache.shard.watch.hub import WatchHub
@@ -143,11 +143,14 @@ class Engine:
         self.evictions = Evictor(
             env, self.registry, self.ready_queue, self.space_guard, self.lifecycle, self.internal_proposals
         )
-        self.snapshots = SnapshotTransfers(env, self.registry, self.ready_queue, on_messages=self.on_messages)
-        self.checkpointer = Checkpointer(
-            env, self.registry, self.log, self.lifecycle, self.leader_transfers, self.snapshots, self.flusher
+        self.snapshots = SnapshotTransfers(
+            env, self.registry, self.ready_queue, self.lifecycle, on_messages=self.on_messages
         )
-        self.consistency_check = ConsistencyCheck(env, self.registry, self.lifecycle, self.checkpointer)
+        self.compactor = StateCompactor(env, self.registry, self.lifecycle, self.leader_transfers)
+        self.checkpointer = Checkpointer(
+            env, self.registry, self.log, self.lifecycle, self.snapshots, self.compactor, self.flusher
+        )
+        self.consistency_check = ConsistencyCheck(env, self.registry, self.lifecycle, self.flusher)
         self.scrub = Scrubber(env, self.registry, self.log, self.lifecycle, self.log_repair, files)
         self.metadata_cache = MetadataCache(env, self.registry, self.lifecycle, save_metadata)
         self.replicated_metadata = ReplicatedDocument(
@@ -222,7 +225,7 @@ class Engine:
         self._start_timers()
 
     def close(self) -> None:
-        """Fails all waiting requests, flushes each replica's state and marks it as cleanly closed, and closes the log.
+        """Fails all waiting requests, takes a last checkpoint of each replica, and closes the log.
         Later calls to the engine do nothing.
         """
         self._closed = True
@@ -235,14 +238,11 @@ class Engine:
         self.scrub.close()
         self.controller.stop()
         self.evictions.warmup.close()
+        self.lifecycle.verifications.close()
+        self.snapshots.close()
+        self.checkpointer.close()
         for replica in self.replicas.values():
-            if replica.machine is not None and not replica.stopped and not replica.machine.mid_entry:
-                # A state that is not marked as clean is rebuilt at the next start. An error must not keep the others
-                # from being marked.
-                with contextlib.suppress(RaftCacheError, AssertionError):
-                    replica.machine.flush()
-                    replica.state.close_clean()
-            replica.state.discard_live()
+            replica.state.close()
         self.wal.close()
 
     def submit(self, requests: Sequence[Request], sink: ReplySink) -> None:
@@ -547,6 +547,8 @@ class Engine:
         every(1, self.log_refill.tick)
         self.lifecycle.start_timers()
         every(1, self.checkpointer.tick)
+        every(1, self.compactor.tick)
+        every(HOUSEKEEPING_TICKS, self.snapshots.drop_unused)
         every(1, self.consistency_check.tick)
         every(1, self.scrub.tick)
         self.leader_transfers.start_timers()

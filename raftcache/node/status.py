@@ -187,7 +187,7 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         state_bytes=replica.space.state_bytes,
         stopped=replica.stopped,
         log_incomplete=log_incomplete,
-        replaying=not log_incomplete and replica.is_replaying and raft.promotable(),
+        replaying=not log_incomplete and (replica.is_verifying or (replica.is_replaying and raft.promotable())),
         as_leader=_leader_status(engine, replica) if raft.role is Role.LEADER and not replica.stopped else None,
     )
 

@@ -232,6 +232,7 @@ class Raft:
         now_ns: int,
         committed: Index = Index(0),
         vote_floor: LogEnd | None = None,
+        state_unverified: bool = False,
     ) -> None:
         """Creates a follower from the state that storage holds.
 
@@ -242,10 +243,16 @@ class Raft:
 
         `vote_floor` is given if damage has cut off the tail of the log. It is the term and index of the true last
         entry. Until the log is refilled, this replica does not campaign, and votes only for logs that reach the floor.
+
+        `state_unverified` says that the caller is still checking the stored state machine, and will then replace this
+        replica by a new one. It behaves as if its state were lost, but does not ask for a snapshot.
         """
         self.config = config
         self.id: ReplicaId = config.replica
         self.log = RaftLog(log, applied=applied, committed=committed)
+        self.log.state_lost |= state_unverified
+        self._state_unverified = state_unverified
+        """Whether the state machine is missing only until the caller has checked it, so that no snapshot is needed."""
         self._random = random
 
         # Hard state. Invariant: term never goes back; vote changes only with the term or from nobody.
@@ -681,7 +688,7 @@ class Raft:
         Until the snapshot is installed, the replica votes and acknowledges entries, but neither campaigns nor serves
         reads. A leader steps down.
         """
-        self.log.state_lost = True
+        self.log.state_lost, self._state_unverified = True, False
         self._snapshot_wanted = max(min_index, Index(self.log.first_index() - 1))
         if self.role is not Role.FOLLOWER:
             self._become_follower(self.term, NO_REPLICA)
@@ -1716,7 +1723,7 @@ class Raft:
         """Asks the leader for a snapshot, at most once per election timeout. It is repeated because the request may be
         lost, or the leader may have no suitable checkpoint yet.
         """
-        if self.role is not Role.FOLLOWER or self.leader == NO_REPLICA or self.log.restoring:
+        if self.role is not Role.FOLLOWER or self.leader == NO_REPLICA or self.log.restoring or self._state_unverified:
             return
         if self._snapshot_request_pause > 0:
             self._snapshot_request_pause -= 1

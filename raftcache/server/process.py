@@ -299,7 +299,7 @@ class NodeProcess:
             return lmdb_state_store(
                 data.replica_directory(replica),
                 post=loop.call_soon_threadsafe,
-                lmdb_config=LmdbConfig(map_bytes=config.storage.map_bytes, open_states=self._open_states),
+                lmdb_config=LmdbConfig(shard_bytes_max=config.storage.shard_bytes_max, open_states=self._open_states),
                 config=StateConfig(free_bytes_min=config.storage.disk_free_bytes_min),
                 disk=self._disk,
             )

@@ -21,7 +21,8 @@ from raftcache.shard.settings import EngineSettings
 from raftcache.shard.timers import Timers
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.storage.boot_ids import BootHistory
-from raftcache.storage.state.store import OutgoingCheckpoint, StateStore
+from raftcache.storage.state.snapshot_file import SnapshotReader
+from raftcache.storage.state.store import StateStore
 from raftcache.telemetry.tracing import NO_TRACER, Tracer
 
 OnReply = Callable[[bytes | RaftCacheError], None]
@@ -46,11 +47,11 @@ class Network(Protocol):
         node: NodeId,
         shard: ShardId,
         message: InstallSnapshot,
-        source: OutgoingCheckpoint,
+        source: SnapshotReader,
         on_done: Callable[[bool], None],
         pace: Callable[[], int],
     ) -> None:
-        """Streams the checkpoint `source` to `node` in the background, then calls `on_done` with whether it arrived.
+        """Streams the snapshot `source` to `node` in the background, then calls `on_done` with whether it arrived.
         `pace` returns the current limit in bytes per second, or 0 for none.
         """
 
@@ -149,7 +150,7 @@ class Env:
     """Calls and serves the typed RPCs between nodes, over `network`."""
     scheduler: Scheduler
     open_state: Callable[[ReplicaId, ShardId], StateStore]
-    """Returns the store that holds the live state and the checkpoints of a replica."""
+    """Returns the store that holds the database and the checkpoint of a replica."""
     disk_free: Callable[[], int]
     """Returns the free bytes on the disk that holds the data directory."""
     memory_free: Callable[[], int]

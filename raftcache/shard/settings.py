@@ -70,6 +70,10 @@ class EngineSettings:
     """A replica takes a checkpoint after it has applied this many bytes of log. This bounds the replay at a restart: 64
     MiB of 130-byte commands are half a million commands, or some 5 s.
     """
+    pinned_bytes_min: int = 32 << 20
+    """A replica takes a checkpoint when its previous one keeps an eighth of the state's size from being reused, but
+    not for less than this many bytes.
+    """
     trailing_log_bytes: int = 16 << 20
     """Bytes of log that a replica keeps below its checkpoint, so that a follower that was away for a moment needs no
     snapshot.

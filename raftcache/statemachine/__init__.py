@@ -10,7 +10,6 @@ millisecond clock that advances only through the log; TTLs are measured in it.
 - `scan`: reads one page of a range scan.
 - `scrub`: checks the records of a running replica, a few at a time.
 - `verification`: checks all records of a closed checkpoint.
-- `logical_dump`: all records as a stream that does not depend on the storage engine.
 - `operations`: one class for each read and write, including expiry and eviction.
 - `tables`: the replicated state: keys, leases, sessions, namespaces and the state hash.
 - `indexes`: in-memory structures that are derived from the records, such as the expiry index and the eviction policies.

@@ -1,7 +1,8 @@
 """Everything that a node keeps on disk.
 
-The write-ahead log and the checkpoints are the source of truth. A replica's *live state*, the LMDB database that it
-serves from, is never synced in service, and is rebuilt from them after a crash. `docs/how-it-works/storage.md` gives
+The write-ahead log and the checkpoints are the source of truth. A replica's *live state* is the LMDB database that it
+serves from. Its checkpoint is one synced commit of that database, to which it returns after a crash.
+`docs/how-it-works/storage.md` gives
 the overview.
 
 - `data_directory`: locks the node's data directory, and holds its identity and address book.

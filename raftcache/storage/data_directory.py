@@ -6,7 +6,7 @@
     addresses.json      the last known address and boot id of each other node
     peer-progress       how far the disks of other nodes are known to be (`peer_progress.py`)
     log/                the write-ahead log, hard state, and tombstones of removed replicas (`wal/`)
-    replicas/<id>/      the live state and checkpoints of one replica (`state/`)
+    replicas/<id>/      the database of one replica, and the manifest of its checkpoint (`state/`)
     events.log          the node's events, for operators; nothing depends on it
     *.mirror            second copies of the identity and the boot ids (`fs/mirrored.py`)
     nodes/<n>/          the data directories of the host's other nodes
@@ -70,7 +70,7 @@ ADDRESSES = "addresses.json"
 LOG = "log"
 REPLICAS = "replicas"
 
-DATA_FORMAT = 5
+DATA_FORMAT = 6
 """The format of a data directory as a whole. Raise it with every change that makes existing files unreadable.
 
 Until release 1.0.0 no code reads an older format: such a directory is refused, and its data moves by backup and restore.

@@ -64,7 +64,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "The balancer cannot rebuild lost replicas; `reason` says what would help.",
     ),
-    "state_full": (EventLevel.WARNING, "A shard's state nears storage.map_bytes: it refuses writes, but not deletes."),
+    "state_full": (
+        EventLevel.WARNING,
+        "A shard's state nears storage.shard_bytes_max: it refuses writes, but not deletes.",
+    ),
     "state_space_recovered": (EventLevel.INFO, "The shard accepts writes again."),
     "metadata_lost": (
         EventLevel.WARNING,
@@ -107,6 +110,13 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "replica_opened": (EventLevel.INFO, "A replica was recovered or created."),
     "replica_removed": (EventLevel.INFO, "A replica was removed from this node."),
     "replica_stopped": (EventLevel.ERROR, "A replica has stopped serving; `reason` says why."),
+    "state_verified": (EventLevel.INFO, "A large checkpoint was found intact after a start; its replica serves again."),
+    "state_verification_failed": (EventLevel.WARNING, "A checkpoint could not be verified; that is tried again."),
+    "state_compacted": (EventLevel.INFO, "A replica's mostly unused database file was replaced by a compact copy."),
+    "state_compaction_failed": (
+        EventLevel.WARNING,
+        "A compact copy of a database could not be made; the old one stays.",
+    ),
     "state_lost": (EventLevel.WARNING, "A replica's state was damaged or lost; it is rebuilt from checkpoint and log."),
     "replicas_agree": (EventLevel.DEBUG, "All members of a shard have the same state at the same index."),
     "replicas_differ": (
@@ -142,7 +152,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         "The scrub has read all of the node's files: `bytes` in `seconds`, with this many files `damaged`.",
     ),
     # Checkpoints and snapshots.
-    "checkpoint_taken": (EventLevel.DEBUG, "A verified checkpoint is on disk; older log can be deleted."),
+    "checkpoint_taken": (EventLevel.DEBUG, "A new checkpoint is durable; older log can be deleted."),
     "checkpoint_failed": (EventLevel.WARNING, "A checkpoint failed; the log is kept."),
     "backup_copy_taken": (EventLevel.INFO, "A shard was copied for a backup, as of `index`."),
     "backup_copy_failed": (
@@ -154,7 +164,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "snapshot_deferred": (EventLevel.DEBUG, "A snapshot waits because its sender or receiver is busy with others."),
     "snapshot_installed": (EventLevel.INFO, "A replica's state was replaced by its leader's snapshot."),
     "snapshot_refused": (EventLevel.WARNING, "An incoming snapshot was damaged or not expected."),
-    "snapshot_unreadable": (EventLevel.WARNING, "A checkpoint could not be read to be sent."),
+    "snapshot_unreadable": (EventLevel.WARNING, "A checkpoint could not be copied or read to be sent."),
     # The network.
     "peer_connected": (EventLevel.INFO, "A connection to another node is up, and its identity is verified."),
     "peer_unreachable": (EventLevel.WARNING, "Another node cannot be reached; the node keeps trying."),
@@ -323,7 +333,7 @@ NODE_LOG_INCOMPLETE = _gauge(
     "raftcache_node_replicas_log_incomplete", "Replicas on this node that have lost log entries to damage."
 )
 NODE_FULL = _gauge(
-    "raftcache_node_replicas_full", "Replicas whose state nears storage.map_bytes; their leaders refuse writes."
+    "raftcache_node_replicas_full", "Replicas whose state nears storage.shard_bytes_max; their leaders refuse writes."
 )
 NODE_DISK_FREE = _gauge("raftcache_node_disk_free_bytes", "Free space on the disk of the data directory.")
 NODE_MEMORY_LIMIT = _gauge(

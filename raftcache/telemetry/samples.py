@@ -30,7 +30,7 @@ class ShardSample:
     records: int = 0
     state_bytes: int = 0
     full: bool = False
-    """Whether the replica's state is near its size limit, `storage.map_bytes`."""
+    """Whether the replica's state is near its size limit, `storage.shard_bytes_max`."""
     log_incomplete: bool = False
 
 

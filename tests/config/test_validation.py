@@ -31,7 +31,7 @@ def test_the_defaults_break_no_rule() -> None:
         ({"storage.segment_bytes": "4MiB"}, "storage.segment_bytes"),
         ({"storage.log_bytes_max": "64MiB"}, "storage.log_bytes_max"),
         ({"storage.log_bytes_per_checkpoint": "2GiB"}, "storage.log_bytes_max"),
-        ({"storage.map_bytes": "1GiB"}, "storage.map_bytes"),
+        ({"storage.shard_bytes_max": "1GiB"}, "storage.shard_bytes_max"),
         ({"storage.memtable_bytes": "65MiB", "limits.memory_bytes_max": "256MiB"}, "limits.memory_bytes_max"),
         (
             {"storage.memtable_bytes": "256MiB", "limits.memory_bytes_max": "1GiB", "node.processes": 2},

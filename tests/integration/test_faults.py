@@ -184,8 +184,8 @@ def test_restart_from_checkpoint_needs_only_the_log_after_it(alone: Cluster) -> 
 
 
 @pytest.mark.slow
-def test_clean_shutdown_resumes_the_live_state(alone: Cluster) -> None:
-    """After SIGTERM the marker vouches for the live state: the node opens at its last applied index."""
+def test_clean_shutdown_leaves_nothing_to_replay(alone: Cluster) -> None:
+    """SIGTERM makes the node take a last checkpoint, so it opens at its last applied index."""
     [node] = alone.nodes
     alone.kv(node).Put(kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=60, wait_for_ready=True)
     assert 0 == node.stop()

@@ -195,7 +195,7 @@ def checkpoint_not_synced(patch: Patches) -> None:
     for kind in (SimulatedFile, OsFile):
 
         def fdatasync(self: Any, original: Callable[[Any], None] = kind.fdatasync) -> None:
-            if "checkpoint" not in self.path:
+            if not self.path.endswith("/data.mdb"):
                 original(self)
 
         patch.set(kind, "fdatasync", fdatasync)

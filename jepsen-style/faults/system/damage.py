@@ -36,8 +36,8 @@ WAYS = (FLIP, CUT, ZERO, SWAP, OLD)
 _PATTERNS = {
     MIDDLE: ("log/*.wal",),
     HARD_STATE: ("log/hard_state.?",),
-    LIVE: ("replicas/*/live/data.mdb",),
-    CHECKPOINT: ("replicas/*/checkpoints/[0-9]*[0-9]/*",),
+    LIVE: ("replicas/*/state-*/data.mdb",),
+    CHECKPOINT: ("replicas/*/checkpoint.json", "replicas/*/checkpoint.json.mirror"),
     SMALL: (
         "identity.json",
         "boots.json",
@@ -45,7 +45,6 @@ _PATTERNS = {
         "addresses.json",
         "metadata.json",
         "log/committed",
-        "replicas/*/clean",
     ),
 }
 
@@ -114,7 +113,7 @@ def damage(
 def _collides(place: DamageSite, part: str, way: str, file: Path) -> bool:
     if file == place.file:
         return part == place.part or bool({way, place.way} & {CUT, OLD})
-    return len({re.sub(r"(\.a|\.b|\.mirror|/state|/header\.json)$", "", str(each)) for each in (file, place.file)}) == 1
+    return len({re.sub(r"(\.a|\.b|\.mirror)$", "", str(each)) for each in (file, place.file)}) == 1
 
 
 def _changed(content: bytes, way: str, spans: list[range], random: Random, old: bytes) -> bytes:
@@ -154,15 +153,7 @@ def _overwrite(path: Path, before: bytes, after: bytes) -> None:
 
 
 def _files(data: Path, part: str) -> list[Path]:
-    files = sorted(file for pattern in _PATTERNS[part] for file in data.glob(pattern))
-    return [file for file in files if part != CHECKPOINT or file.parent == _newest_checkpoint(file.parents[1])]
-
-
-def _newest_checkpoint(directory: Path) -> Path:
-    """Returns the newest checkpoint in a directory. Older ones are about to be deleted, so damage there proves
-    nothing.
-    """
-    return max(directory.glob("[0-9]*"), key=lambda each: int(each.name.partition("-")[0]))
+    return sorted(file for pattern in _PATTERNS[part] for file in data.glob(pattern))
 
 
 def _targets(data: Path) -> dict[str, dict[Path, list[range]]]:
@@ -179,7 +170,7 @@ def _targets(data: Path) -> dict[str, dict[Path, list[range]]]:
 
 def _spans(file: Path) -> list[range]:
     content = file.read_bytes()
-    if file.name in ("data.mdb", "state"):
+    if file.name == "data.mdb":
         return [span for span in lmdb_spans(content) if span and span.stop <= len(content)]
     written = len(content.rstrip(b"\0"))
     spare = file.suffix == ".wal" and written <= SEGMENT_HEADER_BYTES

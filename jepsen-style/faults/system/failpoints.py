@@ -60,14 +60,13 @@ ALL_POINTS: Mapping[str, Point] = {
     **_around("configuration-record", "raftcache.shard.reconcile.replicated_document", "ReplicatedDocument", "update"),
     # Checkpoints and snapshots.
     **_around("checkpoint-begin", "raftcache.storage.state.store", "StateStore", "begin_checkpoint"),
-    **_around("checkpoint-seal", "raftcache.storage.state.checkpoints", "CheckpointDraft", "seal"),
-    **_around("checkpoint-publish", "raftcache.storage.state.checkpoints", "CheckpointDraft", "publish"),
-    "before-snapshot-send": Point("raftcache.storage.state.checkpoints", "CheckpointReader", "chunk", after=False),
+    **_around("checkpoint-publish", "raftcache.storage.state.store", "StateStore", "_publish"),
+    "before-snapshot-send": Point("raftcache.storage.state.snapshot_file", "SnapshotReader", "chunk", after=False),
     "before-snapshot-receive": Point(
-        "raftcache.storage.state.incoming_snapshot", "IncomingCheckpoint", "add", after=False
+        "raftcache.storage.state.incoming_snapshot", "IncomingSnapshotFile", "add", after=False
     ),
     "after-snapshot-receive": Point(
-        "raftcache.storage.state.incoming_snapshot", "IncomingCheckpoint", "finish", after=True
+        "raftcache.storage.state.incoming_snapshot", "IncomingSnapshotFile", "finish", after=True
     ),
     **_around("snapshot-install", "raftcache.storage.state.store", "StateStore", "install"),
     "after-log-restart": Point("raftcache.storage.wal.replica_log", "ReplicaLog", "restart_after", after=True),

@@ -17,8 +17,10 @@ from raftcache.config.quantities import MIB
 from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
-STATE_COPIES: Final = 3
-"""How many times the size of its state a replica needs on disk: for the live state and for two checkpoints."""
+STATE_COPIES: Final = 2
+"""How many times the size of its state a replica needs on disk: for its database, and for a temporary copy of it when it
+sends a snapshot or is backed up.
+"""
 
 
 @dataclass(slots=True, frozen=True)
@@ -35,7 +37,7 @@ class SpaceUsage:
 
     def needed_bytes(self, shard: ShardId) -> int:
         """Returns the bytes of disk space that one replica of the shard takes, or 0 if its size is unknown. That
-        includes its checkpoints (the copies of its state that it keeps on disk for recovery).
+        includes the temporary copy from which it sends a snapshot or a backup.
         """
         return STATE_COPIES * self.state_bytes.get(shard, 0)
 
@@ -132,7 +134,7 @@ def _reserve_for_job(metadata: ClusterMetadata, job: Job, budget: DiskBudget, sp
         return ""
     lacking_mib = max(1, sum([space.needed_bytes(shard) for shard in unplaced]) // MIB)
     return (
-        f"there is not enough space for the replicas of {format_shards(sorted(set(unplaced)))}, which take {lacking_mib} MiB with their checkpoints. "
+        f"there is not enough space for the replicas of {format_shards(sorted(set(unplaced)))}, which take {lacking_mib} MiB with space for a snapshot. "
         "A receiver needs that much disk space beyond storage.disk_free_bytes_min, and free memory: free some space, or add a node"
     )
 

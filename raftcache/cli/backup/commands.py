@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftcache.storage.backup.manifest import BackupManifest
 
 SAVE_RATE = "64MiB"
-"""The default rate limit of `backup save`, in bytes per second: half the rate at which a node writes a checkpoint."""
+"""The default rate limit of `backup save`, in bytes per second: half the rate at which a node copies a state."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,127}")
 
 

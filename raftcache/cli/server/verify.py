@@ -28,7 +28,7 @@ ADVICE = {
 def verify(ctx: click.Context, directory: str, output: str) -> None:
     """Check a data directory for damage. It must be a stopped node's, or a copy, and is not changed.
 
-    Reads identity, log, hard state, checkpoints and live states. Reports what is damaged, what only other nodes
+    Reads identity, log, hard state and checkpoints. Reports what is damaged, what only other nodes
     have, and what to do. Exit code 0: intact; 5: damaged.
 
     \b
@@ -71,13 +71,10 @@ def _report_text(found: "DataDirectoryCheck") -> str:
     rows = [
         [
             "?" if each.shard is None else each.shard,
-            *(
-                cell or "-"
-                for cell in (each.replica, each.checkpoint, each.live, each.log_end, each.reaches, each.lost)
-            ),
+            *(cell or "-" for cell in (each.replica, each.checkpoint, each.log_end, each.reaches, each.lost)),
         ]
         for each in found.replicas
     ]
-    replicas = table(["SHARD", "REPLICA", "CHECKPOINT", "LIVE", "LOG END", "REACHES", "LOST HERE"], rows)
+    replicas = table(["SHARD", "REPLICA", "CHECKPOINT", "LOG END", "REACHES", "LOST HERE"], rows)
     damage = [f"damaged: {reason}" for _, reason in found.damage]
     return "\n".join([replicas, "", *damage, ADVICE[found.verdict.name.lower()]])

@@ -3,7 +3,6 @@
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
-from pathlib import Path
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import Corruption, DataDirectoryInUse, IdentityMismatch, InvalidRequest
@@ -11,27 +10,20 @@ from raftcache.ids import ReplicaId, ShardId, cluster_id_in_realm
 from raftcache.server.node_files import read_metadata
 from raftcache.storage.boot_ids import read_boot_history
 from raftcache.storage.data_directory import LOCK, LOG, NO_CLUSTER, REPLICAS, read_identity
-from raftcache.storage.fs.disk import read_file
 from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
-from raftcache.storage.lmdb.records import DATA_FILE
-from raftcache.storage.state.checkpoint_file import HEADER_FILE, STATE_FILE, decode_header
-from raftcache.storage.state.clean_marker import MARKER_FILE, read_marker
+from raftcache.storage.state.manifest import Checkpoint, read_manifest
 from raftcache.storage.wal.inspection import WalInspection, inspect_wal
 from raftcache.storage.wal.replica_log import ReplicaLog
 
 DISK = ReadOnlyDisk()
 
 
-@dataclass(slots=True, frozen=True, order=True)
+@dataclass(slots=True, frozen=True)
 class StateFile:
-    """An LMDB file with a replica's state at the log index `index`: a checkpoint (a saved snapshot), or the working
-    database after a clean shutdown. It is intact if it has this size and digest.
-    """
+    """The LMDB file at `path`, and the checkpoint (the commit that a start would return to) that it should hold."""
 
-    index: int
     path: str
-    size: int
-    digest: bytes
+    checkpoint: Checkpoint
 
 
 @dataclass(slots=True, frozen=True)
@@ -52,7 +44,9 @@ class ReplicaRemains:
     @property
     def last_index(self) -> int:
         """The highest log index that any surviving state file or log entry of this replica reaches, or 0."""
-        return max([0, *(state.index for state in self.states), *(piece.last_index() for piece in self.pieces)])
+        return max(
+            [0, *(state.checkpoint.index for state in self.states), *(piece.last_index() for piece in self.pieces)]
+        )
 
 
 class StoppedNode:
@@ -111,17 +105,12 @@ class StoppedNode:
                 )
 
     def _state_files(self, replica: ReplicaId) -> list[StateFile]:
-        """Returns the LMDB files from which a replica's state might be recovered: its saved snapshots with a readable
-        header, and its working database if that was closed cleanly. Their content is not verified yet.
+        """Returns the LMDB file from which a replica's state might be recovered, as a list of at most one.
+
+        Its content is not verified yet.
         """
-        home, states = Path(self.path, REPLICAS, str(replica)), []
-        for path in home.glob(f"checkpoints/*/{HEADER_FILE}"):
-            with suppress(Corruption):
-                header = decode_header(read_file(DISK, str(path)), source=str(path))
-                states.append(
-                    StateFile(header.meta.index, str(path.with_name(STATE_FILE)), header.state_bytes, header.digest)
-                )
-        if (home / MARKER_FILE).exists() and (marker := read_marker(DISK, str(home))):
-            size, digest = int(marker["bytes"]), bytes.fromhex(marker["digest"])
-            states.append(StateFile(int(marker["index"]), str(home / "live" / DATA_FILE), size, digest))
-        return states
+        directory = f"{self.path}/{REPLICAS}/{replica}"
+        manifest, _ = read_manifest(DISK, directory)
+        return (
+            [StateFile(manifest.data_path(directory), manifest.checkpoint)] if manifest and not manifest.refused else []
+        )

@@ -12,6 +12,7 @@ Rules of this file:
 """
 
 import os
+import shutil
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
@@ -30,12 +31,13 @@ from raftcache.statemachine.model.records import Records
 from raftcache.storage import quarantine
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import LmdbEngine
-from raftcache.storage.state.checkpoints import checked_blocks
+from raftcache.storage.lmdb.verify_checkpoint import verify
+from raftcache.storage.state.manifest import DATA_FILE
 from raftcache.storage.wal.inspection import entries_after
 
 UNSTORED_BYTES_MAX = 32 << 20
 """The most bytes of replayed writes that are held in memory before they are flushed."""
-SCRATCH = LmdbConfig(map_bytes=1 << 40)
+SCRATCH = LmdbConfig(map_bytes_min=1 << 40)
 """The LMDB configuration for rebuilding a shard. Its map fits a shard of any size, and costs only address space."""
 
 
@@ -129,8 +131,8 @@ def _rebuild_shard(shard: ShardId, replicas: list[ReplicaRemains]) -> Iterator[t
     """
     held = {remains.path: remains.last_index for remains in replicas}
     with TemporaryDirectory(prefix="raftcache-recover-") as scratch:
-        live = LmdbEngine(scratch, SCRATCH, DISK)
-        records = _load_newest(live, replicas)
+        live = LmdbEngine(SCRATCH)
+        records = _load_newest(live, scratch, replicas)
         if records is None:
             yield RecoveredShard(shard, held, "all its keys: no survivor has an intact state"), None
             return
@@ -145,18 +147,20 @@ def _rebuild_shard(shard: ShardId, replicas: list[ReplicaRemains]) -> Iterator[t
             missing = _describe_missing(machine, replicas)
             yield RecoveredShard(shard, held, missing, index, max(0, index - committed), machine.record_count), records
         finally:
-            live.close(synced=False)
+            live.close()
 
 
-def _load_newest(live: LmdbEngine, replicas: list[ReplicaRemains]) -> Records | None:
+def _load_newest(live: LmdbEngine, scratch: str, replicas: list[ReplicaRemains]) -> Records | None:
     """Loads the newest intact state file that any of a shard's surviving replicas has into the LMDB database `live`,
     and returns its records, or None if there is none. A state holds only committed entries, so the newest contains all
     others.
     """
-    for state in sorted((state for remains in replicas for state in remains.states), reverse=True):
-        with suppress(Corruption):
-            live.prepare(checked_blocks(DISK, state.path, size=state.size, digest=state.digest))
-            return live.load()
+    states = [state for remains in replicas for state in remains.states]
+    for state in sorted(states, key=lambda each: -each.checkpoint.index):
+        with suppress(Corruption, FileNotFoundError):
+            copy = shutil.copyfile(state.path, f"{scratch}/{DATA_FILE}")
+            state.checkpoint.check_same_state(verify(copy, state.checkpoint.root))
+            return live.open(scratch, state.checkpoint.root)
     return None
 
 

@@ -4,9 +4,8 @@ Rules of this file:
 - It only reads (`ReadOnlyDisk`), with the same code as a starting node.
 - A file that cannot be decoded is recorded as damage, and the others are still read. A missing permission or a file of
   a newer release is an error, because it says nothing about damage.
-- LMDB files are mapped by a child process, because damage may kill it.
-- What a crash leaves behind is not damage: a torn tail of the log, temporary files, a live state without a
-  clean-shutdown marker.
+- What a crash leaves behind is not damage: a torn tail of the log, temporary files, and whatever LMDB has written after
+  the checkpoint, including its meta pages.
 
 Caveat: a stale copy of a whole directory passes the check. Only the other nodes can detect it, by its boot id.
 """
@@ -32,22 +31,12 @@ from raftcache.storage.data_directory import (
     read_address_book,
     read_identity,
 )
-from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.fs.disk import read_file
 from raftcache.storage.fs.mirrored import MIRROR, read_mirrored
 from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
-from raftcache.storage.lmdb.records import DATA_FILE, page_bytes
-from raftcache.storage.lmdb.state import SubprocessVerifier
-from raftcache.storage.state.checkpoint_file import (
-    HEADER_FILE,
-    STATE_FILE,
-    decode_header,
-    lmdb_format,
-    parse_directory_name,
-)
-from raftcache.storage.state.checkpoints import checked_blocks
-from raftcache.storage.state.clean_marker import MARKER_FILE, read_marker
-from raftcache.storage.state.engine import StateDamaged
+from raftcache.storage.lmdb.pages import FORMAT
+from raftcache.storage.lmdb.verify_checkpoint import verify
+from raftcache.storage.state.manifest import MANIFEST_FILE, Checkpoint, CheckpointManifest, read_manifest
 from raftcache.storage.wal.format import SEGMENT_HEADER_BYTES, owner_of_segment
 from raftcache.storage.wal.inspection import WalInspection, inspect_wal
 from raftcache.storage.wal.segment import segment_numbers, segment_path
@@ -66,15 +55,14 @@ class DamageVerdict(IntEnum):
 
 @dataclass(slots=True)
 class ReplicaReport:
-    """What a data directory still holds of one replica: the log indexes of its newest intact checkpoint (saved
-    snapshot), of its working LMDB database and of the end of its log. An index is 0 if there is no intact one.
+    """What a data directory still holds of one replica: the log indexes of its checkpoint (its last durable state) and
+    of the end of its log. An index is 0 if there is no intact one.
     """
 
     replica: ReplicaId
     shard: ShardId | None = None
     """The replica's shard, or None if the log is unreadable."""
     checkpoint: int = 0
-    live: int = 0
     log_end: int = 0
     reaches: int = 0
     """The last index that the replica can reach from its state and log without a gap."""
@@ -159,24 +147,23 @@ class DataDirectoryCheck:
         return [ReplicaId(int(name)) for name in self._list_directory(f"{self._path}/{REPLICAS}") if name.isdecimal()]
 
     def _check_replica(self, replica: ReplicaId, log: WalInspection | None) -> ReplicaReport:
-        """Checks a replica's checkpoints (saved snapshots) and its working LMDB database for damage, and reports up to
-        which index they and the log reach.
+        """Checks a replica's checkpoint (its last durable state) for damage, and reports up to which index it and the
+        log reach.
         """
         directory = f"{self._path}/{REPLICAS}/{replica}"
         before = len(self.damage)
-        checkpoint, live = self._check_checkpoints(f"{directory}/checkpoints"), self._check_live_state(directory)
-        index, term = max(checkpoint, live)
-        report = ReplicaReport(replica, checkpoint=checkpoint[0], live=live[0], reaches=index)
+        checkpoint = self._check_state(directory)
+        index, term = (Index(0), Term(0)) if checkpoint is None else (checkpoint.index, checkpoint.term)
+        report = ReplicaReport(replica, checkpoint=index, reaches=index)
         if log is None:
             report.lost = f"all entries after {index}"
             return report
         own = log.logs[replica]
         report.shard, report.log_end = own.shard, own.last_index()
-        if checkpoint[0] < own.start_index and len(self.damage) == before:
-            self._record_damage(
-                f"{directory}/checkpoints", f"a checkpoint at index {own.start_index} or later is missing"
-            )
         if index < own.start_index:
+            if len(self.damage) == before:
+                missing = f"a checkpoint at index {own.start_index} or later is missing"
+                self._record_damage(f"{directory}/{MANIFEST_FILE}", missing)
             report.lost = "its state"
         else:
             with self._catch_damage(f"{self._path}/{LOG}", DamageVerdict.NEEDS_PEERS):
@@ -190,49 +177,36 @@ class DataDirectoryCheck:
             self.verdict = max(self.verdict, DamageVerdict.NEEDS_PEERS)
         return report
 
-    def _check_checkpoints(self, directory: str) -> tuple[Index, Term]:
-        """Checks all checkpoints (saved snapshots of a replica's state) in `directory` for damage, and returns the
-        index and term of the newest intact one, or zeros.
-        """
-        newest = Index(0), Term(0)
-        for name in filter(parse_directory_name, self._list_directory(directory)):
-            with self._catch_damage(path := f"{directory}/{name}/{HEADER_FILE}"):
-                header = decode_header(read_file(DISK, path), source=path)
-                position = header.meta.index, header.meta.term
-                if position != parse_directory_name(name):
-                    raise Corruption(f"it describes index {header.meta.index} of term {header.meta.term}")
-                if header.format != lmdb_format(page_bytes()):
-                    raise ConfigError(f"{path}: verify it on a machine like the one that wrote it ({header.format})")
-                if self._check_state_file(f"{directory}/{name}/{STATE_FILE}", header.state_bytes, header.digest):
-                    newest = max(newest, position)
-        return newest
+    def _check_state(self, directory: str) -> Checkpoint | None:
+        """Checks all pages and records of the checkpoint of the replica in `directory`, as a start does.
 
-    def _check_live_state(self, directory: str) -> tuple[Index, Term]:
-        """Checks a replica's live LMDB state. Returns its index and term if it was closed cleanly and is intact,
-        otherwise zeros.
+        Returns the description of that checkpoint, or None if it is missing, damaged or refused.
         """
-        with self._catch_damage(f"{directory}/{MARKER_FILE}"), suppress(FileNotFoundError):
-            proof = read_marker(DISK, directory)
-            if proof is None:
-                raise Corruption("it fails its checksum")
-            if self._check_state_file(
-                f"{directory}/live/{DATA_FILE}", int(proof["bytes"]), bytes.fromhex(proof["digest"])
-            ):
-                return Index(int(proof["index"])), Term(int(proof["term"]))
-        return Index(0), Term(0)
-
-    def _check_state_file(self, path: str, size: int, digest: bytes) -> bool:
-        """Returns whether an LMDB file is intact. It checks the size and digest first, and then the records, which
-        reveal damage from before the digest was taken.
-        """
-        before = len(self.damage)
-        with self._catch_damage(path):
+        manifest = self._check_manifest(directory)
+        if manifest is None:
+            return None
+        checkpoint = manifest.checkpoint
+        with self._catch_damage(path := manifest.data_path(directory)):
+            if checkpoint.format != FORMAT:
+                raise ConfigError(f"{path}: verify it on a machine like the one that wrote it ({checkpoint.format})")
+            if manifest.refused:
+                raise Corruption(f"the node has refused this state: {manifest.refused}")
             with closing(DISK.open(path)) as file:
                 file.drop_cache()
-            for _ in checked_blocks(DISK, path, size=size, digest=digest):
-                continue
-            SubprocessVerifier().verify(path, BackgroundTask())
-        return len(self.damage) == before
+            checkpoint.check_same_state(verify(path, checkpoint.root))
+            return checkpoint
+        return None
+
+    def _check_manifest(self, directory: str) -> CheckpointManifest | None:
+        """Records damage to the two copies of the file that names the checkpoint of the replica in `directory`, and
+        returns the newest intact one, or None.
+        """
+        with self._catch_damage(f"{directory}/{MANIFEST_FILE}"):
+            manifest, damaged = read_manifest(DISK, directory)
+            for path in damaged:
+                self._record_damage(path, "it fails its checksum" + ("; the other copy is sound" if manifest else ""))
+            return manifest
+        return None
 
     def _list_directory(self, directory: str) -> list[str]:
         """Returns the names in `directory`, or none if it is missing or unreadable. An unreadable one is recorded as
@@ -249,7 +223,7 @@ class DataDirectoryCheck:
             yield
         except PermissionError as error:
             raise ConfigError(f"no permission to read {error.filename}: run this as the user of the node") from error
-        except (Corruption, IdentityMismatch, StateDamaged, OSError, ValueError, RecursionError) as error:
+        except (Corruption, IdentityMismatch, OSError, ValueError, RecursionError) as error:
             self._record_damage(path, str(error), verdict)
         except (KeyError, TypeError) as error:
             self._record_damage(path, f"it has the content of another file ({error!r})", verdict)

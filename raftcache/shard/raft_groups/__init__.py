@@ -5,6 +5,7 @@ Which replicas there are:
 - `registry`: the replicas on this node, and the known owner and leader of every slot.
 - `ready_queue`: the replicas that have work to do.
 - `lifecycle`: opens, creates, rebuilds and destroys replicas.
+- `state_verification`: verifies the checkpoints of opened replicas before they are used.
 - `bootstrap`: writes the initial state of a new shard.
 - `replica_gc`: confirms that a replica has left its group before its files are deleted.
 - `quiesce`: stops the ticks of idle groups.

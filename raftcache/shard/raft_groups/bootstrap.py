@@ -104,8 +104,8 @@ def create_first_replica(
             found = state.open()
         if found is None:
             write = partial(write_first_state, metadata=metadata, shard=shard, limits=env.limits)
-            state.bootstrap(first_snapshot_meta(shard), write)
+            state.bootstrap(write)
     finally:
         # A failed attempt may be repeated in the same process.
-        state.discard_live()
+        state.close()
     wal.create(replica, shard.shard, first_snapshot_meta(shard))

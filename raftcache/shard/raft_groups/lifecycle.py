@@ -1,6 +1,7 @@
 """Opens, creates, rebuilds and destroys the replicas of one node.
 
-    the log has it ──open──► running ──damage──► stopped ──rebuild from checkpoint and log──► running
+    the log has it ──open──► running without a state ──its checkpoint is verified──► running
+    running ──damage──► stopped ──open──► as above; if the checkpoint is damaged too, the leader sends a snapshot
     the metadata adds it ──create──► running and empty, until its leader sends a snapshot
     the metadata drops it, and its group has removed it ──destroy──► a tombstone in the log, and no files
 
@@ -17,6 +18,7 @@ Rules of this file:
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -24,19 +26,20 @@ from raftcache.catalog.metadata import ShardMetadata
 from raftcache.catalog.shard_change import NewShard
 from raftcache.errors import Corruption, StorageFull, Unavailable, UnsupportedVersion
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId
-from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.core import Raft, RaftConfig
-from raftcache.raft.messages import Configuration, SnapshotMeta
+from raftcache.raft.messages import Configuration
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.bootstrap import create_first_replica
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.replica_gc import ReplicaGc
+from raftcache.shard.raft_groups.state_verification import VerificationQueue
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
-from raftcache.storage.state.checkpoints import SyncFailed
+from raftcache.storage.state.manifest import SyncFailed
+from raftcache.storage.state.snapshot_file import SnapshotFile
 from raftcache.storage.state.store import StateLost, StateStore
 from raftcache.storage.wal.wal import ReplicaLog, ReplicaWrite
 
@@ -74,6 +77,7 @@ class ReplicaLifecycle:
         self.absent: dict[ReplicaId, AbsentReplica] = {}
         """The replicas that should run here and do not, each with the reason, which the node's status shows."""
         self._replica_gc = ReplicaGc(env, registry, on_left=self.match_metadata_soon)
+        self.verifications = VerificationQueue(env, registry, self._on_verified)
         self._env = env
         self._observer = env.observer
         self._registry = registry
@@ -105,6 +109,7 @@ class ReplicaLifecycle:
     def start_timers(self) -> None:
         """Starts to retry what has failed: opening, rebuilding, creating and destroying replicas."""
         self._timers.every(1, self._retry_due)
+        self._timers.every(1, self.verifications.tick)
         self._replica_gc.start_timers()
         self._timers.every(BACKOFF_TICKS_MIN, self._retry_failed_match)
 
@@ -180,6 +185,8 @@ class ReplicaLifecycle:
             self._open(replica_id, shard)
         except UnsupportedVersion:
             raise
+        except SyncFailed as error:
+            self._env.fatal(f"the state of shard {shard}: {error}")
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._set_absent(replica_id, AbsentReplica(shard, f"{type(error).__name__}: {error}", 0, attempts))
 
@@ -199,8 +206,8 @@ class ReplicaLifecycle:
             self._try_open(replica_id, absent.shard, attempts=absent.attempts + 1)
 
     def _open(self, replica_id: ReplicaId, shard: ShardId, state: StateStore | None = None) -> Replica:
-        """Builds a running replica from what is on disk, and registers it. Its state machine is the one that a clean
-        shutdown left, or else a checkpoint (a stored snapshot); the log after that is applied later.
+        """Builds a running replica from what is on disk, and registers it. Its state machine is that of its checkpoint,
+        and the log after that is applied later. If the checkpoint must be verified first, it has no state machine yet.
         """
         settings = self._env.settings
         log = self._wal.log(replica_id)
@@ -210,9 +217,9 @@ class ReplicaLifecycle:
                 self._log.cut_at_damage(replica_id)
             machine = self._load_state(replica_id, shard, log, state)
             self._wal.reattach_remnants(replica_id)
-            applied, configuration = Index(0), Configuration()
-            if machine is not None:
-                applied, configuration = machine.applied_index, decode_configuration(machine.configuration)
+            checkpoint = state.newest() if machine is not None or state.needs_verification else None
+            configuration = Configuration() if checkpoint is None else checkpoint.configuration
+            applied = Index(0) if machine is None else machine.applied_index
             raft = Raft(
                 RaftConfig(
                     replica=replica_id,
@@ -234,11 +241,12 @@ class ReplicaLifecycle:
                 applied=applied,
                 committed=min(log.committed, log.last_index()),
                 vote_floor=self._wal.floor(replica_id),
+                state_unverified=state.needs_verification,
                 random=self._env.random,
                 now_ns=self._env.clock.monotonic_ns(),
             )
         except BaseException:
-            state.discard_live()
+            state.close()
             raise
         replica = Replica(self._env, self._pending, raft=raft, log=log, state=state, machine=machine)
         self._registry.add(replica)
@@ -246,78 +254,55 @@ class ReplicaLifecycle:
         self._observer.event(
             "replica_opened", shard=shard, replica=replica_id, applied=applied, last_index=log.last_index()
         )
+        if replica.is_verifying:
+            self.verifications.add(replica)
         return replica
 
     def _load_state(
         self, replica_id: ReplicaId, shard: ShardId, log: ReplicaLog, state: StateStore
     ) -> StateMachine | None:
-        """Opens a replica's state machine and makes its log consistent with it. Returns None if the replica is new or
-        its state is lost.
+        """Opens a replica's state machine at its checkpoint, and makes its log consistent with it. Returns None if the
+        replica is new, its checkpoint must be verified first, or its state is lost.
 
         If the state is lost, the log and the vote are still intact. The Raft core then asks its leader for a snapshot;
         until that is installed it votes and acknowledges, but neither campaigns nor serves.
         """
         log.forget_snapshot()
-        state.report_damage_to(partial(self._on_damage, log))
+        state.report_damage_to(partial(self._on_damage, shard))
         try:
-            machine = self._open_machine(state)
-            usable = (
-                machine is None
-                or not state.resumed
-                or _log_continues_state(machine, log)
-                or self._checkpoint_resumed_state(machine, log, state)
-            )
-            state.drop_marker()
-            if not usable:
-                # The state was closed cleanly, but the log no longer has the entry that it applied last.
-                state.discard_live()
-                machine = self._open_machine(state)
+            records, checkpoint = state.open(), state.newest()
+            if records is None or checkpoint is None:
+                return None
+            machine = StateMachine(records, self._env.limits)
         except Corruption as damage:
             self._observer.event("state_lost", shard=shard, replica=replica_id, reason=str(damage))
-            state.drop_marker()
-            state.discard_live()
+            state.close()
             return None
-        newest = state.newest()
-        if newest is not None:
-            log.set_snapshot(newest)
-        if machine is not None and not _log_continues_state(machine, log) and machine.applied_index > log.start_index:
+        log.set_snapshot(checkpoint)
+        if log.term(checkpoint.index) != checkpoint.term and checkpoint.index > log.start_index:
             # A crash came between installing a snapshot and recording it in the log, or damage has cut the log below
-            # the checkpoint. Restart the log at the checkpoint. (If the state is *before* the log's start, because it
-            # comes from an older checkpoint, the Raft core treats it as lost.)
-            assert newest is not None, f"a state at {machine.applied_index} that no checkpoint vouches for"
-            assert newest.index == machine.applied_index, f"state {machine.applied_index}, checkpoint {newest.index}"
-            self._wal.write([ReplicaWrite(replica_id, snapshot=newest)])
+            # the checkpoint. Restart the log there, which only a verified state justifies. (If the checkpoint is
+            # *before* the log's start, the Raft core treats the state as lost.)
+            self._wal.write([ReplicaWrite(replica_id, snapshot=checkpoint)])
             self._wal.sync()
         return machine
 
-    def _checkpoint_resumed_state(self, machine: StateMachine, log: ReplicaLog, state: StateStore) -> bool:
-        """Saves the state machine that a clean shutdown left as a checkpoint (a durable snapshot), if damage has
-        removed entries from the log that it has applied. It may then be the last copy of those writes. Returns whether
-        it was saved.
-        """
-        newest = state.newest()
-        covered = max(log.start_index, newest.index if newest is not None else 0)
-        if self._wal.floor(log.replica) is None or machine.applied_index <= covered:
-            return False
-        configuration = decode_configuration(machine.configuration)
-        try:
-            return state.checkpoint_resumed(SnapshotMeta(machine.applied_index, machine.applied_term, configuration))
-        except SyncFailed as error:
-            self._env.fatal(f"checkpoint of shard {log.shard}: {error}")
+    def _on_damage(self, shard: ShardId, path: str, found: str) -> None:
+        """Reports that the file at `path`, which belongs to the state of `shard`, has the damage `found`."""
+        self._observer.event("damage_found", shard=shard, file=path, reason=found)
 
-    def _on_damage(self, log: ReplicaLog, path: str, found: str) -> None:
-        """Reports that the checkpoint (stored snapshot) at `path` has the damage `found`, and makes the replica's log
-        stop relying on it. The log is then not compacted until a new checkpoint is taken.
+    def _on_verified(self, replica: Replica) -> None:
+        """Opens a replica again whose checkpoint has been found intact or damaged, as soon as no sync of the log is in
+        flight. Its successor starts with that state, or asks for a snapshot.
         """
-        log.forget_snapshot()
-        self._observer.event("damage_found", shard=log.shard, file=path, reason=found)
 
-    def _open_machine(self, state: StateStore) -> StateMachine | None:
-        """Opens a replica's stored records and returns a state machine over them, or None if the replica has no state
-        yet.
-        """
-        records = state.open(keep_marker=True)
-        return StateMachine(records, self._env.limits) if records is not None else None
+        def reopen() -> None:
+            current = self._registry.replicas.get(replica.replica_id) is replica and not replica.stopped
+            if current and replica.is_verifying:
+                self._stop_for_rebuild(replica, "its checkpoint has been verified")
+                self._reopen(replica)
+
+        self._log.between_syncs(f"verified {replica.replica_id}", reopen)
 
     # --- Following the cluster metadata -------------------------------------------------------------------------------
 
@@ -404,9 +389,9 @@ class ReplicaLifecycle:
     # --- Damage -------------------------------------------------------------------------------------------------------
 
     def rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:
-        """Stops a replica whose state machine is damaged, and rebuilds that from its checkpoint (a stored snapshot) and
-        its log, as after a crash. With `from_peers` the checkpoints are discarded as well, and the leader sends a
-        snapshot.
+        """Stops a replica whose state machine is damaged, and starts it again from its checkpoint and log, as after a
+        crash. If the checkpoint fails verification, the leader sends a snapshot. With `from_peers` the checkpoint is
+        refused for good, because it is intact and yet wrong.
 
         The first attempt starts at once. If the state is lost again without progress (an entry that cannot be applied,
         a full disk), the attempts back off.
@@ -414,9 +399,11 @@ class ReplicaLifecycle:
         if replica.stopped:
             return
         self._observer.event("state_lost", shard=replica.shard, replica=replica.replica_id, reason=reason)
-        replica.stop_for_rebuild(reason, from_peers=from_peers)
-        self._log.drop(replica)
-        replica.fail_requests(Unavailable(f"shard {replica.shard} rebuilds its state on this node: {reason}"))
+        self._stop_for_rebuild(replica, reason, from_peers=from_peers)
+        if from_peers:
+            # At once, so that no restart brings the wrong state back. If this fails, `_reopen` tries again.
+            with suppress(StateLost, SyncFailed):
+                replica.state.refuse(reason)
         applied, repeats = self._state_losses.get(replica.replica_id, (Index(0), 0))
         repeats = 0 if replica.raft.applied > applied else repeats + 1
         self._state_losses[replica.replica_id] = (max(applied, replica.raft.applied), repeats)
@@ -425,32 +412,46 @@ class ReplicaLifecycle:
         else:
             self._reopen_soon(replica)
 
-    def _reopen_soon(self, replica: Replica) -> None:
-        """Starts to rebuild the state machine of a replica that was stopped because of damage. Its checkpoint (a stored
-        snapshot) is copied in the background, so that the other shards go on, and then the replica is reopened.
+    def replace_state(self, replica: Replica, snapshot: SnapshotFile) -> None:
+        """Restarts a replica from `snapshot`, a compact copy of one of its own checkpoints, to free disk space.
+
+        Its log must still hold the entries after that snapshot.
         """
-        between_syncs, name = self._log.between_syncs, f"reopen {replica.replica_id}"
+        self._stop_for_rebuild(replica, "its database is replaced by a compact copy")
+        try:
+            replica.state.replace_by(snapshot)
+            self._observer.event("state_compacted", shard=replica.shard, bytes=snapshot.size)
+        except (StateLost, SyncFailed) as error:
+            # Reopening goes back to whichever database the manifest names, or ends the process after a failed sync.
+            self._observer.event("state_lost", shard=replica.shard, replica=replica.replica_id, reason=error.message)
+        self._reopen_soon(replica)
 
-        def begin() -> None:
-            if self._registry.replicas.get(replica.replica_id) is replica:
-                replica.state.discard_live()
-                replica.state.begin_open(
-                    lambda: between_syncs(name, lambda: self._reopen(replica)), afresh=replica.rebuilds_from_peers
-                )
+    def _stop_for_rebuild(self, replica: Replica, reason: str, *, from_peers: bool = False) -> None:
+        """Stops a replica that is about to be opened again, and fails its requests so that they go to another node."""
+        replica.stop_for_rebuild(reason, from_peers=from_peers)
+        self._log.drop(replica)
+        replica.fail_requests(Unavailable(f"shard {replica.shard} rebuilds its state on this node: {reason}"))
 
-        between_syncs(name, begin)
+    def _reopen_soon(self, replica: Replica) -> None:
+        """Schedules opening a stopped replica again from its checkpoint, between two syncs of the log."""
+        self._log.between_syncs(f"reopen {replica.replica_id}", partial(self._reopen, replica))
 
     def _reopen(self, replica: Replica) -> None:
-        """Finishes the repair of a replica that was stopped because its state machine was damaged: opens it anew from
-        disk, and replaces the stopped `Replica` object. If that fails, it schedules another attempt.
+        """Opens a replica that was stopped for a rebuild anew from disk, and replaces the stopped `Replica` object. If
+        that fails, it schedules another attempt.
         """
         if self._registry.replicas.get(replica.replica_id) is not replica:
             return
         try:
+            if replica.rebuilds_from_peers:
+                replica.state.refuse(replica.stopped)
+            replica.state.close()
             self._open(replica.replica_id, replica.shard, replica.state).inherit_counters(replica)
+        except SyncFailed as error:
+            self._env.fatal(f"the state of shard {replica.shard}: {error}")
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             replica.stop(f"{type(error).__name__}: {error}")
-            applied, repeats = self._state_losses[replica.replica_id]
+            applied, repeats = self._state_losses.get(replica.replica_id, (Index(0), 0))
             self._state_losses[replica.replica_id] = (applied, repeats + 1)
             self._rebuild_ticks[replica.replica_id] = self._timers.now + _backoff_ticks(repeats + 1)
             self._observer.event(
@@ -458,10 +459,12 @@ class ReplicaLifecycle:
             )
 
     def on_error(self, replica: Replica, error: Exception) -> None:
-        """Handles an exception that a replica's code has raised. Damage to its state starts a rebuild; anything else is
-        a bug, and stops the replica.
+        """Handles an exception that a replica's code has raised. Damage to its state starts a rebuild, and a failed
+        sync ends the process. Anything else is a bug, and stops the replica.
         """
-        if isinstance(error, (Corruption, StateLost)):
+        if isinstance(error, SyncFailed):
+            self._env.fatal(f"the state of shard {replica.shard}: {error}")
+        elif isinstance(error, (Corruption, StateLost)):
             self.rebuild(replica, str(error))
         else:
             self.stop(replica, error)
@@ -474,11 +477,6 @@ class ReplicaLifecycle:
         self._log.drop(replica)
         replica.fail_requests(Unavailable(f"shard {replica.shard} stopped on this node: {replica.stopped}"))
         self._observer.event("replica_stopped", shard=replica.shard, replica=replica.replica_id, reason=replica.stopped)
-
-
-def _log_continues_state(machine: StateMachine, log: ReplicaLog) -> bool:
-    """Returns whether the log holds the last entry that the state machine has applied, with the same term."""
-    return log.term(machine.applied_index) == machine.applied_term
 
 
 def _backoff_ticks(attempts: int) -> int:

@@ -4,6 +4,7 @@
 - `log_repair`: copies what is still needed out of damaged segments of the write-ahead log, and deletes them.
 - `log_refill`: fetches the entries that a damaged log has lost from the other replicas, even without a leader.
 - `consistency_check`: compares the state hashes of a shard's replicas, and rebuilds a replica that differs.
+- `state_check`: verifies all pages and records of a running replica, for the scrub and the consistency check.
 - `slot_diff`: finds out in which slots replicas differ, for diagnosis.
 
 A replica whose log has lost entries keeps a *vote floor*: the term and index that its log had reached. While its log

@@ -5,7 +5,7 @@ release applied differently: each replica is then consistent in itself, and yet 
 leader names the last index of its log, and each replica responds with a summary of its state at exactly that index.
 
     more than half of the voters agree       a replica that differs discards its state, and gets a snapshot
-    they differ, and there is no majority    each verifies its own state by taking a checkpoint
+    they differ, and there is no majority    each verifies its own state, and rebuilds it if it is damaged
     a member does not respond                its state is unknown; "all agree" needs a response from every member
 
 Rules of this file:
@@ -19,7 +19,7 @@ from collections import Counter
 from functools import partial
 from typing import TypeVar
 
-from raftcache.errors import RaftCacheError
+from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.configuration import members_of
 from raftcache.shard.env import Env
@@ -27,6 +27,7 @@ from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import is_disk_starved
 from raftcache.shard.repair.slot_diff import SlotDiff
+from raftcache.shard.repair.state_check import verify_live_state
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse, ignore_response
 from raftcache.shard.rpc.messages import (
@@ -36,7 +37,7 @@ from raftcache.shard.rpc.messages import (
     StateSummary,
     StateSummaryRequest,
 )
-from raftcache.shard.state.checkpoints import Checkpointer
+from raftcache.shard.state.flusher import Flusher
 from raftcache.statemachine.machine import StateMachine
 
 COMPARE_EVERY_TICKS = 50
@@ -56,14 +57,12 @@ class ConsistencyCheck:
     from the majority is told to rebuild its state.
     """
 
-    def __init__(
-        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, checkpointer: Checkpointer
-    ) -> None:
+    def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, flusher: Flusher) -> None:
         self._env = env
         self._observer = env.observer
         self._registry = registry
         self._lifecycle = lifecycle
-        self._checkpointer = checkpointer
+        self._flusher = flusher
         self._timers = env.timers
         self.slot_diff = SlotDiff(env, registry)
         self.undecided: dict[ShardId, list[ReplicaId]] = {}
@@ -82,6 +81,8 @@ class ConsistencyCheck:
         """This node's replicas that verified their own state after a difference without a majority, and have not agreed
         since, with the index of the difference.
         """
+        self._verifying = False
+        """Whether a replica here is verifying its own state. Only one does at a time, because that takes a core."""
 
     # --- The leader's part --------------------------------------------------------------------------------------------
 
@@ -213,7 +214,7 @@ class ConsistencyCheck:
         `REPORT_DIVERGENCE`.
 
         If a majority disagrees with the replica, it is rebuilt from a snapshot, or stopped if that was done before.
-        Without a majority it looks for damage in its own state by taking a checkpoint, which is a verified copy.
+        Without a majority it looks for damage in its own state, once for each difference.
         """
         replica_id, index = verdict.replica, verdict.index
         respond(None)
@@ -223,11 +224,10 @@ class ConsistencyCheck:
         if self._registry.known_leader(verdict.shard) != from_node:
             return
         if not verdict.certain:
-            # If no checkpoint can be taken now, the leader's next check repeats the verdict.
-            busy = self._checkpointer.running or is_disk_starved(self._env)
-            if replica_id not in self._verified_at and not busy:
-                self._verified_at[replica_id] = index
-                self._checkpointer.begin(replica)
+            # If the state cannot be verified now, the leader's next check repeats the verdict.
+            if replica_id not in self._verified_at and not self._verifying and not is_disk_starved(self._env):
+                self._verifying = True
+                verify_live_state(replica, self._flusher, self._lifecycle, partial(self._on_verified, verdict))
         elif replica_id in self._rebuilt_at:
             self._lifecycle.stop(
                 replica,
@@ -239,6 +239,12 @@ class ConsistencyCheck:
         else:
             self._rebuilt_at[replica_id] = index
             self._lifecycle.rebuild(replica, f"at index {index} it differs from that of the majority", from_peers=True)
+
+    def _on_verified(self, verdict: DivergenceVerdict, error: RaftCacheError | None) -> None:
+        """Records that a replica has verified its own state after `verdict`, unless `error` says that it could not."""
+        self._verifying = False
+        if error is None or isinstance(error, Corruption):
+            self._verified_at[verdict.replica] = verdict.index
 
 
 def state_of_majority(states: dict[ReplicaId, _State], voters: tuple[ReplicaId, ...]) -> _State | None:

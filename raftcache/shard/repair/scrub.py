@@ -33,7 +33,6 @@ from raftcache.shard.repair.log_repair import LogRepair
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.storage.fs.small_files import SmallFiles
-from raftcache.storage.state.checkpoint_check import CheckpointCheck
 from raftcache.storage.state.store import StateLost
 from raftcache.storage.wal.segment_check import SegmentCheck
 
@@ -181,19 +180,12 @@ class Scrubber:
             self._report(path, "its content has changed on disk; it was rewritten from memory")
 
     def _check_checkpoint(self, replica: Replica) -> Iterator[ScheduleStep]:
-        """Rereads and verifies the replica's newest checkpoint (its stored snapshot), piece by piece. A damaged one is
-        taken out of use, so that a new one is made. It yields the function that schedules each next step.
+        """Rereads the manifest of the replica's checkpoint, and rewrites a damaged copy of it. It yields the function
+        that schedules the next step.
         """
-        check = replica.state.check_newest()
-        if check is None:
-            return
-        self._charge(FILE_BYTES)
-        while not check.done:
-            yield self._read_piece(check)
-            self._account_read(records=1, size=self._piece_bytes)
-        if self._is_running(replica) and replica.state.refuse_damaged(check):
-            replica.unquiesce()
-            self._count_finding()
+        if replica.machine is not None and not replica.stopped:
+            self._charge(FILE_BYTES)
+            yield lambda then: replica.state.begin_manifest_repair(lambda error: then())
 
     def _check_segment(self, check: SegmentCheck) -> Iterator[ScheduleStep]:
         """Rereads and verifies one segment file of the write-ahead log, piece by piece, and starts its repair if it is
@@ -220,7 +212,7 @@ class Scrubber:
                 self._check_some_records(audit)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 if isinstance(error, (Corruption, StateLost)):
-                    self._report(f"{replica.state.directory}/live", error.message)
+                    self._report(replica.state.data_path, error.message)
                 self._lifecycle.on_error(replica, error)
             yield self._scheduler.call_soon
 
@@ -233,7 +225,7 @@ class Scrubber:
         records, size = audit.step(lambda: now_ns() - began_ns >= STEP_NS)
         self._account_read(records=records, size=size, took_ns=now_ns() - began_ns)
 
-    def _read_piece(self, check: CheckpointCheck | SegmentCheck) -> ScheduleStep:
+    def _read_piece(self, check: SegmentCheck) -> ScheduleStep:
         """Returns a function that reads and verifies the next `PIECE_BYTES` of the file under `check` in a thread, and
         then calls its argument on the event loop.
         """

@@ -72,8 +72,8 @@ class Replica:
         self.log = log
         self.state = state
         self.machine = machine
-        """The state machine. It is None until a snapshot is installed, if the replica has just joined its group or has
-        lost its state.
+        """The state machine. It is None while the checkpoint is being verified, and until a snapshot is installed if
+        the replica has just joined its group or has lost its state.
         """
         self._pending = pending
 
@@ -82,7 +82,7 @@ class Replica:
         self.rebuilding = False
         """Whether the replica has stopped only until its state is rebuilt, and not because of a bug."""
         self.rebuilds_from_peers = False
-        """Whether that rebuild discards the checkpoints too, and gets a snapshot from the leader."""
+        """Whether that rebuild refuses the checkpoint too, and gets a snapshot from the leader."""
 
         self.space = ReplicaSpace()
         self.election = ElectionHistory()
@@ -141,6 +141,13 @@ class Replica:
         return self.raft.commit - self.raft.applied > UNAPPLIED_ENTRIES_MAX
 
     @property
+    def is_verifying(self) -> bool:
+        """Whether the replica has no state machine yet because its checkpoint is being checked for damage, as after
+        each start. It votes and acknowledges entries meanwhile.
+        """
+        return self.machine is None and self.state.needs_verification
+
+    @property
     def is_leader(self) -> bool:
         """Whether this replica is its group's leader and has not been stopped."""
         return self.raft.role is Role.LEADER and not self.stopped
@@ -182,7 +189,7 @@ class Replica:
         self.stopped = reason
 
     def stop_for_rebuild(self, reason: str, *, from_peers: bool) -> None:
-        """Marks the replica as stopped until its damaged state machine is rebuilt from its own stored snapshot and log,
+        """Marks the replica as stopped until its damaged state machine is rebuilt from its own checkpoint and log,
         or with `from_peers` from a snapshot of its leader.
         """
         self.stopped, self.rebuilding, self.rebuilds_from_peers = reason, True, from_peers
@@ -405,8 +412,8 @@ class Replica:
         self._when_applied = index, function
 
     def on_checkpoint(self, index: Index) -> None:
-        """Notes that a checkpoint (a stored snapshot) was taken at `index`. The bytes of applied log, which decide when
-        the next one is due, are counted from there.
+        """Notes that a checkpoint (the state to return to after a crash) was taken at `index`. The bytes of applied
+        log, which decide when the next one is due, are counted from there.
         """
         self.checkpoint_log_bytes = self.log.bytes_between(index, self.raft.applied)
 

@@ -1,11 +1,12 @@
 """Moves the state of a node's replicas to disk and to other nodes.
 
-    apply ──► memtable ──flush──► LMDB ──copy, verify──► checkpoint ──send──► snapshot on another replica
+    apply ──► memtable ──flush──► LMDB ──pin, sync──► checkpoint ──copy, send──► snapshot on another replica
 
-LMDB is committed without a sync, so the live state is not trusted after a crash; it is rebuilt from checkpoint and log.
+LMDB is committed without a sync, so after a crash a replica goes back to its checkpoint, and replays the log from there.
 
 - `flusher`: writes memtables to LMDB in short slices, and watches how full each state is.
 - `checkpoints`: decides when to take a checkpoint, and compacts the log behind it.
-- `snapshots`: sends checkpoints to followers that need them, and installs received ones.
+- `compaction`: replaces a database whose file is mostly unused by a compact copy.
+- `snapshots`: sends copies of checkpoints to followers that need them, and installs received ones.
 - `backups`: makes and holds the copies of states that a backup reads.
 """

@@ -3,7 +3,7 @@
     requested ──the replica has applied `index_min`──► flushed ──► copied ──► read ──► released, or expired
 
 Rules of this file:
-- one state is copied at a time, at the rate of checkpoints, because a copy pins old pages of the live state while it is
+- one state is copied at a time, as fast as for a snapshot, because a copy pins old pages of the live state while it is
   made. It is made at once, however slowly it is read, so the shards of a backup are close in time;
 - the cluster comes first: when the disk gets full, all copies are dropped;
 - nothing is durable. After a restart, the backup command requests a new copy.
@@ -36,8 +36,8 @@ another replica.
 COPY_NS: Final = 60_000 * MS
 """The base timeout for making a copy. After the timeout the copy fails, and the backup uses another replica."""
 COPY_NS_PER_BYTE: Final = 1_000
-"""The time that each byte of state adds to the timeout for a copy: a second per megabyte, a hundredth of the rate of
-checkpoints.
+"""The time that each byte of state adds to the timeout for a copy: a second per megabyte, a hundredth of the usual
+rate.
 """
 
 

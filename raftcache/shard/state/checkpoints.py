@@ -1,17 +1,15 @@
 """Decides when a replica takes a checkpoint, and how far its log is compacted behind it.
 
-A checkpoint is a verified, durable copy of a replica's state at one log index. It bounds the log to replay at a
-restart, the log on disk, and how far a follower may lag before it needs a snapshot. It is copied from the live state,
-so it verifies that state too.
+A checkpoint is a synced, pinned commit of the replica's database (`storage/state/store.py`). A newer one shortens the
+log to replay at a restart, lets the log on disk shrink, and lets the database reuse the pages that the older one pinned.
 
 Rules of this file:
-- a node takes one checkpoint at a time: each costs a copy in a thread and a verification in a child process;
-- after a checkpoint, a node pauses for twice as long as it took, unless a follower waits for one or the log is too
-  long. The cost grows with the state, while the amount of log that makes a checkpoint due does not;
-- the replicas of a group take theirs at different times (`_due_bytes`), so that a majority has its disks free for the
-  log;
-- the log is compacted only below a *verified, durable* checkpoint. `trailing_log_bytes` below it stay for followers
-  that lag;
+- a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one pins an eighth of the state's size.
+  On a nearly full disk it is due sooner, while there is still space to flush the state;
+- a node takes one checkpoint at a time, and never pauses between them: the pinned pages would grow meanwhile;
+- a database is also synced between checkpoints, every few megabytes, because one large sync would stall the log;
+- the replicas of a group take their checkpoints at different times (`_urgency`), so that a majority has its disks free;
+- the log is compacted only below a *durable* checkpoint. `trailing_log_bytes` below it stay for followers that lag;
 - entries that a live follower still lacks stay too, and so do those after a snapshot that is being sent. Otherwise its
   receiver would need one snapshot after another while clients write. For this the log may grow to `CATCH_UP_LOG_FACTOR`
   times its limit, if the disk has space;
@@ -20,38 +18,51 @@ Rules of this file:
   takes a checkpoint.
 """
 
+from contextlib import suppress
+from functools import partial
+
+from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, ReplicaId
-from raftcache.raft.configuration import decode_configuration
-from raftcache.raft.messages import SnapshotMeta
 from raftcache.shard.env import Env
-from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import is_disk_starved
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.state.compaction import StateCompactor
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
-from raftcache.storage.state.store import CheckpointDamaged, CheckpointFailed, CheckpointResult, CheckpointVerified
+from raftcache.storage.state.manifest import SyncFailed
+from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES
 from raftcache.storage.wal.wal import ReplicaWrite
 
-REPLACE_EVERY_TICKS = 50
-"""The ticks between two rebuilds of bloated LMDB files (5 s), because each rebuilt replica has to replay its log."""
 CATCH_UP_LOG_FACTOR = 8
 """How many times `log_bytes_max` the log may grow to while followers still need its entries. By default that is 8 GiB:
 10 GiB of state may take 20 minutes to arrive while clients write 6.5 MB/s.
 """
-PAUSE_FACTOR = 2
-"""How long a node pauses after a checkpoint, in multiples of its duration. So checkpoints take at most a third of the
-time.
-"""
 RETRY_TICKS = 100
-"""Ticks before a checkpoint that failed is tried again (10 s): a full disk or a killed verifier is seldom gone sooner."""
+"""Ticks before a checkpoint that failed is tried again (10 s), because a full disk seldom has space again sooner."""
+VISIT_ALL_EVERY_TICKS = 10
+"""The ticks between two looks at the quiesced replicas too, whose databases may wait for a checkpoint to be closed."""
+PINNED_DIVISOR = 8
+"""A checkpoint is due when the pages that the previous one pins reach the state's size divided by this."""
+FLUSH_BYTES_FACTOR = 32
+"""How many times its own size flushing a memtable may add to the database's file. In a large state, a small record
+takes 256 bytes in memory and two new pages on disk.
+"""
+FREE_SPACE_DIVISOR = 4
+"""The pinned pages and the unflushed writes of all replicas may take the free disk space divided by this. The rest is
+for what is written while their checkpoints run.
+"""
+LOW_SPACE_BYTES_MIN = 4 << 20
+"""However full the disk is, pinned pages and unflushed writes below this size make no checkpoint due. A checkpoint
+writes up to a tenth of that for its own records.
+"""
 
 
 class Checkpointer:
-    """Takes checkpoints (verified, durable snapshots of the state machine) of this node's replicas, one at a time and
-    the most urgent first, and compacts their logs afterwards.
+    """Takes the checkpoints of this node's replicas, one at a time and the most urgent first, and compacts their logs
+    afterwards. A checkpoint is the durable state to which a replica returns after a crash.
     """
 
     def __init__(
@@ -60,8 +71,8 @@ class Checkpointer:
         registry: ReplicaRegistry,
         log: LogWriter,
         lifecycle: ReplicaLifecycle,
-        leaderships: LeaderTransfers,
         snapshots: SnapshotTransfers,
+        compactor: StateCompactor,
         flusher: Flusher,
     ) -> None:
         self._env = env
@@ -72,93 +83,110 @@ class Checkpointer:
         self._log = log
         self._wal = log.wal
         self._lifecycle = lifecycle
-        self._leaderships = leaderships
         self._snapshots = snapshots
+        self._compactor = compactor
         self._flusher = flusher
         self._running: ReplicaId = NO_REPLICA
-        self._last_due: ReplicaId = NO_REPLICA
-        """The replica that was last found due for a checkpoint. It is remembered because it may be quiesced when the
-        pause ends.
+        """The replica that is taking a checkpoint, or `NO_REPLICA`."""
+        self._syncing = False
+        """Whether a database is being synced between two of its checkpoints."""
+        self._due: dict[ReplicaId, None] = {}
+        """The replicas that were found due and wait for their turn. They are remembered because they may be quiesced
+        by then.
         """
         self._not_before: dict[ReplicaId, int] = {}
+        """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers
-        self._began_tick = self._paused_until_tick = 0
-        self._bloated: set[ReplicaId] = set()
-        """The replicas whose LMDB file has grown past twice the size of its records, and is to be rebuilt."""
+        self._closed = False
         self.checkpoints = 0
 
     @property
     def running(self) -> bool:
-        """Whether this node is taking a checkpoint (a durable snapshot) of one of its replicas."""
+        """Whether this node is taking a checkpoint of one of its replicas."""
         return self._running != NO_REPLICA
 
-    # --- Taking them --------------------------------------------------------------------------------------------------
-
     def tick(self) -> None:
-        """Starts a checkpoint (a durable snapshot) of the replica that needs one most, if any is due and none is in
-        progress. It also compacts a write-ahead log that exceeds its limit, and now and then rebuilds a bloated state.
+        """Compacts a write-ahead log that exceeds its limit, and starts the most urgent checkpoint if none is running.
+
+        It also syncs a database that has many unsynced pages, in the background.
         """
         pinning = self._oldest_segment_owner()
         if pinning is not None:
             self._compact(pinning)
-        if self.running:
-            return
-        if self._bloated and self._timers.is_due(REPLACE_EVERY_TICKS):
-            self._rebuild_bloated()
-        replica = self._most_urgent()
-        if replica is not None:
+        if self._timers.is_due(VISIT_ALL_EVERY_TICKS):
+            self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
+        self._begin_next()
+        self._sync_next()
+
+    def close(self) -> None:
+        """Takes a last checkpoint of each replica that has applied entries, so that the next start has none to replay.
+
+        It blocks until they are durable. A failure affects only that replica, which then replays its log.
+        """
+        self._closed = True
+        for replica in self._replicas.values():
+            machine = replica.machine
+            if machine is None or replica.stopped or machine.mid_entry or not _applied_since_checkpoint(replica):
+                continue
+            with suppress(RaftCacheError, AssertionError):
+                replica.state.cancel_tasks()
+                machine.flush()
+                replica.state.checkpoint_now()
+
+    # --- Choosing the next one ----------------------------------------------------------------------------------------
+
+    def _begin_next(self) -> None:
+        """Begins a checkpoint of the replica that needs one most, if any is due and none is running."""
+        if not self.running and not self._closed and (replica := self._most_urgent()) is not None:
             self.begin(replica)
 
-    def _rebuild_bloated(self) -> None:
-        """Rebuilds one replica whose LMDB file has grown past twice the size of its records.
-
-        Clients do not notice: a leader transfers its leadership first, and the rebuild waits until no request is
-        pending.
-        """
-        for replica_id in sorted(self._bloated):
-            replica = self._replicas.get(replica_id)
-            if replica is None or replica.stopped:
-                self._bloated.discard(replica_id)
-            elif replica.is_leader and len(replica.raft.configuration.voters) > 1:
-                if replica.raft.lead_transferee == NO_REPLICA:
-                    self._leaderships.transfer(replica, reason="its state is rebuilt to free disk space")
-                return
-            elif not replica.writes and not replica.reads:
-                self._bloated.discard(replica_id)
-                self._lifecycle.rebuild(replica, "its LMDB file has grown past twice the size of its records")
-                return
-
     def _most_urgent(self) -> Replica | None:
-        """Returns the replica that should take a checkpoint (a durable snapshot) now, or None. First come replicas that
-        need one to repair damage or to send it to a follower, then the one that keeps the shared log over its limit,
-        then the one with the most log since its last checkpoint.
+        """Returns the replica that should take a checkpoint now, or None. First come replicas that need one to repair
+        damage or to send it to a follower, then the one that keeps the shared log over its limit, then the most overdue.
         """
-        candidates = [replica for replica in self._registry.to_visit() if self._may_begin(replica)]
+        waiting = [self._replicas[key] for key in self._due if key in self._replicas]
+        candidates = [each for each in dict.fromkeys([*self._registry.to_visit(), *waiting]) if self._may_begin(each)]
         for replica in candidates:
-            newest = replica.log.snapshot()
-            if newest is None:
-                # Its checkpoint was found damaged, so a crash now would lose the state.
+            newest = _checkpoint_index(replica)
+            if replica.is_leader and replica.raft.checkpoint_wanted > newest:
+                # A follower needs a snapshot, and the checkpoint is older than the log that the follower has left.
                 return replica
-            if replica.is_leader and replica.raft.checkpoint_wanted > newest.index:
-                # A follower needs a snapshot, and the newest checkpoint is older than the log that is left.
-                return replica
-            if newest.index < replica.log.unreadable <= replica.raft.applied:
+            if newest < replica.log.unreadable <= replica.raft.applied:
                 # The effect of a damaged entry exists only in the live state.
                 return replica
         pinning = self._oldest_segment_owner()
         if pinning is not None and self._may_begin(pinning) and self._checkpoint_would_free_log(pinning):
             return pinning
-        if (known := self._replicas.get(self._last_due)) is not None and self._may_begin(known):
-            candidates.append(known)
-        longest = max(candidates, key=lambda replica: replica.checkpoint_log_bytes, default=None)
-        if longest is None or longest.checkpoint_log_bytes < self._due_bytes(longest):
-            return None
-        self._last_due = longest.replica_id
-        return longest if self._timers.now >= self._paused_until_tick else None
+        space_bytes = self._env.disk_free() // (FREE_SPACE_DIVISOR * len(candidates)) if candidates else 0
+        urgency = {replica: self._urgency(replica, space_bytes) for replica in candidates}
+        due = [replica for replica in candidates if urgency[replica] >= 1]
+        self._due = {replica.replica_id: None for replica in due}
+        return max(due, key=urgency.__getitem__, default=None)
+
+    def _urgency(self, replica: Replica, space_bytes: int) -> float:
+        """Returns how far the replica is towards its next checkpoint, which is due from 1 on. `space_bytes` is its share
+        of the free disk space.
+
+        The three replicas of a group have consecutive ids, and are due at the full limits, at 7/8 and at 6/8 of them.
+        """
+        machine, settings = replica.machine, self._settings
+        assert machine is not None, f"replica {replica.replica_id} has no state"
+        try:
+            pinned, state_bytes = replica.state.pinned_bytes(), replica.space.state_bytes
+        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+            self._lifecycle.on_error(replica, error)
+            return 0
+        flush_bytes = min(FLUSH_BYTES_FACTOR * machine.unstored_bytes, state_bytes + 2 * machine.unstored_bytes)
+        return max(
+            replica.checkpoint_log_bytes / min(settings.log_bytes_per_checkpoint, self._log_share_bytes(2)),
+            pinned / max(settings.pinned_bytes_min, state_bytes // PINNED_DIVISOR),
+            (pinned + flush_bytes) / max(LOW_SPACE_BYTES_MIN, space_bytes),
+            float(replica.state.wants_checkpoint()),
+        ) / (1 - replica.replica_id % 3 / 8)
 
     def _may_begin(self, replica: Replica) -> bool:
-        """Returns whether the replica can take a checkpoint (a durable snapshot) now: it runs, has a state machine, and
-        is not backing off after a failed one.
+        """Returns whether the replica can take a checkpoint now: it runs, has a state machine, and is not
+        backing off after a failed one.
         """
         due = self._not_before.get(replica.replica_id, 0) <= self._timers.now
         return due and replica.machine is not None and not replica.stopped
@@ -185,78 +213,99 @@ class Checkpointer:
         """
         return max(1, self._settings.log_bytes_max // (part * max(1, len(self._replicas))))
 
-    def _due_bytes(self, replica: Replica) -> int:
-        """Returns the bytes of applied log after which the replica's next checkpoint (a durable snapshot) is due. The
-        three replicas of a group have consecutive ids, and get the full limit, 7/8 and 6/8 of it, so that their
-        checkpoints do not coincide.
-        """
-        limit = min(self._settings.log_bytes_per_checkpoint, self._log_share_bytes(2))
-        return limit - limit * (replica.replica_id % 3) // 8
+    # --- Taking it ----------------------------------------------------------------------------------------------------
 
     def begin(self, replica: Replica) -> None:
-        """Begins a checkpoint (a verified, durable snapshot) of the replica, by flushing its state machine to disk; the
-        copy follows. It does nothing if the disk is nearly full.
+        """Begins a checkpoint of the replica, by flushing its state machine to its database; the sync follows.
+
+        It does nothing if the disk is nearly full.
         """
         if is_disk_starved(self._env):
             return
-        self._began_tick = self._timers.now
         self._set_running(replica.replica_id)
-        self._flusher.flush(replica, lambda: self._on_flushed(replica))
+        self._flusher.flush(replica, partial(self._on_flushed, replica))
 
     def _on_flushed(self, replica: Replica) -> None:
-        """Starts copying the replica's state, which has just been flushed to disk, into a checkpoint (a durable
-        snapshot), unless the flush failed or the replica has stopped.
+        """Makes the replica's state, which has just been flushed to its database, the next checkpoint, unless the flush
+        failed or the replica has stopped.
         """
-        flushed = replica.machine.flushed if replica.machine is not None else None
-        if flushed is None or replica.stopped or self._replicas.get(replica.replica_id) is not replica:
+        if replica.machine is None or replica.machine.flushed is None or not self._is_running(replica):
             self._set_running(NO_REPLICA)
             return
-        meta = SnapshotMeta(flushed.index, flushed.term, decode_configuration(flushed.configuration))
         try:
-            replica.state.begin_checkpoint(meta, lambda result: self._on_checkpoint(replica, result))
+            if replica.state.needs_to_grow():
+                # The database can be reopened with a larger map only if no commit follows the checkpoint. This blocks
+                # the event loop for one small sync, each time that the file has doubled beyond 16 GiB.
+                replica.state.checkpoint_now()
+                self._on_checkpoint(replica, None)
+            else:
+                replica.state.begin_checkpoint(partial(self._on_checkpoint, replica))
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._set_running(NO_REPLICA)
             self._lifecycle.on_error(replica, error)
 
+    def _on_checkpoint(self, replica: Replica, error: RaftCacheError | None) -> None:
+        """Handles the end of a replica's checkpoint: compacts the log if it is durable, or retries later after `error`."""
+        self._set_running(NO_REPLICA)
+        if isinstance(error, SyncFailed):
+            self._lifecycle.on_error(replica, error)
+        if self._closed or not self._is_running(replica):
+            return
+        if error is not None:
+            self._not_before[replica.replica_id] = self._timers.now + RETRY_TICKS
+            self._observer.event("checkpoint_failed", shard=replica.shard, error=error.message)
+            return
+        meta = replica.state.newest()
+        assert meta is not None, f"replica {replica.replica_id} has just taken a checkpoint"
+        self.checkpoints += 1
+        replica.log.set_snapshot(meta)
+        replica.on_checkpoint(meta.index)
+        self._observer.event("checkpoint_taken", shard=replica.shard, index=meta.index)
+        self._compact(replica)
+        try:
+            self._compactor.on_checkpoint(replica)
+        except Exception as failure:  # noqa: BLE001 - the supervisor of replicas
+            self._lifecycle.on_error(replica, failure)
+        if self._due.keys() - {replica.replica_id}:
+            self._env.scheduler.call_soon(self._begin_next)
+
+    def _sync_next(self) -> None:
+        """Starts to sync the database with the most unsynced pages if they exceed `SYNC_EVERY_BYTES`, one at a time."""
+        if self._syncing:
+            return
+        chosen, chosen_bytes = None, SYNC_EVERY_BYTES
+        for replica in self._registry.to_visit():
+            try:
+                if not replica.stopped and (unsynced := replica.state.unsynced_bytes()) >= chosen_bytes:
+                    chosen, chosen_bytes = replica, unsynced
+            except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+                self._lifecycle.on_error(replica, error)
+        if chosen is not None:
+            chosen.state.begin_sync(partial(self._on_synced, chosen))
+            self._syncing = self._log.checkpoint_running = True
+
+    def _on_synced(self, replica: Replica, error: RaftCacheError | None) -> None:
+        """Handles the end of a sync of the replica's database between two checkpoints. A failed sync ends the process."""
+        self._syncing = False
+        self._log.checkpoint_running = self.running
+        if isinstance(error, SyncFailed):
+            self._lifecycle.on_error(replica, error)
+
     def _set_running(self, replica_id: ReplicaId) -> None:
-        """Records which replica is taking a checkpoint (a durable snapshot), or `NO_REPLICA` for none. It tells the log
-        writer too, which keeps its syncs off the event loop meanwhile, because they may be slow.
+        """Records which replica is taking a checkpoint, or `NO_REPLICA` for none. It tells the log writer too, which
+        keeps its syncs off the event loop meanwhile, because they may be slow.
         """
         self._running = replica_id
-        self._log.checkpoint_running = self.running
+        self._log.checkpoint_running = self.running or self._syncing
 
-    def _on_checkpoint(self, replica: Replica, result: CheckpointResult) -> None:
-        """Handles the end of a checkpoint (a durable snapshot of the replica's state): compacts the log if it was
-        verified, rebuilds the replica if it revealed damage, and retries later if it failed.
-        """
-        self._set_running(NO_REPLICA)
-        self._paused_until_tick = self._timers.now + PAUSE_FACTOR * (self._timers.now - self._began_tick)
-        if self._replicas.get(replica.replica_id) is not replica or replica.stopped:
-            return
-        match result:
-            case CheckpointVerified():
-                self.checkpoints += 1
-                replica.log.set_snapshot(result.meta)
-                replica.on_checkpoint(result.meta.index)
-                self._observer.event(
-                    "checkpoint_taken", shard=replica.shard, index=result.meta.index, bytes=result.bytes
-                )
-                self._compact(replica)
-                self._bloated.discard(replica.replica_id)
-                if replica.state.needs_compaction():
-                    self._bloated.add(replica.replica_id)
-            case CheckpointDamaged():
-                self._lifecycle.rebuild(replica, f"the checkpoint of the live state does not add up: {result.found}")
-            case CheckpointFailed():
-                self._not_before[replica.replica_id] = self._timers.now + RETRY_TICKS
-                self._observer.event(
-                    "checkpoint_failed", shard=replica.shard, index=result.meta.index, error=str(result.error)
-                )
-                if result.fatal:
-                    self._env.fatal(f"checkpoint of shard {replica.shard}: {result.error}")
+    def _is_running(self, replica: Replica) -> bool:
+        """Returns whether this `Replica` object still runs on this node: it was not stopped, removed or replaced."""
+        return not replica.stopped and self._replicas.get(replica.replica_id) is replica
+
+    # --- Compacting the log -------------------------------------------------------------------------------------------
 
     def _compact(self, replica: Replica) -> None:
-        """Compacts the replica's log up to its newest checkpoint (its stored snapshot), except for entries that other
+        """Compacts the replica's log up to its checkpoint, except for entries that other
         replicas need. Some trailing entries also stay, unless the log exceeds its limit.
         """
         newest = replica.log.snapshot()
@@ -267,6 +316,7 @@ class Checkpointer:
             trailing = min(self._settings.trailing_log_bytes, self._log_share_bytes(4))
             compact_to = replica.log.index_keeping(trailing, upto=compact_to)
         if compact_to >= replica.log.first_index():
+            self._compactor.on_log_compacted(replica, compact_to)
             self._log.write_later(ReplicaWrite(replica.replica_id, compact_to=compact_to))
 
     def _needed_after(self, replica: Replica) -> Index:
@@ -283,21 +333,24 @@ class Checkpointer:
             (
                 last,
                 *self._snapshots.indexes_being_sent(replica),
+                *self._compactor.indexes_needed(replica),
                 *([replica.raft.log_needed_after()] if replica.is_leader else []),
             )
         )
 
     def _checkpoint_would_free_log(self, replica: Replica) -> bool:
-        """Returns whether a new checkpoint (a stored snapshot) would allow more of the replica's log to be compacted
-        than its newest one does.
-        """
-        newest = replica.log.snapshot()
-        return _applied_since_checkpoint(replica) and (newest is None or newest.index < self._needed_after(replica))
+        """Returns whether a new checkpoint would allow more of the replica's log to be compacted than the present one."""
+        return _applied_since_checkpoint(replica) and _checkpoint_index(replica) < self._needed_after(replica)
+
+
+def _checkpoint_index(replica: Replica) -> Index:
+    """Returns the index of the last log entry that the replica's checkpoint includes, or 0 if it has none."""
+    newest = replica.log.snapshot()
+    return Index(0) if newest is None else newest.index
 
 
 def _applied_since_checkpoint(replica: Replica) -> bool:
-    """Returns whether the replica has applied entries since its newest checkpoint (its stored snapshot). An entry
-    without data counts, because it also keeps a log segment from being deleted.
+    """Returns whether the replica has applied entries since its checkpoint. An entry without data counts, because it
+    also keeps a log segment from being deleted.
     """
-    newest = replica.log.snapshot()
-    return replica.machine is not None and (newest is None or newest.index < replica.machine.applied_index)
+    return replica.machine is not None and _checkpoint_index(replica) < replica.machine.applied_index

@@ -40,11 +40,11 @@ EXPIRIES_PER_TICK = 4
 keys take 50 s.
 """
 STATE_FULL_PERCENT = 90
-"""Writes stop when a state takes this percentage of `storage.map_bytes`. The rest is for accepted writes
+"""Writes stop when a state takes this percentage of `storage.shard_bytes_max`. The rest is for accepted writes
 (`config.rules` checks that it suffices), for deletes, which also write pages, and for pages that a checkpoint pins.
 """
 STATE_RESUME_PERCENT = 85
-"""Writes resume when a full state has shrunk below this percentage of `storage.map_bytes` (hysteresis)."""
+"""Writes resume when a full state has shrunk below this percentage of `storage.shard_bytes_max` (hysteresis)."""
 PAGES_PER_RECORD = 2
 """The factor by which a record may grow in LMDB: pages are half full at worst, and a large record may take twice its
 size.
@@ -276,7 +276,7 @@ class Flusher:
             self._store(replica)
         if full and not replica.space.local_refusal:
             replica.space.local_refusal = (
-                f"the state of shard {replica.shard} takes {taken} bytes, near storage.map_bytes ({limit}): delete keys, "
+                f"the state of shard {replica.shard} takes {taken} bytes, near storage.shard_bytes_max ({limit}): delete keys, "
                 "raise that setting, or let a namespace evict: `raftcache namespace set default --max-bytes SIZE --evict s3fifo`"
             )
             observer.event("state_full", shard=replica.shard, reason=replica.space.local_refusal)

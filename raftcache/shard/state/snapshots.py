@@ -1,39 +1,58 @@
-"""Sends checkpoints to other replicas as Raft snapshots, receives them, and installs them as the live state.
+"""Sends copies of checkpoints to other replicas as Raft snapshots, receives them, and installs them as the state.
 
-    InstallSnapshot from the Raft core ──send──► the newest checkpoint, on a connection of its own
+    InstallSnapshot from the Raft core ──copy and verify the checkpoint──► temporary file ──► a connection of its own
     a connection from a leader ──receive──► `IncomingSnapshot` ──verified──► the Raft core ──install──► live state
 
 Rules of this file:
 - a node sends at most `snapshots_out_max` snapshots at once, and one per follower. Raft retries one that was refused;
+- a follower never reads from the database itself, which could not reuse its pages for as long as the transfer takes;
+- a copy is kept for a while after a failed transfer, because Raft retries at once and a busy receiver refuses often;
 - a received snapshot is verified before the Raft core sees it, so that damage never spreads;
 - a replica that is killed at any step reopens as it was before that step or after it.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
 
 from raftcache.errors import Corruption, RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, NodeId, ReplicaId, ShardId
 from raftcache.raft.messages import InstallSnapshot, Message, Ready
 from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.machine import StateMachine
-from raftcache.storage.state.store import (
-    CheckpointDamaged,
-    CheckpointFailed,
-    CheckpointResult,
-    CheckpointVerified,
-    IncomingCheckpoint,
-    OutgoingCheckpoint,
-)
+from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile
+from raftcache.storage.state.manifest import SyncFailed
+from raftcache.storage.state.snapshot_file import SnapshotFile, SnapshotReader
 
 BYTES_PER_SECOND_MIN = 64 << 10
 """The lowest rate limit of a snapshot: one chunk every 8 s. A receiver gives up after 30 s of silence."""
+KEEP_TICKS = 300
+"""For how many ticks (30 s) a snapshot is kept after its transfer has failed, so that a retry needs no new copy."""
+RETRY_TICKS = 50
+"""The ticks (5 s) before a replica whose checkpoint could not be copied, as on a full disk, tries again."""
+
+
+@dataclass(slots=True, eq=False)
+class _OutgoingSnapshot:
+    """The copy of one replica's checkpoint that is being made, is being sent, or is kept for a retry."""
+
+    replica: Replica
+    index: Index
+    """The index of the last log entry that the copy includes."""
+    file: SnapshotFile | None = None
+    """The finished copy, or None while it is being made."""
+    receivers: dict[ReplicaId, InstallSnapshot] = field(default_factory=dict)
+    """The followers that wait for this copy or are receiving it, each with the Raft message that asked for it."""
+    used_tick: int = 0
+    """The tick at which the last transfer of this copy ended."""
 
 
 class SnapshotTransfers:
-    """Sends this node's checkpoints to followers that need a snapshot, and receives, verifies and installs snapshots
+    """Sends copies of this node's checkpoints to followers that need a snapshot, and receives, verifies and installs snapshots
     from leaders.
     """
 
@@ -42,6 +61,7 @@ class SnapshotTransfers:
         env: Env,
         registry: ReplicaRegistry,
         ready_queue: ReadyQueue,
+        lifecycle: ReplicaLifecycle,
         *,
         on_messages: Callable[[NodeId, list[tuple[ShardId, Message]]], None],
     ) -> None:
@@ -53,17 +73,32 @@ class SnapshotTransfers:
         self._registry = registry
         self._ready_queue = ready_queue
         self._on_messages = on_messages
-        self._sending: dict[tuple[ReplicaId, ReplicaId], Index] = {}
-        """The indexes of the snapshots that are being sent, by sending and receiving replica."""
+        self._lifecycle = lifecycle
+        self._outgoing: dict[ReplicaId, _OutgoingSnapshot] = {}
+        """The copy of its checkpoint that each replica here has made, or is making, for its followers."""
+        self._not_before: dict[ReplicaId, int] = {}
+        """The tick before which a replica whose checkpoint could not be copied does not try again."""
+        self._closed = False
         self.sent = 0
         self.received = 0
 
     def indexes_being_sent(self, replica: Replica) -> list[Index]:
-        """Returns the log indexes of the snapshots that the replica is sending."""
-        return [index for (own, _), index in self._sending.items() if own == replica.replica_id]
+        """Returns the log index of the snapshot that the replica is sending or has ready, as a list of at most one."""
+        outgoing = self._outgoing.get(replica.replica_id)
+        return [] if outgoing is None else [outgoing.index]
+
+    def drop_unused(self) -> None:
+        """Deletes the copies of checkpoints that no follower has asked for in the last `KEEP_TICKS`."""
+        for outgoing in list(self._outgoing.values()):
+            if not outgoing.receivers and self._env.timers.now - outgoing.used_tick >= KEEP_TICKS:
+                self._drop(outgoing)
+
+    def close(self) -> None:
+        """Makes sure that no further transfer starts. The next start deletes the copies that are left."""
+        self._closed = True
 
     def install(self, replica: Replica, ready: Ready) -> None:
-        """Makes the received snapshot in `ready` the replica's live state. Its file is already durable, and the next
+        """Makes the received snapshot in `ready` the replica's live state. It is durable when this returns, and the next
         sync records it in the log.
         """
         snapshot = ready.snapshot
@@ -81,33 +116,81 @@ class SnapshotTransfers:
     # --- Out -----------------------------------------------------------------------------------------------------------
 
     def send(self, replica: Replica, message: InstallSnapshot) -> None:
-        """Streams the replica's newest stored snapshot to the follower that `message` names, and reports success or
-        failure to the Raft core.
+        """Sends a copy of the replica's checkpoint to the follower that `message` names, after making one if there is
+        none, and reports success or failure to the Raft core.
+
+        Raises: `StateLost`.
         """
-        pair = (replica.replica_id, message.to)
-        node = self._registry.node_of(message.to)
-        meta = replica.log.snapshot()
-        if pair in self._sending:
-            # Already being sent, perhaps for an earlier term. `_on_sent` reports to the present core.
+        key, checkpoint = replica.replica_id, replica.log.snapshot()
+        outgoing = self._outgoing.get(key)
+        if outgoing is not None and message.to in outgoing.receivers:
+            # Already on its way, perhaps for an earlier term. `_report` tells the present core how that ends.
+            outgoing.receivers[message.to] = message
             return
-        if node is None or meta is None or len(self._sending) >= self._env.settings.snapshots_out_max:
+        if outgoing is not None and not outgoing.receivers and not self._is_usable(outgoing):
+            self._drop(outgoing)
+            outgoing = None
+        busy = sum(len(each.receivers) for each in self._outgoing.values()) >= self._env.settings.snapshots_out_max
+        waits = self._env.timers.now < self._not_before.get(key, 0)
+        if checkpoint is None or busy or waits or self._registry.node_of(message.to) is None:
             replica.raft.report_snapshot(message.to, False)
             return
+        if outgoing is None:
+            outgoing = _OutgoingSnapshot(replica, checkpoint.index)
+            replica.state.begin_snapshot(partial(self._on_copied, outgoing))
+            self._outgoing[key] = outgoing
+        outgoing.receivers[message.to] = message
+        if outgoing.file is not None:
+            self._transfer(outgoing, outgoing.file, message)
+
+    def _is_usable(self, outgoing: _OutgoingSnapshot) -> bool:
+        """Returns whether a kept copy is intact, and its replica still runs and has the log entries that follow it."""
+        replica = outgoing.replica
+        current = self._registry.replicas.get(replica.replica_id) is replica
+        intact = outgoing.file is not None and not outgoing.file.damage
+        return current and intact and outgoing.index >= replica.log.start_index
+
+    def _on_copied(self, outgoing: _OutgoingSnapshot, result: SnapshotFile | RaftCacheError) -> None:
+        """Sends the finished copy of a checkpoint to the followers that wait for it, or tells Raft that it has failed.
+
+        If the copy has revealed damage, the replica is rebuilt, which verifies its checkpoint.
+        """
+        if self._closed:
+            return
+        replica = outgoing.replica
+        if isinstance(result, SnapshotFile):
+            outgoing.file = result
+            for message in list(outgoing.receivers.values()):
+                self._transfer(outgoing, result, message)
+            return
+        self._drop(outgoing)
+        self._not_before[replica.replica_id] = self._env.timers.now + RETRY_TICKS
+        self._observer.event("snapshot_unreadable", shard=replica.shard, error=result.message)
+        current = self._registry.replicas.get(replica.replica_id) is replica
+        if isinstance(result, SyncFailed) or (current and isinstance(result, Corruption)):
+            self._lifecycle.on_error(replica, result)
+        for to in list(outgoing.receivers):
+            self._report(outgoing, to, ok=False)
+
+    def _transfer(self, outgoing: _OutgoingSnapshot, file: SnapshotFile, message: InstallSnapshot) -> None:
+        """Starts to stream the finished copy `file` to the follower that `message` names."""
+        shard, node = outgoing.replica.shard, self._registry.node_of(message.to)
         try:
-            reader = replica.state.open_checkpoint_for_read(meta)
-        except Corruption as error:
-            self._observer.event("snapshot_unreadable", shard=replica.shard, error=str(error))
-            replica.raft.report_snapshot(message.to, False)
+            if node is None:
+                raise RaftCacheError(f"replica {message.to} has left the cluster")
+            reader = file.reader()
+        except RaftCacheError as error:
+            file.damage = error.message
+            self._observer.event("snapshot_unreadable", shard=shard, error=error.message)
+            self._report(outgoing, message.to, ok=False)
             return
-        self._sending[pair] = meta.index
-        outgoing = InstallSnapshot(message.to, message.from_, message.term, meta)
         self._env.network.send_snapshot(
             node,
-            replica.shard,
-            outgoing,
+            shard,
+            InstallSnapshot(message.to, message.from_, message.term, file.meta),
             reader,
-            lambda ok: self._on_sent(replica, message.to, reader, ok),
-            lambda: self._rate_limit(replica.shard, node),
+            partial(self._on_sent, outgoing, message.to, reader),
+            partial(self._rate_limit, shard, node),
         )
 
     def _rate_limit(self, shard: ShardId, node: NodeId) -> int:
@@ -122,20 +205,32 @@ class SnapshotTransfers:
             BYTES_PER_SECOND_MIN, limit // sum(each.receiving_node() is not None for each in metadata.shards.values())
         )
 
-    def _on_sent(self, replica: Replica, to: ReplicaId, reader: OutgoingCheckpoint, ok: bool) -> None:
-        """Handles the end of sending a snapshot to the follower `to`: closes its file, emits `snapshot_sent`, and tells
-        the Raft core whether it arrived (`ok`).
+    def _on_sent(self, outgoing: _OutgoingSnapshot, to: ReplicaId, reader: SnapshotReader, ok: bool) -> None:
+        """Handles the end of sending a snapshot to the follower `to`: emits `snapshot_sent`, and tells the Raft core
+        whether it arrived (`ok`). A copy that has arrived is deleted, unless another follower is receiving it.
         """
-        self._sending.pop((replica.replica_id, to), None)
         reader.close()
-        if ok:
-            self.sent += 1
-        self._observer.event("snapshot_sent", shard=replica.shard, to=to, index=reader.meta.index, ok=ok)
+        self.sent += ok
+        self._observer.event("snapshot_sent", shard=outgoing.replica.shard, to=to, index=outgoing.index, ok=ok)
+        self._report(outgoing, to, ok=ok)
+        if ok and not outgoing.receivers:
+            self._drop(outgoing)
+
+    def _report(self, outgoing: _OutgoingSnapshot, to: ReplicaId, *, ok: bool) -> None:
+        """Ends the transfer of a snapshot to the follower `to`, and tells the Raft core whether it arrived (`ok`)."""
+        del outgoing.receivers[to]
+        outgoing.used_tick = self._env.timers.now
         # The replica may have been rebuilt meanwhile, and its new core may wait for this transfer (see `send`).
-        current = self._registry.replicas.get(replica.replica_id)
+        current = self._registry.replicas.get(outgoing.replica.replica_id)
         if current is not None and not current.stopped:
             current.raft.report_snapshot(to, ok)
             self._ready_queue.add(current)
+
+    def _drop(self, outgoing: _OutgoingSnapshot) -> None:
+        """Forgets the copy of a replica's checkpoint, and deletes its file in the background."""
+        del self._outgoing[outgoing.replica.replica_id]
+        if outgoing.file is not None and not self._closed:
+            outgoing.file.discard()
 
     # --- In -------------------------------------------------------------------------------------------------------------
 
@@ -144,7 +239,7 @@ class SnapshotTransfers:
     ) -> "IncomingSnapshot":
         """Begins to receive a snapshot, and returns the sink for its chunks.
 
-        Raises: `RaftCacheError` if the replica is not here or the snapshot is outdated; `StorageFull`; `Corruption`.
+        Raises: `RaftCacheError` if the replica is not here or the snapshot is outdated; `StorageFull`.
         """
         replica = self._registry.replicas.get(message.to)
         if replica is None or replica.shard != shard or replica.stopped:
@@ -163,30 +258,38 @@ class SnapshotTransfers:
         )
 
     def _on_received(
-        self, replica: Replica, message: InstallSnapshot, result: CheckpointResult, done: Callable[[bool], None]
+        self,
+        replica: Replica,
+        message: InstallSnapshot,
+        result: SnapshotFile | RaftCacheError,
+        done: Callable[[bool], None],
     ) -> None:
-        """Passes a received snapshot to the Raft core if it was verified, and calls `done` with whether it was."""
-        good = isinstance(result, CheckpointVerified)
-        if isinstance(result, CheckpointFailed) and result.fatal:
-            self._env.fatal(f"snapshot of shard {replica.shard}: {result.error}")
-        if not isinstance(result, CheckpointVerified):
-            found = result.found if isinstance(result, CheckpointDamaged) else str(result.error)
-            self._observer.event("snapshot_refused", shard=replica.shard, index=result.meta.index, error=found)
-        current = self._registry.replicas.get(replica.replica_id)
-        if good and current is replica and not replica.stopped:
+        """Passes a received snapshot to the Raft core if it was verified, and calls `done` with whether it was. Its
+        file is deleted unless the core wants to install it.
+        """
+        if isinstance(result, RaftCacheError):
+            if isinstance(result, SyncFailed):
+                self._lifecycle.on_error(replica, result)
+            self._observer.event("snapshot_refused", shard=replica.shard, index=message.meta.index, error=str(result))
+            done(False)
+            return
+        raft = replica.raft
+        if self._registry.replicas.get(replica.replica_id) is replica and not replica.stopped:
             self.received += 1
-            if message.term < current.raft.term and current.raft.leader != NO_REPLICA:
+            if message.term < raft.term and raft.leader != NO_REPLICA:
                 # Its content is committed, whoever leads by now. The new leader need not send it again.
-                message = InstallSnapshot(message.to, current.raft.leader, current.raft.term, message.meta)
+                message = InstallSnapshot(message.to, raft.leader, raft.term, message.meta)
             self._on_messages(self._registry.node_of(message.from_) or self._registry.node, [(replica.shard, message)])
-        done(good)
+        if not raft.log.restoring:
+            replica.state.discard_received(result)
+        done(True)
 
 
 class IncomingSnapshot:
     """One snapshot that is being received. It implements the transport's `SnapshotSink`."""
 
     def __init__(
-        self, owner: SnapshotTransfers, replica: Replica, message: InstallSnapshot, incoming: IncomingCheckpoint
+        self, owner: SnapshotTransfers, replica: Replica, message: InstallSnapshot, incoming: IncomingSnapshotFile
     ) -> None:
         self._owner = owner
         self._replica = replica
@@ -194,7 +297,7 @@ class IncomingSnapshot:
         self._incoming = incoming
 
     def add(self, chunk: bytes) -> None:
-        """Writes the next chunk of the snapshot. Raises: `StorageFull` or `Corruption`; the transport then aborts the
+        """Writes the next chunk of the snapshot. Raises: `RaftCacheError` if that fails; the transport then aborts the
         transfer.
         """
         self._incoming.add(chunk)

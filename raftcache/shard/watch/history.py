@@ -6,7 +6,7 @@
 Rules of this file:
 - every replica keeps a history even without watchers, so that a watcher may resume on any node. It refers to the keys
   and records that apply has made anyway, and copies none;
-- a history begins with its `StateMachine`: at a checkpoint, a snapshot, or the state that a clean stop left;
+- a history begins with its `StateMachine`: at a checkpoint or a snapshot;
 - after each event-loop iteration, all histories together are trimmed to `watch_history_bytes`. The largest is trimmed
   first, so a busy shard does not displace a quiet one's changes.
 """

@@ -3,7 +3,7 @@
 A *task function* runs in the background and returns a *continuation*, a callback that then runs on the event loop.
 After `BackgroundTask.cancel` returns, the function has ended and its continuation will not run.
 
-`ThreadRunner` starts one thread per task, because tasks are rare: a few checkpoints and removals a minute. The
+`ThreadRunner` starts one thread per task, because tasks are rare: at most some tens of syncs and checkpoints a second. The
 simulator runs the function at once, and posts the continuation for later.
 
 Rules of this file:

@@ -20,7 +20,7 @@ class Suspendable(Protocol):
     """A replica's database that can close its files while it is idle, to save file descriptors."""
 
     def suspend_if_idle(self) -> bool:
-        """Closes the state's files unless it is being copied or was used since the last call.
+        """Closes the state's files unless it is being copied, was used since the last call, or needs a checkpoint first.
 
         Returns whether they are closed.
         """
@@ -34,7 +34,7 @@ class OpenEnvironments:
         """Creates a tracker that keeps at most `open_max` LMDB environments (one database per replica) open, by closing
         idle ones.
 
-        Only those that are being copied may exceed the limit.
+        Only those that are being copied, or wait for a checkpoint, may exceed the limit.
 
         `on_many` is called once, as soon as more than `KEPT_OPEN` environments are open.
         """

@@ -10,8 +10,7 @@ import sys
 
 from raftcache.errors import RaftCacheError
 from raftcache.storage.backup.stream import pack
-from raftcache.storage.lmdb.records import ReadOnlyRecords
-from raftcache.storage.state.engine import StateDamaged
+from raftcache.storage.lmdb.pages import CommitReader
 
 
 def main(offset: int) -> None:
@@ -20,10 +19,10 @@ def main(offset: int) -> None:
     It blocks while the pipe is full, so the reader sets the pace.
     """
     try:
-        for block in pack(ReadOnlyRecords("/proc/self/fd/0")):
+        for block in pack(CommitReader("/proc/self/fd/0", None)):
             sys.stdout.buffer.write(block[offset:])
             offset = max(0, offset - len(block))
-    except (StateDamaged, RaftCacheError) as error:
+    except RaftCacheError as error:
         sys.exit(str(error))
 
 

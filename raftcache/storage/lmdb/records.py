@@ -4,14 +4,13 @@ Rules of this file:
 - The write transaction lives on the event loop's thread, and serves reads too. So a read sees every write, flushed or
   not. A separate thread would be a hundred times slower beside a busy loop, because py-lmdb releases the GIL on every
   put.
-- `flush` commits the transaction **without a sync**. Unsynced LMDB files break silently on power loss, so they are
-  never trusted after an unclean stop. The state is then rebuilt from a checkpoint and the log.
-- WRITEMAP is never used: with it a full disk causes SIGBUS, and one stray write corrupts the file. The map is large,
-  sparse and fixed, because `set_mapsize` invalidates open readers.
+- `flush` commits the transaction **without a sync**. After a power cut, only a commit that was synced and has been
+  pinned ever since is intact. `storage/state/store.py` keeps one such commit as the checkpoint.
+- **Closing the environment loses its pins.** So it is suspended (`open_envs.py`), or reopened with a larger map, only
+  while no commit but the last one is pinned. Reopening pins that commit again before any write.
+- WRITEMAP is never used: with it a full disk causes SIGBUS, and one stray write corrupts the file.
 - No `lmdb.Error` leaves this file. Any error may have rolled acknowledged writes back to the last flush, so each
   becomes `StateLost`.
-- A suspended environment (`open_envs.py`) is reopened by its next use, and must then be at the commit with which it was
-  closed.
 - A process opens each path once, and never forks afterwards. Child processes are started by exec.
 
 Caveats: a cursor does not survive `flush`, so a scan that continues across one fails an assertion. The open
@@ -20,10 +19,12 @@ transaction's dirty pages take memory, which only flushes bound.
 
 from __future__ import annotations
 
-import mmap
+import fcntl
 import os
+import threading
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -31,8 +32,11 @@ from typing import NoReturn
 
 import lmdb
 
+from raftcache.errors import Corruption, StorageFull
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
-from raftcache.storage.state.engine import StateDamaged, StateLost
+from raftcache.storage.lmdb.pages import CommitReader, read_root
+from raftcache.storage.state.engine import StateLost
+from raftcache.storage.state.manifest import DATA_FILE
 
 KEY_BYTES_MAX = 511
 """The longest key of LMDB 0.9. User keys are limited earlier, so exceeding this is a bug and not bad input."""
@@ -40,39 +44,36 @@ KEY_BYTES_MAX = 511
 ENGINE = 0
 """The `lib_version` that selects LMDB 0.9 in py-lmdb.
 
-The LMDB versions cannot read each other's files, so checkpoints name theirs.
+The LMDB versions cannot read each other's files, and `pages.py` knows only this one.
 """
 
-DATA_FILE = "data.mdb"
-
-MAP_SIZE_FACTOR = 2
-"""The size of LMDB's memory map, as a multiple of the largest allowed state.
-
-While a checkpoint is copied, freed pages cannot be reused, so rewritten keys take new pages. Without this headroom a
-state was lost at 85 % of its limit.
+MAP_SIZE_FACTOR = 4
+"""The size of LMDB's memory map, as a multiple of the size that the file has when it is opened. The environment is
+reopened when its map is half full, which leaves the other half for the pages that a long copy pins.
 """
+
+PIPE_BYTES = 1 << 20
+"""LMDB writes copies in pieces of this size; a pipe as large saves the copying thread most of its wake-ups."""
 
 
 @dataclass(slots=True, frozen=True)
 class LmdbConfig:
     """The settings with which a node opens the LMDB environments of its replicas."""
 
-    map_bytes: int = 64 << 30
-    """The most bytes that one replica's records may take.
-
-    `MAP_SIZE_FACTOR` times as much address space is reserved, which costs nothing until it is used. 64 shards of 64 GiB
-    reserve 8 TiB of the 128 TiB available.
+    shard_bytes_max: int = 0
+    """The most bytes that one replica's records may take, or 0 if only the disk limits them."""
+    map_bytes_min: int = 32 << 30
+    """The smallest memory map of an environment. It is address space, which costs nothing until it is used: 1,000
+    replicas reserve 32 TiB of the 128 TiB available.
     """
     waste_bytes_min: int = 256 << 20
-    """The bytes of free pages below which an environment is never rebuilt.
-
-    Every checkpoint under load leaves some free pages (measured: 170 MiB at 20,000 random puts/s), and later writes
-    reuse them.
+    """A file is replaced by a compact copy when its free pages exceed twice its records by this many bytes. Free pages
+    below that are what checkpoints under load leave behind, and later writes reuse them.
     """
     readers_max: int = 16
     """The number of LMDB reader slots.
 
-    A replica needs one for a checkpoint and one for a backup; the rest covers slots that are freed late.
+    A replica needs two for checkpoints, and one each for a snapshot, a backup and a verification.
     """
     open_states: OpenEnvironments | None = None
     """The node's tracker that closes idle environments. With None the environment always stays open."""
@@ -103,9 +104,15 @@ class LmdbRecords:
         self._config = config
         self._used = True
         """Whether the environment was used since the last `suspend_if_idle`."""
-        self._copies: list[PinnedCopy] = []
+        self.wants_to_close = False
+        """Whether the environment is idle and should be suspended, but has commits after its pinned one."""
+        self._pins: list[LmdbPin] = []
         self._suspended: _Suspended | None = None
+        self._map_bytes = 0
         self._open()
+        self._counted_commit = self._last_commit()
+        """The id of the last commit whose freed pages `_replaced_bytes` includes."""
+        self._replaced_bytes = 0
 
     def _open(self) -> None:
         """Opens the LMDB environment without syncing, begins its write transaction, and registers it with the node's
@@ -115,9 +122,11 @@ class LmdbRecords:
         """
         directory, config = self.directory, self._config
         try:
+            path = directory / DATA_FILE
+            self._map_bytes = max(config.map_bytes_min, MAP_SIZE_FACTOR * path.stat().st_size if path.exists() else 0)
             self._environment: lmdb.Environment = lmdb.open(
                 os.fspath(directory),
-                map_size=config.map_bytes * MAP_SIZE_FACTOR,
+                map_size=self._map_bytes,
                 sync=False,
                 metasync=False,
                 writemap=False,
@@ -158,38 +167,63 @@ class LmdbRecords:
                 if self._config.open_states is not None:
                     self._config.open_states.suspend_one()
                 self._open()
-            commit = self._environment.info()["last_txnid"]
-            if commit == suspended.commit:
+            commit = self._last_commit()
+            try:
+                # LMDB makes an empty environment where the file is gone, and trusts the id in a damaged meta page.
+                if commit != suspended.commit:
+                    raise Corruption(f"it is at commit {commit}, not {suspended.commit}")
+                for pin in self._pins:
+                    pin.attach(self._environment)
                 self._suspended = None
                 return
-            # LMDB makes an empty environment where the file is gone, and takes the older of its two roots where that seems newer.
-            self._environment.close()
-            suspended.lost = _state_lost_error(
-                self.directory, "reopen", StateDamaged(f"it is at commit {commit}, not {suspended.commit}")
-            )
+            except (Corruption, lmdb.Error) as error:
+                self._environment.close()
+                suspended.lost = _state_lost_error(self.directory, "reopen", error)
         raise suspended.lost
 
     def suspend_if_idle(self) -> bool:
-        """Closes the environment's files unless it is being copied or was used since the last call.
+        """Closes the environment's files as `suspend` does, unless it was used since the last call.
 
         Returns whether they are closed.
-
-        The next use reopens them. It never raises; an error surfaces at that use.
         """
         used, self._used = self._used, False
-        if self._suspended is not None:
-            return True
-        if used or not all(copy.released for copy in self._copies):
-            return False
+        if not used:
+            self.suspend()
+        self.wants_to_close = not used and self._suspended is None and not self._is_being_read()
+        return self._suspended is not None
+
+    def suspend(self) -> None:
+        """Closes the environment's files until its next use, unless a commit is being read or an older one is pinned.
+
+        It never raises; an error surfaces at that use.
+        """
+        if self._suspended is not None or self._is_being_read():
+            return
         try:
+            used = self._used
             self.flush()
-            self._suspended = _Suspended(self._environment.info()["last_txnid"], self.live_bytes(), self.used_bytes())
+            self._used = used
+            commit = self._last_commit()
+            if any(pin.commit != commit for pin in self._pins):
+                return
+            self.replaced_bytes()
+            self._suspended = _Suspended(commit, self.live_bytes(), self.used_bytes())
         except StateLost as error:
             self._suspended = _Suspended(lost=error)
         self._environment.close()
-        return True
 
-    # --- kv.Records -----------------------------------------------------------------------------------------------
+    def _is_being_read(self) -> bool:
+        """Returns whether anybody besides the owner of the checkpoint holds a pin, for example to copy that commit."""
+        return sum([pin.holders for pin in self._pins]) > 1
+
+    def _last_commit(self) -> int:
+        """Returns the id of the environment's last commit. Raises: `StateLost`."""
+        try:
+            return self._environment.info()["last_txnid"]
+        except lmdb.Error as error:
+            self._fail("info", error)
+
+    # --- Records --------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
         """Returns the value under `key`, or None. Raises: `StateLost`."""
@@ -252,19 +286,47 @@ class LmdbRecords:
         except lmdb.Error as error:
             self._fail("flush", error)
 
-    def pin(self) -> PinnedCopy:
-        """Returns a read-only view of the state as of the last `flush`, which another thread can copy while this one
-        writes.
+    def pin(self) -> LmdbPin:
+        """Keeps LMDB from reusing the pages of the last commit until the result is released.
 
-        Raises: `StateLost`.
+        Raises: `StateLost`; `OSError` if the file cannot be opened to read the commit's meta page.
         """
         self._use()
+        descriptor = os.open(self.directory / DATA_FILE, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            copy = PinnedCopy(self._environment, self._environment.begin(write=False), self.used_bytes())
-        except lmdb.Error as error:
-            self._fail("begin of a copy", error)
-        self._copies = [*(each for each in self._copies if not each.released), copy]
-        return copy
+            pin = LmdbPin(self, self._last_commit(), read_root(descriptor))
+            pin.attach(self._environment)
+        except (Corruption, lmdb.Error) as error:
+            raise _state_lost_error(self.directory, "pin", error) from error
+        finally:
+            os.close(descriptor)
+        self._pins.append(pin)
+        self.wants_to_close = False
+        return pin
+
+    def replaced_bytes(self) -> int:
+        """Returns the total bytes of the pages that commits have replaced or deleted since the environment was opened.
+
+        It reads the new records of LMDB's free list, so it is exact only if a commit has been pinned since the last
+        call. Raises: `StateLost`.
+        """
+        if self._suspended is None and self._last_commit() != self._counted_commit:
+            try:
+                reader = CommitReader(os.fspath(self.directory / DATA_FILE), None)
+                try:
+                    self._replaced_bytes += reader.pages_freed_after(self._counted_commit) * reader.meta.page_bytes
+                    self._counted_commit = reader.meta.commit
+                finally:
+                    reader.close()
+            except Corruption as damage:
+                raise _state_lost_error(self.directory, "read of the free list", damage) from damage
+            except OSError:
+                pass  # The process is out of file descriptors. The next call counts these commits too.
+        return self._replaced_bytes
+
+    def needs_larger_map(self) -> bool:
+        """Returns whether the file fills more than half of the memory map, so that it should be reopened."""
+        return self._suspended is None and 2 * self.used_bytes() > self._map_bytes
 
     def used_bytes(self) -> int:
         """Returns the bytes of all pages in the environment's file, including free pages."""
@@ -289,28 +351,22 @@ class LmdbRecords:
             self._fail("stat", error)
         return (2 + pages["branch_pages"] + pages["leaf_pages"] + pages["overflow_pages"]) * pages["psize"]
 
-    def close(self, *, synced: bool) -> None:
-        """Closes the environment. With `synced` it first commits and syncs; otherwise it drops the open transaction.
+    def close(self) -> None:
+        """Closes the environment, releases all pins, and drops the writes since the last `flush`.
 
-        All pinned copies must have been released.
-
-        Raises: `StateLost`, only with `synced`.
+        No other thread may be copying a commit. It never raises.
         """
-        try:
-            if synced:
-                self._use().commit()
-                self._environment.sync(True)
-            elif self._suspended is None:
+        for pin in self._pins:
+            pin.holders = 0
+        self._pins = []
+        with suppress(lmdb.Error):
+            if self._suspended is None:
                 self._transaction.abort()
-        except lmdb.Error as error:
-            if synced:
-                self._fail("close", error)
-        finally:
-            self._environment.close()
-            # A caller that still holds this object must not reopen the files of the next live state.
-            self._suspended = None
-            if self._config.open_states is not None:
-                self._config.open_states.remove(self)
+        self._environment.close()
+        # A caller that still holds this object must not reopen the files.
+        self._suspended = _Suspended(lost=StateLost(f"the database in {self.directory} is closed"))
+        if self._config.open_states is not None:
+            self._config.open_states.remove(self)
 
     def _fail(self, action: str, error: lmdb.Error) -> NoReturn:
         """Raises `StateLost` for the LMDB `error` during `action`, so that the replica discards its database and
@@ -319,129 +375,83 @@ class LmdbRecords:
         raise _state_lost_error(self.directory, action, error) from error
 
 
-class PinnedCopy:
-    """An LMDB read transaction from which one compacted copy of the state is made.
+class LmdbPin:
+    """An LMDB read transaction that keeps the pages of one commit from being reused, and from which they can be copied.
 
-    The event loop creates it, another thread copies it, and either of them releases it once.
+    Only the event loop retains and releases it, and one other thread at a time may call `stream_to`.
     """
 
-    def __init__(self, environment: lmdb.Environment, transaction: lmdb.Transaction[bytes], used_bytes: int) -> None:
+    def __init__(self, owner: LmdbRecords, commit: int, root: bytes) -> None:
+        self.commit = commit
+        """The id of the LMDB transaction that made the pinned commit."""
+        self.root = root
+        """The content of the pinned commit's meta page."""
+        self.holders = 1
+        """How many more calls of `release` it takes to unpin the commit."""
+        self._owner = owner
+
+    def attach(self, environment: lmdb.Environment) -> None:
+        """Begins the read transaction in the newly pinned or reopened `environment`, whose last commit is this one."""
         self._environment = environment
-        self._transaction = transaction
-        self._used_bytes = used_bytes
-        """The size of the environment's file when the copy began."""
-        self.released = False
+        self._transaction: lmdb.Transaction[bytes] = environment.begin(write=False)
 
-    def is_map_nearly_full(self) -> bool:
-        """Returns whether the file has grown into the last tenth of its memory map since the copy began.
+    def retain(self) -> None:
+        """Keeps the commit pinned, and the environment open, until one more call of `release`. Raises: `StateLost`."""
+        self._owner._use()
+        self.holders += 1
 
-        The copy must then be abandoned, because a full map loses the live state.
+    def release(self) -> None:
+        """Undoes the pinning or one `retain`. The last call lets LMDB reuse the pages; any further call does nothing."""
+        if self.holders == 1:
+            self._owner._pins.remove(self)
+            with suppress(lmdb.Error):
+                self._transaction.abort()
+        self.holders = max(0, self.holders - 1)
+
+    def stream_to(self, write: Callable[[bytes], None]) -> None:
+        """Passes a compacted LMDB file that holds only this commit to `write`, piece by piece. It blocks until the end.
+
+        A second thread lets LMDB write into a pipe, which this one reads at the pace of `write`.
+
+        Raises: `StorageFull` if concurrent writes have nearly filled the memory map; `Corruption` if LMDB finds its
+        pages inconsistent; `OSError`; and whatever `write` raises.
         """
-        information = self._environment.info()
-        used = (information["last_pgno"] + 1) * self._environment.stat()["psize"]
-        return used > self._used_bytes and used * 10 > information["map_size"] * 9
+        reading, writing = os.pipe()
+        failures: list[Exception] = []
+        with suppress(OSError):  # A user's pipe memory is limited. The default of 64 KiB works too.
+            fcntl.fcntl(writing, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
+        thread = threading.Thread(target=self._copy, args=(writing, failures), name="lmdb copy", daemon=True)
+        thread.start()
+        try:
+            while block := os.read(reading, PIPE_BYTES):
+                write(block)
+                if self._is_map_nearly_full():
+                    raise StorageFull("the copy was abandoned, because the state is rewritten faster than it is copied")
+        finally:
+            # Closing the pipe early ends the copy with EPIPE, so `failures` then says nothing new.
+            os.close(reading)
+            thread.join()
+        if failures:
+            raise failures[0]
 
-    def write_to(self, descriptor: int) -> None:
-        """Writes a compacted copy of the whole state to the file `descriptor`. It blocks, without holding the GIL.
+    def _copy(self, descriptor: int, failures: list[Exception]) -> None:
+        """Lets LMDB write a compacted copy of this commit to `descriptor`, closes that, and adds any error to
+        `failures`.
 
         LMDB's uncompacted copy is no option: it waits for the write transaction, which never ends here.
-
-        Raises: `OSError` if the write fails, as on a closed pipe; `StateDamaged` if LMDB finds its pages inconsistent.
         """
         try:
             self._environment.copyfd(descriptor, compact=True, txn=self._transaction)
         except lmdb.Error as error:
-            if error.code > 0:
-                raise OSError(error.code, os.strerror(error.code)) from error
-            raise StateDamaged(f"LMDB cannot copy the live state: {error}") from error
+            damage = Corruption(f"LMDB cannot copy the state: {error}")
+            failures.append(OSError(error.code, os.strerror(error.code)) if error.code > 0 else damage)
+        finally:
+            os.close(descriptor)
 
-    def release(self) -> None:
-        """Ends the read transaction, so that LMDB may reuse its pages. The environment must still be open."""
-        self._transaction.abort()
-        self.released = True
-
-
-class ReadOnlyRecords:
-    """Read-only `Records` on an LMDB file that nobody is writing, such as a checkpoint. It takes no lock.
-
-    Every method raises `StateDamaged` if LMDB finds the file inconsistent. Damage that LMDB misses may kill the
-    process, so use this class only in a child process.
-    """
-
-    def __init__(self, path: str) -> None:
-        self._path = path
-        try:
-            self._environment = lmdb.open(
-                path, subdir=False, readonly=True, lock=False, readahead=True, max_dbs=0, lib_version=ENGINE
-            )
-            self._transaction = self._environment.begin()
-        except lmdb.Error as error:
-            raise StateDamaged(f"LMDB cannot open {path}: {error}") from error
-
-    def get(self, key: bytes) -> bytes | None:
-        """Returns the value under `key` in the LMDB file, or None. Raises: `StateDamaged`."""
-        try:
-            return self._transaction.get(key)
-        except lmdb.Error as error:
-            raise StateDamaged(f"{self._path}: {error}") from error
-
-    def put(self, key: bytes, value: bytes) -> None:
-        """Always raises `AssertionError`, because a read-only LMDB file must not be written to."""
-        raise AssertionError("a closed file is not written to")
-
-    def delete(self, key: bytes) -> bool:
-        """Always raises `AssertionError`, because nothing may be deleted from a read-only LMDB file."""
-        raise AssertionError("a closed file is not written to")
-
-    def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        """Yields `(key, value)` for the keys in `[lo, hi)`, ascending. A `hi` of None means no upper bound.
-
-        Raises: `StateDamaged`.
-        """
-        try:
-            yield from _scan(self._transaction, lo, hi)
-        except lmdb.Error as error:
-            raise StateDamaged(f"{self._path}: {error}") from error
-
-    def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
-        """Returns the first `most` keys in `[lo, hi)`, ascending. Raises: `StateDamaged`."""
-        try:
-            return _keys(self._transaction, lo, hi, most)
-        except lmdb.Error as error:
-            raise StateDamaged(f"{self._path}: {error}") from error
-
-    def check_lookups(self) -> int:
-        """Checks that every key of a full scan can also be looked up, and returns the number of keys.
-
-        A scan ignores the B-tree's separator keys, but a lookup follows them. So a damaged separator hides keys that a
-        scan still sees. If every lookup succeeds, all separators are right, and misses can be trusted too.
-
-        Raises: `StateDamaged`.
-        """
-        count = 0
-        last = b""
-        get = self._transaction.get
-        try:
-            with self._transaction.cursor() as cursor:
-                for key in cursor.iternext(keys=True, values=False):
-                    if key <= last or get(key) is None:
-                        raise StateDamaged(
-                            f"{self._path}: the key {key[:80]!r} cannot be looked up, or is out of order"
-                        )
-                    last = key
-                    count += 1
-        except lmdb.Error as error:
-            raise StateDamaged(f"{self._path}: {error}") from error
-        return count
-
-    def close(self) -> None:
-        self._transaction.abort()
-        self._environment.close()
-
-
-def page_bytes() -> int:
-    """Returns the page size of LMDB environments on this host: the operating system's page size, up to 32 KiB."""
-    return min(mmap.PAGESIZE, 32 << 10)
+    def _is_map_nearly_full(self) -> bool:
+        """Returns whether the file has grown into the last tenth of its memory map. A full map would fail a commit."""
+        information = self._environment.info()
+        return (information["last_pgno"] + 1) * self._environment.stat()["psize"] * 10 > information["map_size"] * 9
 
 
 def _scan(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
@@ -469,10 +479,8 @@ def _keys(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes, most: int)
 
 
 def _state_lost_error(directory: Path, action: str, error: Exception) -> StateLost:
-    """Returns the `StateLost` error which says that the LMDB `action` failed in `directory`, and that the replica
-    rebuilds its database from snapshot and log.
-    """
+    """Returns the `StateLost` error which says that the LMDB `action` failed in `directory` with `error`."""
     return StateLost(
-        f"live state in {directory}: LMDB {action} failed: {error}. The replica discards it and rebuilds from its "
-        "newest checkpoint and the log; if this repeats, check the disk and `storage.map_bytes`"
+        f"live state in {directory}: LMDB {action} failed: {error}. The replica goes back to its checkpoint and "
+        "replays the log; if this repeats, check the disk"
     )

@@ -1,187 +1,147 @@
-"""The interfaces that a `StateStore` needs: a storage engine for the live state, and a verifier for closed state files.
+"""The interfaces that a `StateStore` needs: a storage engine that writes a database, and a verifier that reads one.
 
-`storage/lmdb/state.py` implements them for production, and the simulator in memory.
+The engine must copy on write: a commit puts changed pages in new places, and overwrites a page only when no pinned
+commit uses it. So a commit that is synced and pinned survives a power cut, in whatever order later writes reach the
+disk.
+
+`storage/lmdb/state.py` implements the interfaces for production, and the simulator has a model of them.
 """
 
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import ClassVar, Protocol
 
-from raftcache.errors import RaftCacheError
-from raftcache.ids import Index, Term
+from raftcache.errors import Corruption, RaftCacheError
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.tables.meta import AppliedState, StoredConfiguration
 from raftcache.statemachine.verification import verify
 from raftcache.storage.fs.background import BackgroundTask
+from raftcache.storage.state.manifest import Checkpoint
 
 PROBLEMS_SHOWN = 3
-"""How many problems a verification error lists.
-
-The first few show the kind of damage, and the replica is rebuilt anyway.
-"""
+"""How many problems a verification error lists. The first few show the kind of damage."""
 
 
 class StateLost(RaftCacheError):
     """Raised when a replica's live state (its working database) has failed and may have lost applied writes.
 
     The cause is an LMDB error, or a full map or disk. The outcome of pending requests is unknown. The replica must stop
-    serving, call `StateStore.discard_live`, and rebuild from its checkpoint and log.
+    serving, call `StateStore.close`, and start again from its checkpoint and log.
     """
 
     reason: ClassVar[str] = "STATE_LOST"
 
 
-class StateDamaged(Exception):
-    """Raised when the content of a state file is inconsistent, such as a wrong record checksum or state hash."""
+class PinnedCommit(Protocol):
+    """One commit of a database, whose pages are not overwritten until it is released or the database is closed."""
 
+    @property
+    def root(self) -> bytes:
+        """The data with which the engine finds this commit in its file, whatever later commits have written."""
 
-@dataclass(slots=True, frozen=True)
-class VerifiedState:
-    """The log position, configuration, record count and hashes of a state file that has passed verification."""
+    def retain(self) -> None:
+        """Keeps the commit pinned until one more call of `release`. Raises: `StateLost`."""
 
-    index: Index
-    term: Term
-    configuration: bytes
-    record_count: int
-    state_hash: int
-    digest: bytes
-    """The digest of the state file's bytes."""
+    def release(self) -> None:
+        """Undoes the pinning or one `retain`. After the last call, the engine may overwrite the commit's pages.
 
-    @staticmethod
-    def of(records: Records, digest: bytes) -> "VerifiedState":
-        """Verifies all `records`, and returns their summary with the file's `digest`.
-
-        Raises: `StateDamaged` if they are inconsistent, and any error of the storage engine.
+        It does nothing if the database has been closed.
         """
-        found = verify(records)
-        if found.problems:
-            rest = len(found.problems) - PROBLEMS_SHOWN
-            raise StateDamaged("; ".join(found.problems[:PROBLEMS_SHOWN]) + (f"; and {rest} more" if rest > 0 else ""))
-        state = AppliedState.load(records)
-        configuration = StoredConfiguration.load(records).data
-        return VerifiedState(
-            state.applied_index, state.applied_term, configuration, found.record_count, found.state_hash, digest
-        )
+
+    def stream_to(self, write: Callable[[bytes], None]) -> None:
+        """Passes a database file that holds only this commit to `write`, piece by piece.
+
+        It blocks, so one background task at a time calls it.
+
+        Raises: `Corruption` if the commit is damaged; `StorageFull`; `OSError`; and whatever `write` raises.
+        """
 
 
 class StateVerifier(Protocol):
-    """Verifies and converts the data files of snapshots. Its methods block, and are called from background tasks."""
+    """Checks a commit in a database file, in such a way that no damage can harm the node. It never writes."""
 
-    def verify(self, path: str, task: BackgroundTask) -> VerifiedState:
-        """Checks every record, count and hash of the state file at `path`, and returns its summary.
+    def verify(self, path: str, root: bytes | None, task: BackgroundTask) -> Checkpoint:
+        """Checks every page, record, count and hash of the commit `root` in the file at `path`, and describes it.
 
-        Raises: `StateDamaged` if it is inconsistent, `RaftCacheError` if the check could not run, `TaskCancelled`.
-        """
-        ...
+        A `root` of None means the newest commit in the file. The call blocks until it ends or `task` is cancelled.
 
-    def convert(self, source: str, target: str, *, to_logical: bool, task: BackgroundTask) -> None:
-        """Converts the snapshot's data file `source` into the empty file `target`: to a logical dump (a byte stream
-        that any node can load) if `to_logical`, else to the engine's format.
-
-        Raises: `StateDamaged` if the source is inconsistent, `RaftCacheError` if the conversion could not run,
+        Raises: `Corruption` if the commit is damaged or missing; another `RaftCacheError` if the check could not run;
         `TaskCancelled`.
         """
         ...
 
-
-class LiveCopy(Protocol):
-    """A read-only view of a replica's database as of one commit, which can be copied while writes continue."""
-
-    def stream_to(self, write: Callable[[bytes], None]) -> None:
-        """Passes the whole state to `write`, piece by piece, in the engine's file format.
-
-        It blocks, so run it in a background task.
-
-        Raises: `StateDamaged`, `OSError`, and whatever `write` raises.
-        """
-        ...
-
-    def release(self) -> None:
-        """Ends this read-only view of the replica's database, so that the engine can reuse its pages.
-
-        Call it once, before the database is closed.
-        """
+    def is_quick(self, root: bytes) -> bool:
+        """Returns whether the commit `root` is so small that `verify` may be called on the event loop."""
         ...
 
 
 class StateEngine(Protocol):
     """The storage engine that holds one replica's live state, which is the database that the replica serves from.
 
-    It has more than six methods because it covers the engine's whole life cycle.
+    It has more than six methods because it covers the database's whole life cycle.
     """
 
     format: str
-    """The name of the engine's file format, as stored in `CheckpointHeader.format`."""
+    """The name of the engine's file format. Nodes can exchange snapshots if their formats have the same name."""
 
-    def create(self) -> Records:
-        """Replaces the live state (the database that the replica serves from) by an empty one, and returns its records.
+    def open(self, directory: str, root: bytes | None) -> Records:
+        """Opens the database in `directory` at its verified commit `root`, and returns its records.
 
-        Raises: `StateLost`, `OSError`.
-        """
-        ...
-
-    def prepare(self, blocks: Iterator[bytes]) -> None:
-        """Copies the `blocks` of a snapshot's data file to a staging area, from which a later `load` makes it the
-        replica's database.
-
-        It may run in a background task.
-
-        Raises: `OSError`, and whatever `blocks` raises, which may be only at its end. Nothing is staged then.
-        """
-        ...
-
-    def load(self) -> Records:
-        """Replaces the live state (the database that the replica serves from) by the snapshot that `prepare` staged,
-        and returns its records.
+        All later commits are discarded. With a `root` of None it creates an empty database in that empty directory.
 
         Raises: `StateLost`, `OSError`.
-        """
-        ...
-
-    def resume(self, proof: dict[str, str]) -> Records:
-        """Reopens the live state (the database that the replica serves from) after a clean shutdown, and returns its
-        records.
-
-        `proof` is the description of its files, such as size and digest, that `close` returned then.
-
-        Raises: `Corruption` if the files do not match `proof`; `StateLost`.
         """
         ...
 
     def flush(self) -> None:
-        """Commits the writes so far without syncing them, so that `copy` sees them. Raises: `StateLost`."""
+        """Commits the writes so far, without a sync. Raises: `StateLost`."""
+
+    def pin(self) -> PinnedCommit:
+        """Pins the last commit, so that later commits do not overwrite its pages. Raises: `StateLost`, `OSError`."""
         ...
 
-    def copy(self) -> LiveCopy:
-        """Returns a read-only view of the state as of the last `flush`. Raises: `StateLost`."""
-        ...
+    def close(self) -> None:
+        """Closes the database, if it is open, without a commit or a sync. That releases all pinned commits."""
 
-    def close(self, *, synced: bool) -> dict[str, str]:
-        """Closes the live state (the database that the replica serves from), if it is open.
-
-        With `synced` it first makes everything durable, and returns a description of its files, which `resume` checks
-        at the next start. Only then can it raise `StateLost` or `OSError`.
+    def space(self) -> tuple[int, int]:
+        """Returns the bytes of the pages that hold records, and the configured limit for them, which is 0 if there is
+        none. Raises: `StateLost`.
         """
         ...
 
-    def space(self) -> tuple[int, int]:
-        """Returns the bytes that the records take, and the most that they may take; 0 if the engine cannot tell.
+    def replaced_bytes(self) -> int:
+        """Returns the total bytes of the pages that commits have replaced or deleted since `open`.
 
-        It is cheap.
-
-        Raises: `StateLost`.
+        The pages that were replaced since the oldest pinned commit cannot be reused. Raises: `StateLost`.
         """
         ...
 
     def is_fragmented(self) -> bool:
-        """Returns whether more than half of the engine's file is free pages, and they are enough to be worth a
-        rebuild.
+        """Returns whether so much of the database's file is unused that replacing it by a copy pays."""
+        ...
+
+    def wants_to_close(self) -> bool:
+        """Returns whether the engine would close the idle database to save file descriptors, but may not, because
+        closing it would unpin a checkpoint that is older than the last commit.
         """
         ...
 
-    def sweep(self) -> None:
-        """Deletes the files of the replica's previous database, which `load` replaced.
-
-        It may run in a background task.
-        """
+    def needs_to_grow(self) -> bool:
+        """Returns whether the database will soon reach a size limit that only `grow` can raise."""
         ...
+
+    def grow(self) -> None:
+        """Raises the database's size limit, which is possible only while no commit but the last one is pinned.
+
+        Otherwise it does nothing.
+        """
+
+
+def verify_records(records: Records, *, format: str, root: bytes) -> Checkpoint:
+    """Checks all `records` of the commit `root` against their checksums and totals, and describes that commit.
+
+    Raises: `Corruption` if they are inconsistent.
+    """
+    problems = verify(records).problems
+    if problems:
+        rest = len(problems) - PROBLEMS_SHOWN
+        raise Corruption("; ".join(problems[:PROBLEMS_SHOWN]) + (f"; and {rest} more" if rest > 0 else ""))
+    return Checkpoint.of(records, format=format, root=root)

@@ -1,4 +1,4 @@
-"""Receives the chunks of a snapshot into a checkpoint draft.
+"""Writes the chunks of an arriving snapshot to a temporary file.
 
 Rules of this file:
 - The event loop only writes to the page cache. It waits for a sync only when a snapshot is abandoned.
@@ -9,82 +9,76 @@ Rules of this file:
 from collections.abc import Callable
 from functools import partial
 
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import Corruption, RaftCacheError, Unavailable, UnsupportedVersion
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.fs.background import BackgroundTask, BackgroundTasks, Continuation, do_nothing
-from raftcache.storage.state.checkpoint_file import CheckpointHeader
-from raftcache.storage.state.checkpoint_result import OnCheckpoint, failed_result
-from raftcache.storage.state.checkpoints import (
+from raftcache.storage.state.manifest import Checkpoint, SyncFailed
+from raftcache.storage.state.snapshot_file import (
     SYNC_EVERY_BYTES,
-    CheckpointDraft,
-    CheckpointStreamParser,
-    SyncFailed,
+    SnapshotDraft,
+    SnapshotFile,
+    SnapshotStreamParser,
     storage_error,
 )
 
 UNSYNCED_BYTES_MAX = 2 * SYNC_EVERY_BYTES
 """The most bytes of a snapshot that may be written while the previous piece is still being synced."""
 
-OnHeader = Callable[[CheckpointDraft, CheckpointHeader], None]
-"""A callback that receives the draft of an incoming snapshot as soon as its header has arrived."""
-OnReceived = Callable[[CheckpointDraft, SnapshotMeta, CheckpointHeader, Callable[[], None], OnCheckpoint], None]
-"""A callback that takes over the draft of a completely received snapshot.
-
-Before it touches the draft, it must call the given function. That waits for the last sync, and raises `SyncFailed` if
-any sync has failed.
+OnSnapshot = Callable[[SnapshotFile | RaftCacheError], None]
+"""The callback that receives a finished snapshot file, or the error that prevented it. It is called exactly once, on the
+event loop. After a `SyncFailed` the process must exit.
+"""
+CompleteSnapshot = Callable[[Callable[[BackgroundTask], Checkpoint], OnSnapshot], None]
+"""A function that runs the last checks of a snapshot (its first argument) in the background. It then passes the finished
+file to the callback, or deletes it and passes the error.
 """
 
 
-class IncomingCheckpoint:
-    """A snapshot that is being received from another replica, and written to disk chunk by chunk.
-
-    It can be installed only when `finish` reports `CheckpointVerified`.
-    """
+class IncomingSnapshotFile:
+    """A snapshot that is being received from another replica, and written to disk chunk by chunk."""
 
     def __init__(
         self,
-        draft: CheckpointDraft,
+        draft: SnapshotDraft,
         meta: SnapshotMeta,
         *,
         size: int,
         digest: bytes,
+        format: str,
         tasks: BackgroundTasks,
-        follow: OnHeader,
-        receive: OnReceived,
+        complete: CompleteSnapshot,
+        discard: Continuation,
     ) -> None:
-        self._follow = follow
+        """Prepares to write the snapshot that was announced with `meta`, `size` and `digest` into `draft`.
+
+        The snapshot must have the file format `format`. In the end, either `complete` or `discard` is called.
+        """
         self._draft = draft
         self._meta = meta
         self._digest = digest
+        self._format = format
         self._tasks = tasks
-        self._receive = receive
-        self._parser = CheckpointStreamParser(size)
+        self._complete = complete
+        self._discard = discard
+        self._parser = SnapshotStreamParser(size)
         self._open = True
         self._syncing: BackgroundTask | None = None
         self._resume: Continuation = do_nothing
         self._sync_failures: list[SyncFailed] = []
-        """The failed syncs, appended by the background task.
-
-        They must be remembered, because the next sync would succeed without the data.
-        """
+        """The failed syncs of the file. They must be remembered, because the next sync would succeed without the data."""
 
     def add(self, chunk: bytes) -> None:
         """Writes the next chunk of the snapshot.
 
-        Raises: `StorageFull`, or `Corruption` if the data is not what was announced. The caller must then call
-        `abandon`.
+        Raises: `Corruption` if the data is not what was announced, or another `RaftCacheError` if it cannot be written.
+        The caller must then call `abandon`.
         """
-        if not self._open:
-            raise Corruption("the snapshot is not wanted any more: the replica's state was closed or another one begun")
-        begins = self._parser.header is None
-        state = self._parser.feed(chunk)
-        if begins and (header := self._parser.header) is not None and header.meta == self._meta:
-            self._follow(self._draft, header)
+        self._check_open()
         try:
-            if state:
-                self._draft.append(state)
+            if data := self._parser.feed(chunk):
+                self._draft.append(data)
         except OSError as error:
-            raise storage_error(error, action=self._draft.state_path) from error
+            raise storage_error(error, action=self._draft.path) from error
         self._maybe_sync()
 
     def is_behind(self, resume: Callable[[], None]) -> bool:
@@ -96,6 +90,52 @@ class IncomingCheckpoint:
             return False
         self._resume = resume
         return True
+
+    def finish(self, on_done: OnSnapshot) -> None:
+        """Syncs the completely received snapshot and reads it back, in the background, and passes it to `on_done`.
+
+        Comparing its digest is enough, because the sender has verified every record of these same bytes.
+        """
+        try:
+            self._check_open()
+            header = self._parser.complete()
+            if header.format != self._format:
+                raise UnsupportedVersion(f"the snapshot has the format '{header.format}', and not '{self._format}'")
+            if header.meta != self._meta or self._draft.digest.digest() != self._digest:
+                raise Corruption(f"the snapshot at index {self._meta.index} is not the one that was announced")
+        except RaftCacheError as error:
+            self.abandon()
+            self._tasks.post(partial(on_done, next(iter(self._sync_failures), error)))
+            return
+        self._open = False
+        syncing = self._syncing
+
+        def check(task: BackgroundTask) -> Checkpoint:
+            if syncing is not None:
+                syncing.wait()
+            if self._sync_failures:
+                raise self._sync_failures[0]
+            self._draft.seal()
+            self._draft.read_back(task)
+            return header
+
+        self._complete(check, on_done)
+
+    def abandon(self) -> None:
+        """Deletes what was received so far. It does nothing after `finish`, or if it was called before."""
+        if self._open:
+            self._open = False
+            if self._syncing is not None:
+                self._tasks.cancel(self._syncing)
+            self._discard()
+            self._on_synced()
+
+    def _check_open(self) -> None:
+        """Raises `Unavailable` if this snapshot has been abandoned or finished."""
+        if not self._open:
+            raise Unavailable(
+                "the snapshot is not wanted any more: the replica's state was closed or another one begun"
+            )
 
     def _maybe_sync(self) -> None:
         """Starts a background sync of the arriving snapshot if `SYNC_EVERY_BYTES` are unsynced and none is running.
@@ -125,43 +165,3 @@ class IncomingCheckpoint:
         self._maybe_sync()
         resume, self._resume = self._resume, do_nothing
         resume()
-
-    def _await_syncs(self) -> None:
-        """Blocks until the running sync of the received snapshot's file has ended.
-
-        Raises: `SyncFailed` if any of its syncs has failed.
-        """
-        if (syncing := self._syncing) is not None:
-            syncing.wait()
-        if self._sync_failures:
-            raise self._sync_failures[0]
-
-    def finish(self, on_done: OnCheckpoint) -> None:
-        """Verifies the completely received snapshot in the background, and stores it durably under its final name,
-        ready for `StateStore.install`.
-
-        `on_done` receives the outcome.
-        """
-        try:
-            if not self._open:
-                raise Corruption("the snapshot is not wanted any more")
-            header = self._parser.complete()
-            if header.meta != self._meta or header.digest != self._digest:
-                raise Corruption(
-                    f"the snapshot at index {header.meta.index} is not the one that was announced for index {self._meta.index}"
-                )
-        except RaftCacheError as error:
-            self.abandon()
-            self._tasks.post(partial(on_done, failed_result(self._meta, next(iter(self._sync_failures), error))))
-            return
-        self._open = False
-        self._receive(self._draft, self._meta, header, self._await_syncs, on_done)
-
-    def abandon(self) -> None:
-        """Deletes what was received so far. It does nothing after `finish`, or if it was called before."""
-        if self._open:
-            self._open = False
-            if self._syncing is not None:
-                self._tasks.cancel(self._syncing)
-            self._draft.discard()
-            self._on_synced()

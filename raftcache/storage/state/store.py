@@ -1,41 +1,39 @@
-"""A replica's state on disk: its live state, its checkpoints, and the conversions between them.
+"""A replica's state on disk: one database, in which a synced and pinned commit is the checkpoint.
 
-    log ──apply──► live state ──begin_checkpoint──► checkpoint ──open_checkpoint_for_read──► other replica
-                       ▲                                │                                         │
-                       └───────── open, install ────────┘◄──────────── begin_incoming ────────────┘
+    <directory>/state-<generation>/     the database, written by the `StateEngine`
+    <directory>/checkpoint.json         the manifest, which names the checkpoint; it has a mirror (`manifest.py`)
+    <directory>/snapshot-<n>/           a temporary copy that is being sent or received (`snapshot_file.py`)
 
-    <directory>/live/, live-next/     the live state and its staged successor, managed by the `StateEngine`
-    <directory>/checkpoints/          see `checkpoints.py`
-    <directory>/clean                 the clean-shutdown marker
+A checkpoint takes four steps, and costs the same however large the state is:
+
+    1. Commit the flushed state and pin that commit, in one turn of the event loop. A later commit is a mixture.
+    2. Sync the database's file, in a thread.
+    3. Write both copies of the manifest.
+    4. Release the previous checkpoint. Only now may its pages be reused, and the log be compacted.
+
+Every start goes back to the checkpoint: it makes both copies of the manifest equal and durable, verifies the commit
+that they name, opens the database at that commit, and pins it before any write.
 
 Rules of this file:
-- **The log and the checkpoints are the source of truth.** The live state is derived from them, and may be discarded at
-  any time. `open` discards it at every start, unless it matches a clean-shutdown marker byte for byte. The marker is
-  deleted durably before the state changes.
-- **A checkpoint exists from its rename on.** It gets its name only when it is complete, verified and synced. After a
-  crash at any step, the store reopens as before or as after that step.
-- A checkpoint is *verified* when its record checksums, hashes, counts, index and digest all match. Only verified
-  checkpoints are installed or sent, or let the log be compacted.
-- A received snapshot is verified only by its digest, as read back from disk, because the sender checked every record of
-  these same bytes. A converted snapshot has other bytes, and is checked record by record.
+- **No page of a checkpoint is written while a manifest that names it could survive a power cut.**
+- **Nothing is read from a database before its checkpoint is verified**, also after a clean shutdown. A digest of the
+  file would be faster, but it would vouch for damage that the file already had when it was closed.
+- A slow reader never holds a pin. Snapshots and backups are first copied to a temporary file.
+- A damaged or refused database is kept, for `raftcache recover`, until the manifest names its successor.
 - All methods are called on the event loop. Slow work runs as a background task.
 
-Production uses LMDB, child processes and threads (`storage/lmdb/state.py`). The simulator uses the same `StateStore`
-with deterministic in-memory parts, so it tests crashes at the real steps.
-
-Caveats: a received checkpoint is ahead of the log until the node has restarted the log after it. After a crash in
-between, `open` returns a state beyond the log's last entry, and the node finishes the restart. Damage to a checkpoint
-after its verification is found by the scrub, when it is sent, or at the next start.
+Caveat: a received snapshot is ahead of the log until the node has restarted the log after it. After a crash in between,
+`open` returns a state beyond the log's last entry, and the node finishes the restart.
 """
 
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass
 from functools import partial
+from typing import TypeVar
 
-from raftcache.errors import Corruption, RaftCacheError, StorageFull, UnsupportedVersion
-from raftcache.raft.configuration import decode_configuration
+from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.model.records import Records
 from raftcache.storage.backup.state_copy import BackupCopy
@@ -45,80 +43,56 @@ from raftcache.storage.fs.background import (
     BackgroundTasks,
     Continuation,
     Post,
-    TaskCancelled,
     do_nothing,
 )
-from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
-from raftcache.storage.state.checkpoint_check import CheckpointCheck
-from raftcache.storage.state.checkpoint_file import LOGICAL_FORMAT, CheckpointHeader
-from raftcache.storage.state.checkpoint_result import (
-    CheckpointDamaged,
-    CheckpointFailed,
-    CheckpointResult,
-    CheckpointVerified,
-    OnCheckpoint,
-    OnConverted,
-    OutgoingCheckpoint,
-    cancelled_result,
-    failed_result,
-)
-from raftcache.storage.state.checkpoints import (
-    SYNC_EVERY_BYTES,
-    CheckpointDraft,
-    CheckpointReader,
-    CheckpointTable,
-    OnDamage,
+from raftcache.storage.fs.disk import Disk, make_directory, make_durable_directory, parent_of, remove_tree
+from raftcache.storage.state.engine import PinnedCommit, StateEngine, StateLost, StateVerifier
+from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot
+from raftcache.storage.state.manifest import (
+    GENERATION_PREFIX,
+    Checkpoint,
+    CheckpointManifest,
     SyncFailed,
-    storage_error,
+    fatal_on_error,
+    manifest_paths,
+    read_manifest,
+    repair_manifest,
+    sync_directory,
+    write_manifest,
 )
-from raftcache.storage.state.clean_marker import MARKER_FILE, consume_marker, position_of, read_marker, write_marker
-from raftcache.storage.state.engine import StateDamaged, StateEngine, StateLost, StateVerifier, VerifiedState
-from raftcache.storage.state.incoming_snapshot import IncomingCheckpoint
+from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES, SnapshotDraft, SnapshotFile, storage_error
 
-__all__ = [
-    "CheckpointDamaged",
-    "CheckpointFailed",
-    "CheckpointResult",
-    "CheckpointVerified",
-    "IncomingCheckpoint",
-    "OutgoingCheckpoint",
-    "StateConfig",
-    "StateLost",
-    "StateStore",
-]
+__all__ = ["StateConfig", "StateLost", "StateStore"]
 
-FOLLOW_SECONDS = 0.01
-"""How often the read-back of an arriving snapshot checks for more synced data.
+OnDamage = Callable[[str, str], None]
+"""A callback that receives the path of a damaged file, and a description of the damage."""
 
-A piece takes 30 ms at the default rate.
+OnDone = Callable[[RaftCacheError | None], None]
+"""The callback that receives the error of a piece of background work, or None if it succeeded. It is called exactly
+once, on the event loop. After a `SyncFailed` the process must exit.
 """
+
+_Result = TypeVar("_Result")
 
 
 @dataclass(slots=True, frozen=True)
 class StateConfig:
-    """The settings of a `StateStore`: the rate of writing snapshots, and the disk space to leave free."""
+    """The settings of a `StateStore`: the rate of copying a state, and the disk space to leave free."""
 
     copy_bytes_per_second: int = 128 << 20
-    """The rate limit of checkpoint writes, which leaves disk bandwidth for the WAL; 0 means unlimited.
+    """The rate limit of copies for snapshots and backups, which leaves disk bandwidth for the WAL; 0 means unlimited.
 
-    A slower disk sets its own pace, because the copy waits for its syncs. A low limit is costly, because the copy pins
-    old pages while it runs.
+    A low limit is costly, because the database cannot reuse its pages while a copy runs.
     """
     free_bytes_min: int = 256 << 20
-    """The disk space that a received snapshot must leave free, so that the WAL can go on."""
-    follow_bytes_min: int = 2 * SYNC_EVERY_BYTES
-    """The size from which a snapshot is verified while it is still arriving.
-
-    Use 0 (never) if background tasks run inline.
-    """
+    """The disk space that a copy or a received snapshot must leave free, so that the WAL can go on."""
 
 
 class StateStore:
-    """Manages one replica's state on disk: the live state (its working database) and its checkpoints (snapshots of that
-    database).
+    """Manages one replica's database on disk, and the checkpoint in it to which the replica returns after a crash.
 
-    It opens and rebuilds the live state, takes checkpoints, and sends, receives and installs snapshots. Use one
-    instance per replica directory, and only on the event loop.
+    It verifies and opens the database, takes checkpoints, and copies, receives and installs snapshots. Use one instance
+    per replica directory, and only on the event loop.
     """
 
     def __init__(
@@ -133,777 +107,688 @@ class StateStore:
         config: StateConfig,
     ) -> None:
         self.directory = directory
-        self.resumed = False
-        """Whether `open` reused the live state of a clean shutdown, rather than rebuilding it from a checkpoint."""
+        self.needs_verification = False
+        """Whether `open` has found a checkpoint that must pass `begin_verification` before it can be opened."""
         self._disk = disk
         self._live = live
         self._verifier = verifier
         self._tasks = BackgroundTasks(background, post)
         self._config = config
-        self._checkpoints = CheckpointTable(disk, f"{directory}/checkpoints")
+        self._on_damage: OnDamage = lambda path, found: None
+        self._manifest: CheckpointManifest | None = None
+        """The newest manifest of which both copies are known to be durable, or None if the replica has no state."""
+        self._sequence = 0
+        """The sequence number of the last manifest that was read or that a write was begun for."""
         self._records: Records | None = None
-        """The records of the live state, or None while it is closed."""
-        self._prepared: SnapshotMeta | None = None
-        """The checkpoint that `StateEngine.prepare` has staged, or None.
-
-        Tasks set it under `_preparing`; the event loop reads it while none runs.
-        """
-        self._preparing = threading.Lock()
-        """The lock for the engine's single staging area.
-
-        A local checkpoint and a received snapshot may finish at the same time.
-        """
-        self._incoming: IncomingCheckpoint | None = None
+        """The records of the database, or None while it is closed."""
+        self._pin: PinnedCommit | None = None
+        """The pinned commit that `_manifest` names, or None while the database is closed."""
+        self._verified = False
+        """Whether the checkpoint has passed verification, and its file has not been opened for writing since."""
+        self._damage = ""
+        """The damage that verification has found in the checkpoint, or "". It stays until a snapshot is installed."""
+        self._replaced_at_checkpoint = 0
+        """The engine's `replaced_bytes` when the checkpoint was committed."""
+        self._written_at_sync = 0
+        """The value of `_written_bytes` when the last sync of the database began."""
+        self._durability_lock = threading.Lock()
+        """The lock that lets one thread at a time sync the database or write the manifest."""
+        self._removal_lock = threading.Lock()
+        """The lock that lets one thread at a time delete files, because one directory may contain another."""
+        self._sync_failure: SyncFailed | None = None
+        """The first failed sync. It must be remembered, because the next sync would succeed without the data."""
+        self._checkpointing = self._copying = self._swept = False
+        self._drafts = 0
+        """The number of snapshot files that were begun, which makes their names unique."""
+        self._incoming: IncomingSnapshotFile | None = None
         """The most recent incoming snapshot, whether it is finished or not."""
-        self._checkpointing = False
-
-    @property
-    def format(self) -> str:
-        """The name of the snapshot file format that this store can install directly.
-
-        A sender with another format must first convert its snapshot with `begin_conversion`.
-        """
-        return self._live.format
+        self._received: list[SnapshotFile] = []
+        """The snapshots that have arrived completely, and are neither installed nor discarded yet."""
 
     def report_damage_to(self, on_damage: OnDamage) -> None:
-        """Sets the callback that receives the path and a description whenever a snapshot on disk, the clean-shutdown
-        marker or the replica's database is found damaged.
+        """Sets the callback that receives the path and a description whenever a file of this state is found damaged."""
+        self._on_damage = on_damage
+
+    @property
+    def data_path(self) -> str:
+        """The path of the file that holds the replica's records. The replica must have a state."""
+        return self._require_manifest().data_path(self.directory)
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the replica's database is open for reads and writes."""
+        return self._records is not None
+
+    def newest(self) -> SnapshotMeta | None:
+        """Returns the log position of the checkpoint, or None if there is none. Call `open` first.
+
+        If the database is open, the log may be compacted up to that position.
         """
-        self._checkpoints.on_damage = on_damage
+        return self._manifest.checkpoint.meta if self._manifest is not None else None
 
     # --- Opening and closing --------------------------------------------------------------------------------------
 
-    def open(self, *, keep_marker: bool = False) -> Records | None:
-        """Opens the replica's state and returns its records, or None if the replica never had a state.
+    def open(self) -> Records | None:
+        """Opens the replica's database at its checkpoint, and returns its records.
 
-        It reuses the live state (the database that the replica serves from) if that matches the clean-shutdown marker,
-        and otherwise loads the newest intact checkpoint (snapshot on disk). The caller must check that its log reaches
-        the state's applied index. The call blocks while it digests and copies files.
-
-        With `keep_marker`, a reused state survives another crash; call `drop_marker` before changing it.
+        It returns None if the replica never had a state. It also returns None, and sets `needs_verification`, if the
+        checkpoint is too large to be verified at once: call `begin_verification`, and then `open` again.
 
         Raises:
-            Corruption: there are checkpoints, but none is intact. The store can still receive and install a snapshot.
-            StateLost: the disk or LMDB failed.
-            UnsupportedVersion: a newer release wrote the files.
+            Corruption: the state is damaged or was refused. The store can still receive and install a snapshot.
+            StateLost, Unavailable: the disk, the engine or the verifier failed. A later attempt may succeed.
+            SyncFailed: the process must exit.
         """
         assert self._records is None, f"{self.directory} is open already"
+        self.needs_verification = False
         with self._losing_state():
-            make_directory(self._disk, parent_of(self.directory))
-            make_directory(self._disk, self.directory)
-            marked = self._disk.exists(marker := f"{self.directory}/{MARKER_FILE}")
-            proof = read_marker(self._disk, self.directory) if marked else None
-            self._checkpoints.sweep()
-        self._records = self._resume(proof) if proof is not None else None
-        self.resumed = self._records is not None
-        if not (keep_marker and self.resumed):
-            self.drop_marker()
-        if marked and not self.resumed:
-            path = marker if proof is None else f"{self.directory}/live"
-            self._checkpoints.on_damage(path, f"{marker} does not match the live state, which is therefore rebuilt")
-        while (newest := self._checkpoints.newest()) is not None:
-            try:
-                if newest.format != self.format:
-                    raise Corruption(f"{newest.format} is not the form of this node's engine, {self.format}")
-                if self._records is None:
-                    self._load(newest)
-                else:
-                    for _ in self._checkpoints.blocks(newest):
-                        pass
-                return self._records
-            except Corruption as error:
-                self._checkpoints.refuse(newest, error.message)
-        if self._records is None and self._checkpoints.refused:
+            manifest = self._load_manifest()
+            if manifest is None:
+                return None
+            if not (self._verified or self._damage or manifest.refused):
+                if not self._verifier.is_quick(manifest.checkpoint.root):
+                    self.needs_verification = True
+                    return None
+                try:
+                    self._verify(self.data_path, manifest.checkpoint, BackgroundTask())
+                except Corruption as damage:
+                    self._on_verified(damage)
+            if reason := manifest.refused or self._damage:
+                raise Corruption(
+                    f"{self.data_path} cannot be used: {reason}. The replica fetches a snapshot from its leader. If no "
+                    "replica of the shard has a state, see `raftcache recover --help`"
+                )
+            return self._open_database(manifest)
+
+    def _load_manifest(self) -> CheckpointManifest | None:
+        """Reads the manifest, makes both of its copies equal and durable, and returns it, or None if there is none.
+
+        The first call also deletes what a crash has left behind.
+
+        Raises: `Corruption` if both copies are damaged; `OSError`; `SyncFailed`.
+        """
+        if self._sync_failure is not None:
+            raise self._sync_failure
+        make_directory(self._disk, parent_of(self.directory))
+        # A killed process may have renamed a manifest into place that a power cut would still undo.
+        make_durable_directory(self._disk, self.directory)
+        manifest, damaged = read_manifest(self._disk, self.directory)
+        self._manifest = manifest
+        for path in damaged:
+            self._on_damage(path, "its checksum is wrong")
+        if not self._swept:
+            self._sweep()
+        if manifest is not None:
+            self._sequence = max(self._sequence, manifest.sequence)
+            repair_manifest(self._disk, self.directory, manifest)
+        elif damaged:
             raise Corruption(
-                f"{self.directory}: no checkpoint is intact ({'; '.join(self._checkpoints.refused.values())}). Log and vote are "
-                "not affected: the replica fetches a snapshot from its leader. If no replica of the shard has a state, "
-                "restore from a backup"
+                f"both copies of {damaged[0]} are damaged or missing. The replica fetches a snapshot from its leader"
             )
-        return self._records
+        return manifest
 
-    def drop_marker(self) -> None:
-        """Durably deletes the clean-shutdown marker, so that the replica's database is rebuilt from snapshot and log
-        after a crash.
+    def _sweep(self) -> None:
+        """Deletes the snapshot files and half-written manifests that an earlier process has left behind."""
+        for name in self._disk.listdir(self.directory):
+            path = f"{self.directory}/{name}"
+            if not name.startswith(GENERATION_PREFIX) and path not in manifest_paths(self.directory):
+                remove_tree(self._disk, path)
+        self._swept = True
 
-        Raises: `StateLost`, with the state closed.
-        """
-        with self._losing_state():
-            try:
-                consume_marker(self._disk, self.directory)
-            except OSError:
-                self.discard_live()
-                raise
-
-    def begin_open(self, on_ready: Continuation, *, afresh: bool = False) -> None:
-        """Prepares the rebuild of the replica's database after `discard_live`: it copies the newest checkpoint
-        (snapshot on disk) in the background, so that the next `open` is fast.
-
-        Otherwise `open` copies it on the event loop, at 4 ms per MiB. `on_ready` is always called, and `open` reports
-        any error.
-
-        With `afresh` it deletes all checkpoints instead. That is for a replica whose checkpoints pass verification but
-        have diverged.
-        """
-        if afresh:
-            self._checkpoints = CheckpointTable(self._disk, self._checkpoints.directory, self._checkpoints.on_damage)
-
-            def remove(task: BackgroundTask) -> Continuation:
-                # If the removal fails, the remaining checkpoint is found to have diverged again later.
-                with suppress(OSError):
-                    remove_tree(self._disk, self._checkpoints.directory)
-                return on_ready
-
-            self._tasks.start("rebuild", remove, on_ready)
-            return
-        newest = self._checkpoints.newest()
-        if newest is None or newest.meta == self._prepared:
-            self._tasks.post(on_ready)
-            return
-
-        def work(task: BackgroundTask) -> Continuation:
-            self._prepare(newest, task)
-            return on_ready
-
-        self._tasks.start("rebuild", work, on_ready)
-
-    def _resume(self, proof: dict[str, str]) -> Records | None:
-        """Reopens the replica's database and returns its records, if it matches `proof`: the size, digest and log
-        position that the last clean shutdown recorded.
-
-        Otherwise it returns None.
-        """
-        try:
-            records = self._live.resume(proof)
-            position = position_of(records)
-        except (RaftCacheError, OSError):
-            position = None
-        if position is None or not position.items() <= proof.items():
-            self._live.close(synced=False)
-            return None
+    def _open_database(self, manifest: CheckpointManifest) -> Records:
+        """Opens the database at the verified checkpoint that `manifest` names, pins it, and returns its records."""
+        self._verified = False
+        records = self._live.open(manifest.database_directory(self.directory), manifest.checkpoint.root)
+        self._records, self._pin = records, self._live.pin()
+        self._replaced_at_checkpoint = self._live.replaced_bytes()
+        self._written_at_sync = self._written_bytes()
+        self._remove_other_generations(manifest)
         return records
 
-    def _load(self, header: CheckpointHeader) -> Records:
-        """Replaces the live state (the database that the replica serves from) by a copy of the snapshot that `header`
-        describes, and returns its records.
+    def bootstrap(self, write: Callable[[Records], None]) -> Records:
+        """Creates a new replica's first state by calling `write`, makes it the checkpoint, and returns its records.
 
-        Raises: `Corruption`, `StateLost`.
-        """
-        with self._losing_state():
-            prepared, self._prepared = self._prepared, None
-            if prepared != header.meta:
-                self._live.prepare(self._checkpoints.blocks(header))
-            self._records = None
-            self._records = self._live.load()
+        Call `open` first. After a crash, call both again.
 
-        def sweep(task: BackgroundTask) -> Continuation:
-            self._live.sweep()
-            return do_nothing
-
-        self._tasks.start("sweep", sweep, do_nothing)
-        return self._records
-
-    def bootstrap(self, meta: SnapshotMeta, write: Callable[[Records], None]) -> Records:
-        """Creates a new replica's first state by calling `write`, makes a durable checkpoint (snapshot on disk) of it
-        at the log position `meta`, and returns its records.
-
-        After a crash, call it again. The state has only a few records, so it is verified in this process.
-
-        Raises: `StateLost` if the disk or LMDB fails; `SyncFailed`, which is fatal.
+        Raises: `StateLost` if the disk or the engine fails; `SyncFailed`, which is fatal.
         """
         assert self._records is None, f"{self.directory} has a state already"
         with self._losing_state():
-            records = self._live.create()
+            generation = self._next_generation()
+            directory = f"{self.directory}/{GENERATION_PREFIX}{generation}"
+            make_directory(self._disk, directory)
+            self._records = records = self._live.open(directory, None)
+            sync_directory(self._disk, directory)
             write(records)
-            self._checkpoint_now(meta, lambda draft: VerifiedState.of(records, draft.digest.digest()))
-        self._records = records
+            self._checkpoint_now(generation)
+            self._damage = ""
+            self._remove_other_generations(self._require_manifest())
         return records
 
-    def checkpoint_resumed(self, meta: SnapshotMeta) -> bool:
-        """Makes a checkpoint (snapshot on disk) of the database that `open` has just reused from a clean shutdown, and
-        blocks until it is durable.
-
-        Returns False if the state fails verification.
-
-        Raises: `SyncFailed`, which is fatal; `StateLost`. A clean-shutdown marker that was kept stays valid for a later
-        attempt.
-        """
-        try:
-            self._checkpoint_now(meta, lambda draft: self._verifier.verify(draft.state_path, BackgroundTask()))
-        except StateDamaged:
-            return False
-        except SyncFailed:
-            raise
-        except (RaftCacheError, OSError) as error:
-            raise StateLost(f"{self.directory}: {error}; free space or check the disk") from error
-        self._prune()
-        return True
-
-    def _checkpoint_now(self, meta: SnapshotMeta, verify: Callable[[CheckpointDraft], VerifiedState]) -> None:
-        """Takes a snapshot of the replica's database at the log position `meta`, all in the calling thread.
-
-        It copies the database to a temporary directory, checks the copy with `verify`, and durably renames it.
-        """
-        self._live.flush()
-        draft = self._checkpoints.draft()
-        try:
-            copy = self._live.copy()
-            try:
-                copy.stream_to(draft.append)
-            finally:
-                copy.release()
-            draft.seal()
-            header = self._build_header(verify(draft), draft, meta)
-            draft.publish(header)
-        except (StateDamaged, RaftCacheError, OSError):
-            draft.discard()
-            raise
-        self._checkpoints.add(header)
-
-    def flush(self) -> None:
-        """Commits the writes to the replica's database, without a sync. Raises: `StateLost`."""
-        self._live.flush()
-
-    def close_clean(self) -> None:
-        """Syncs and closes the live state (the database that the replica serves from), and writes the clean-shutdown
-        marker that lets the next `open` reuse it.
-
-        It blocks for the sync.
-
-        The state machine must have been flushed. Running tasks are cancelled. It never raises: after a failure there is
-        no marker, and the next `open` rebuilds the state.
-        """
-        self._cancel_all()
-        if self._records is None:
-            return
-        try:
-            position = position_of(self._records)
-            if position is not None:
-                proof = self._live.close(synced=True)
-                write_marker(self._disk, self.directory, position | proof)
-        except (RaftCacheError, OSError):
-            pass
-        self._live.close(synced=False)
-        self._records = None
-
-    def discard_live(self) -> None:
-        """Cancels all running tasks and closes the replica's database without a sync, so the next `open` rebuilds it
-        from the newest snapshot.
+    def close(self) -> None:
+        """Cancels all background work and closes the database, so the next `open` goes back to the checkpoint.
 
         It never raises.
         """
-        self._cancel_all()
-        self._live.close(synced=False)
-        self._records = None
+        if self._incoming is not None:
+            self._incoming.abandon()
+            self._incoming = None
+        self._tasks.cancel_all()
+        self._live.close()
+        self._records = self._pin = None
+        self._checkpointing = self._copying = False
+        for snapshot in list(self._received):
+            self.discard_received(snapshot)
+
+    def refuse(self, reason: str) -> None:
+        """Closes the database and durably marks it as wrong for `reason`, so that no restart uses it again.
+
+        That is for a state whose files are intact, but which differs from that of the other replicas.
+
+        Raises: `StateLost` if the mark cannot be written; `SyncFailed`, which is fatal.
+        """
+        self.close()
+        if (manifest := self._manifest) is not None and not manifest.refused:
+            with self._losing_state():
+                self._publish_now(self._next_manifest(manifest.generation, manifest.checkpoint, refused=reason))
 
     def destroy(self) -> None:
         """Closes the store and deletes the replica's directory in the background, after the replica has left its group.
 
         It never raises. After a crash, call it again.
         """
-        self.discard_live()
+        self.close()
+        self._remove(self.directory)
 
-        def work(task: BackgroundTask) -> Continuation:
-            try:
-                if self._disk.exists(self.directory):
-                    remove_tree(self._disk, self.directory)
-            except OSError:
-                pass
-            return do_nothing
+    # --- The database ---------------------------------------------------------------------------------------------
 
-        self._tasks.start("removal", work, do_nothing)
-
-    @contextmanager
-    def _losing_state(self) -> Iterator[None]:
-        """Turns an `OSError` inside the `with` block into `StateLost`, which makes the replica rebuild its database."""
-        try:
-            yield
-        except OSError as error:
-            raise StateLost(f"{self.directory}: {error}; free space or check the disk") from error
-
-    # --- Checkpoints ----------------------------------------------------------------------------------------------
-
-    def newest(self) -> SnapshotMeta | None:
-        """Returns the log position of the newest verified checkpoint (a snapshot of the replica's state on disk), or
-        None.
-
-        The log may be compacted up to it. Call `open` first.
-        """
-        header = self._checkpoints.newest()
-        return header.meta if header else None
-
-    def check_newest(self) -> CheckpointCheck | None:
-        """Returns a new incremental check that rereads the newest snapshot on disk to find silent damage, or None if
-        there is no snapshot.
-        """
-        header = self._checkpoints.newest()
-        return None if header is None else self._checkpoints.check(header)
-
-    def refuse_damaged(self, check: CheckpointCheck) -> bool:
-        """Stops using the newest checkpoint (a snapshot of the replica's state on disk) if `check`, which has reread
-        its files, found it damaged, and returns whether it did.
-
-        It ignores a finding about an older checkpoint, which may just have been pruned.
-        """
-        if not check.damage or self._checkpoints.newest() is not check.header:
-            return False
-        self._checkpoints.refuse(check.header, check.damage)
-        return True
-
-    def begin_checkpoint(self, meta: SnapshotMeta, on_done: OnCheckpoint) -> None:
-        """Starts a checkpoint (a verified snapshot on disk) of the live state (the replica's database) in the
-        background.
-
-        `on_done` receives the outcome.
-
-        The state machine must have been flushed at the position `meta`. Only one checkpoint may run at a time.
-        Verifying the copy also checks the live state. If an intact checkpoint of this position exists, only that check
-        is done.
-
-        Raises: `StateLost` if the live state cannot be committed.
-        """
-        assert self._records is not None, f"{self.directory} has no state to copy"
-        assert not self._checkpointing, f"{self.directory}: a checkpoint is in progress"
+    def flush(self) -> None:
+        """Commits the writes to the replica's database, without a sync. Raises: `StateLost`."""
         self._live.flush()
-        grown = self._live.is_fragmented()
-        try:
-            # Check the space first, or the WAL would be the one to hit a full disk. `free_bytes_min` does not apply,
-            # because a checkpoint lets the log shrink.
-            taken, _ = self._live.space()
-            if grown:
-                taken *= 2  # the checkpoint is also staged as a new live state
-            free = self._disk.free_bytes(self.directory)
-            if free < taken:
-                raise StorageFull(f"a checkpoint needs {taken} bytes, {free} are free; the old one stays")
-            draft = self._checkpoints.draft()
-        except (OSError, StorageFull) as error:
-            self._tasks.post(partial(on_done, failed_result(meta, error)))
-            return
-        copy = self._live.copy()
-        self._checkpointing = True
-
-        def make(task: BackgroundTask) -> CheckpointHeader:
-            def write(block: bytes) -> None:
-                draft.append(block)
-                if self._config.copy_bytes_per_second:
-                    task.pause(len(block) / self._config.copy_bytes_per_second)
-
-            try:
-                copy.stream_to(write)
-            finally:
-                copy.release()
-            draft.seal()
-            return self._build_header(self._verifier.verify(draft.state_path, task), draft, meta)
-
-        def done(result: CheckpointResult) -> None:
-            self._checkpointing = False
-            on_done(result)
-
-        self._start_publication("checkpoint", draft, meta, make, done, prepare=grown)
-
-    def _build_header(self, found: VerifiedState, draft: CheckpointDraft, meta: SnapshotMeta) -> CheckpointHeader:
-        """Returns the header for the newly written snapshot `draft`, after checking that what the verifier `found` in
-        its file matches the written bytes and the log position `meta`.
-
-        Raises: `Corruption` if the disk returned other bytes than were written; `StateDamaged` if position or
-        configuration differ.
-        """
-        digest = draft.digest.digest()
-        if found.digest != digest:
-            raise Corruption(
-                f"{draft.state_path}: written with digest {digest.hex()}, read back with {found.digest.hex()}"
-            )
-        if (found.index, found.term) != (meta.index, meta.term):
-            raise StateDamaged(
-                f"it holds index {found.index} of term {found.term}, not {meta.index} of term {meta.term}"
-            )
-        configuration = decode_configuration(found.configuration)
-        if configuration != meta.configuration:
-            raise StateDamaged(f"it holds the configuration {configuration}, not {meta.configuration}")
-        return CheckpointHeader(
-            format=self.format,
-            meta=meta,
-            record_count=found.record_count,
-            state_hash=found.state_hash,
-            state_bytes=draft.digest.size,
-            digest=digest,
-        )
-
-    def _start_publication(
-        self,
-        name: str,
-        draft: CheckpointDraft,
-        meta: SnapshotMeta,
-        make: Callable[[BackgroundTask], CheckpointHeader],
-        on_done: OnCheckpoint,
-        *,
-        prepare: bool = False,
-    ) -> None:
-        """Starts a background task that calls `make` to fill and verify the unfinished snapshot `draft`, and then
-        durably gives it its final name.
-
-        `on_done` receives the outcome. With `prepare`, the snapshot is also copied to the staging area, so that
-        `install` is fast.
-        """
-        known = self._checkpoints.find(meta) is not None
-
-        def work(task: BackgroundTask) -> Continuation:
-            try:
-                header = make(task)
-                task.check()
-                if known:
-                    draft.discard()
-                else:
-                    draft.publish(header)
-            except StateDamaged as error:
-                draft.discard()
-                return partial(on_done, CheckpointDamaged(meta, str(error)))
-            except (RaftCacheError, OSError) as error:
-                draft.discard()
-                return partial(on_done, failed_result(meta, error))
-            except TaskCancelled:
-                draft.discard()
-                raise
-            if prepare:
-                self._prepare(header, task)
-            return partial(self._published, header, on_done, known=known)
-
-        self._tasks.start(name, work, partial(on_done, cancelled_result(meta)))
-
-    def _prepare(self, header: CheckpointHeader, task: BackgroundTask) -> None:
-        """Copies the snapshot that `header` describes to the staging area for the replica's next database, so that
-        `install` is fast.
-
-        It ignores errors, because `install` stages it itself if necessary.
-        """
-        with self._preparing, suppress(RaftCacheError, OSError):
-            self._prepare_from(self._checkpoints.blocks(header), header.meta, task)
-
-    def _prepare_from(self, blocks: Iterator[bytes], meta: SnapshotMeta, task: BackgroundTask) -> None:
-        """Writes the `blocks` of the snapshot `meta` to the staging area, from which it can become the replica's
-        database.
-
-        The caller must hold the lock `_preparing`.
-        """
-        self._prepared = None
-        self._live.prepare(_cancellable(blocks, task))
-        self._prepared = meta
-
-    def _published(self, header: CheckpointHeader, on_done: OnCheckpoint, *, known: bool) -> None:
-        """Registers a snapshot that has just become durable, removes older ones, and passes the outcome to `on_done`.
-
-        It runs on the event loop.
-
-        `known` says that an equal snapshot existed already, so the new copy was discarded.
-        """
-        if self._checkpoints.find(header.meta) is None:
-            if known:
-                # The draft was discarded for an equal checkpoint, which has been refused or pruned since.
-                on_done(cancelled_result(header.meta))
-                return
-            self._checkpoints.add(header)
-        self._prune()
-        on_done(CheckpointVerified(header.meta, header.state_bytes, header.record_count))
-
-    def _prune(self) -> None:
-        """Renames the checkpoints (snapshots on disk) that the newest one supersedes, and deletes them in the
-        background.
-        """
-        try:
-            directories = self._checkpoints.retire_superseded()
-        except OSError:
-            return  # Swept at the next start, or tried again after the next checkpoint.
-
-        def work(task: BackgroundTask) -> Continuation:
-            for directory in directories:
-                task.check()
-                try:
-                    remove_tree(self._disk, directory)
-                except OSError:
-                    pass
-            return do_nothing
-
-        if directories:
-            self._tasks.start("prune", work, do_nothing)
-
-    # --- Sending --------------------------------------------------------------------------------------------------
-
-    def open_checkpoint_for_read(self, meta: SnapshotMeta) -> OutgoingCheckpoint:
-        """Opens the stored snapshot `meta` for sending to another replica, in this store's own format.
-
-        Raises: `Corruption` if it no longer exists or cannot be read.
-        """
-        header = self._checkpoints.find(meta)
-        if header is None:
-            raise Corruption(f"{self.directory}: no checkpoint at index {meta.index}, term {meta.term}")
-        return self._checkpoints.reader(header, on_closed=self._prune_if_open)
-
-    def begin_conversion(self, meta: SnapshotMeta, on_done: OnConverted) -> None:
-        """Converts the stored snapshot `meta` to a logical dump (a byte stream that any node can load) in the
-        background, for a receiver with another file format.
-
-        `on_done` receives the snapshot to send, or a failure.
-
-        Raises: `Corruption` if the snapshot no longer exists.
-        """
-        source = self._checkpoints.find(meta)
-        if source is None:
-            raise Corruption(f"{self.directory}: no checkpoint at index {meta.index}, term {meta.term}")
-        if self.format == LOGICAL_FORMAT:
-            self._tasks.post(partial(on_done, self.open_checkpoint_for_read(meta)))
-            return
-        try:
-            draft = self._checkpoints.draft()
-        except OSError as error:
-            self._tasks.post(partial(on_done, failed_result(meta, error)))
-            return
-
-        def work(task: BackgroundTask) -> Continuation:
-            try:
-                self._verifier.convert(
-                    self._checkpoints.state_path(source), draft.state_path, to_logical=True, task=task
-                )
-                draft.digest_existing_file()
-            except StateDamaged as error:
-                draft.discard()
-                return partial(on_done, failed_result(meta, Corruption(str(error))))
-            except (RaftCacheError, OSError) as error:
-                draft.discard()
-                return partial(on_done, failed_result(meta, error))
-            except TaskCancelled:
-                draft.discard()
-                raise
-            header = replace(source, format=LOGICAL_FORMAT, state_bytes=draft.digest.size, digest=draft.digest.digest())
-            return lambda: on_done(CheckpointReader(draft.file, draft.state_path, header, draft.discard))
-
-        self._tasks.start("conversion", work, partial(on_done, cancelled_result(meta)))
-
-    def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None]) -> None:
-        """Copies the replica's database to a temporary file for a backup, in the background.
-
-        The state machine must have been flushed.
-
-        `on_done` receives the copy, or an error message.
-        """
-        try:
-            target = BackupCopy(self.directory)
-        except OSError as error:
-            self._tasks.post(partial(on_done, str(error)))
-            return
-
-        def give_up(reason: str) -> None:
-            target.close()
-            on_done(reason)
-
-        try:
-            self._live.flush()
-            copy = self._live.copy()
-        except StateLost as error:
-            # The replica meets the same error at its next step.
-            self._tasks.post(partial(give_up, error.message))
-            return
-
-        def work(task: BackgroundTask) -> Continuation:
-            def write(block: bytes) -> None:
-                target.append(block)
-                pace = self._config.copy_bytes_per_second
-                task.pause(len(block) / pace if pace else 0)
-
-            try:
-                copy.stream_to(write)
-            except (StateDamaged, RaftCacheError, OSError) as error:
-                return partial(give_up, str(error))
-            finally:
-                copy.release()
-            return partial(on_done, target)
-
-        self._tasks.start("backup copy", work, partial(give_up, "its replica's state was closed or replaced"))
-
-    # --- Receiving ------------------------------------------------------------------------------------------------
-
-    def begin_incoming(self, meta: SnapshotMeta, *, size: int, digest: bytes) -> IncomingCheckpoint:
-        """Starts to receive a snapshot of `size` bytes, and returns the object that takes its chunks.
-
-        It abandons any earlier one.
-
-        Raises: `StorageFull` if the disk lacks space for it; `Corruption` if the disk fails.
-        """
-        if self._incoming is not None:
-            self._incoming.abandon()
-        # Twice: the checkpoint, and the live state that is made of it while the old one is still there.
-        needed = 2 * size + self._config.free_bytes_min
-        try:
-            free = self._disk.free_bytes(self.directory)
-            if free < needed:
-                raise StorageFull(f"a snapshot of {size} bytes needs {needed} bytes free, there are {free}")
-            draft = self._checkpoints.draft(sync_inline=False)
-        except OSError as error:
-            raise storage_error(error, action=f"{self.directory}: begin to receive a snapshot") from error
-        self._incoming = IncomingCheckpoint(
-            draft,
-            meta,
-            size=size,
-            digest=digest,
-            tasks=self._tasks,
-            follow=self._verify_while_receiving,
-            receive=self._receive,
-        )
-        return self._incoming
-
-    def _verify_while_receiving(self, draft: CheckpointDraft, header: CheckpointHeader) -> None:
-        """Starts a background task that verifies a large snapshot and copies it for `install` while it is still
-        arriving, to save time afterwards.
-
-        If that fails, `_receive` retries and reports why.
-        """
-
-        def work(task: BackgroundTask) -> Continuation:
-            with suppress(RaftCacheError, OSError):
-                self._verify_and_prepare(draft, header, task)
-            return do_nothing
-
-        if header.format == self.format and 0 < self._config.follow_bytes_min <= header.state_bytes:
-            self._tasks.start("incoming copy", work, do_nothing)
-
-    def _verify_and_prepare(self, draft: CheckpointDraft, header: CheckpointHeader, task: BackgroundTask) -> None:
-        """Reads the received snapshot `draft` back from disk, and in the same pass checks its digest and copies it to
-        the staging area for the replica's next database.
-
-        Raises: `Corruption`, `OSError`.
-        """
-        with self._preparing:
-            if not draft.verified:
-                self._prepare_from(draft.read_back(header, partial(task.pause, FOLLOW_SECONDS)), header.meta, task)
-                draft.verified = True
-
-    def _receive(
-        self,
-        draft: CheckpointDraft,
-        meta: SnapshotMeta,
-        header: CheckpointHeader,
-        await_syncs: Callable[[], None],
-        on_done: OnCheckpoint,
-    ) -> None:
-        """Verifies a completely received snapshot in the background, stores it durably, and prepares it for `install`.
-
-        `await_syncs` blocks until the running sync of `draft` has ended, and `on_done` receives the outcome.
-        """
-
-        def seal() -> None:
-            await_syncs()
-            draft.seal()
-            if draft.digest.digest() != header.digest:
-                raise Corruption(f"the snapshot at index {meta.index} was damaged on its way: its digest differs")
-
-        def take(task: BackgroundTask) -> CheckpointHeader:
-            seal()
-            if header.format != self.format:
-                raise UnsupportedVersion(f"a snapshot came as '{header.format}'; this node takes '{self.format}'")
-            self._verify_and_prepare(draft, header, task)
-            return header
-
-        if header.format == LOGICAL_FORMAT != self.format:
-            self._convert(draft, header, seal, on_done)
-        else:
-            self._start_publication("incoming checkpoint", draft, meta, take, on_done)
-
-    def _convert(
-        self, draft: CheckpointDraft, header: CheckpointHeader, seal: Callable[[], None], on_done: OnCheckpoint
-    ) -> None:
-        """Converts a snapshot that arrived as a portable dump to this engine's file format in the background, verifies
-        every record, and stores it durably.
-
-        `seal` syncs the received file and checks its digest, and `on_done` receives the outcome.
-        """
-        meta = header.meta
-        try:
-            native = self._checkpoints.draft()
-        except OSError as error:
-            refusal = error
-
-            def refuse(task: BackgroundTask) -> CheckpointHeader:
-                seal()
-                raise refusal
-
-            self._start_publication("incoming checkpoint", draft, meta, refuse, on_done)
-            return
-
-        def make(task: BackgroundTask) -> CheckpointHeader:
-            try:
-                seal()
-                self._verifier.convert(draft.state_path, native.state_path, to_logical=False, task=task)
-                native.digest_existing_file()
-                native.seal()
-            finally:
-                draft.discard()
-            found = self._build_header(self._verifier.verify(native.state_path, task), native, meta)
-            if (found.record_count, found.state_hash) != (header.record_count, header.state_hash):
-                raise StateDamaged(
-                    f"it holds {found.record_count} records, hash {found.state_hash:032x}; the header differs"
-                )
-            return found
-
-        self._start_publication("incoming checkpoint", native, meta, make, on_done, prepare=True)
-
-    def install(self, meta: SnapshotMeta) -> Records:
-        """Replaces the live state (the database that the replica serves from) by the verified snapshot `meta` on disk,
-        and returns its records.
-
-        Earlier `Records` become invalid.
-
-        It is fast for a snapshot that was just received, and cancels all running tasks.
-
-        Raises: `Corruption` if the checkpoint is missing or damaged; `StateLost`.
-        """
-        self._cancel_all()
-        header = self._checkpoints.find(meta)
-        if header is None:
-            raise Corruption(f"{self.directory}: no checkpoint at index {meta.index}, term {meta.term} to install")
-        try:
-            return self._load(header)
-        except Corruption as error:
-            self._checkpoints.refuse(header, error.message)
-            raise
 
     def space(self) -> tuple[int, int]:
-        """Returns the bytes that the replica's database takes, and the most that it may take; 0 if unknown.
-
-        It is cheap.
+        """Returns the bytes that the replica's records take, and the most that they may take, or 0 for no limit.
 
         Raises: `StateLost`.
         """
         return self._live.space() if self._records is not None else (0, 0)
 
-    def needs_compaction(self) -> bool:
-        """Returns whether the file of the replica's database has grown to more than twice its records, by enough to be
-        worth a rebuild.
+    def pinned_bytes(self) -> int:
+        """Returns the bytes of old pages that the database cannot reuse until the next checkpoint.
 
-        To compact it, take a checkpoint (snapshot on disk), `install` it, and apply the log from there. Such a
-        checkpoint is copied ahead of time, so its `install` is fast. This is not urgent, so a leader transfers its
-        leadership first.
+        Raises: `StateLost`.
         """
+        return self._live.replaced_bytes() - self._replaced_at_checkpoint if self._records is not None else 0
+
+    def unsynced_bytes(self) -> int:
+        """Returns about how many bytes were written to the database since its last sync began. Raises: `StateLost`."""
+        return self._written_bytes() - self._written_at_sync if self._records is not None else 0
+
+    def wants_checkpoint(self) -> bool:
+        """Returns whether the database waits for a checkpoint so that it can be closed while it is idle."""
+        return self._records is not None and self._live.wants_to_close()
+
+    def needs_to_grow(self) -> bool:
+        """Returns whether the database nears a size limit that only `checkpoint_now` can raise."""
+        return self._records is not None and not self._copying and self._live.needs_to_grow()
+
+    def needs_compaction(self) -> bool:
+        """Returns whether so much of the database's file is unused that replacing it by a snapshot of itself pays."""
         return self._records is not None and self._live.is_fragmented()
 
-    def _cancel_all(self) -> None:
-        """Abandons any incoming snapshot, and cancels all background tasks.
+    def _written_bytes(self) -> int:
+        """Returns a counter of the bytes that commits have written: the pages in use, plus those that were replaced."""
+        return self._live.space()[0] + self._live.replaced_bytes()
 
-        When it returns, none of them touches a file any more.
+    # --- Checkpoints ----------------------------------------------------------------------------------------------
+
+    def begin_checkpoint(self, on_done: OnDone) -> None:
+        """Commits the state, and makes that commit the checkpoint in the background. Then it calls `on_done`.
+
+        The state machine must have been flushed just now, and only one checkpoint may run at a time. After a failure
+        the previous checkpoint stays valid.
+
+        Raises: `StateLost` or `Corruption` if the state cannot be committed or described.
+        """
+        assert not self._checkpointing, f"{self.directory}: a checkpoint is in progress"
+        try:
+            manifest, pin, replaced_bytes = self._commit(self._require_manifest().generation)
+        except OSError as error:
+            self._tasks.post(partial(on_done, storage_error(error, action=f"a checkpoint of {self.directory}")))
+            return
+        self._checkpointing = True
+
+        def done(error: RaftCacheError | None) -> None:
+            self._checkpointing = False
+            if error is None:
+                self._on_checkpoint_durable(manifest, pin, replaced_bytes)
+            else:
+                # One copy of the manifest may name the new commit. The older pin protects that too.
+                pin.release()
+            on_done(error)
+
+        self._start("checkpoint", lambda _: self._publish(manifest, sync_database=True), done)
+
+    def checkpoint_now(self) -> None:
+        """Commits the state and makes that commit the checkpoint, and blocks until it is durable.
+
+        The state machine must have been flushed just now. It also raises the database's size limit if that is due.
+
+        Raises: `StateLost`, with the database closed; `Corruption`; `SyncFailed`, which is fatal.
+        """
+        assert not self._checkpointing, f"{self.directory}: a checkpoint is in progress"
+        with self._losing_state():
+            self._checkpoint_now(self._require_manifest().generation)
+        if self._live.needs_to_grow():
+            self._live.grow()
+
+    def cancel_tasks(self) -> None:
+        """Cancels a running checkpoint and all other background work, so that a shutdown can take the last checkpoint."""
+        self._tasks.cancel_all()
+        self._checkpointing = False
+
+    def begin_sync(self, on_done: OnDone) -> None:
+        """Syncs the database's file in the background, so that the next checkpoint has little left to write.
+
+        One large sync would delay the syncs of the log. Raises: `StateLost`.
+        """
+        self._written_at_sync = self._written_bytes()
+        path = self.data_path
+
+        def sync(task: BackgroundTask) -> None:
+            with self._syncing():
+                self._sync_file(path)
+
+        self._start("state sync", sync, on_done)
+
+    def _commit(self, generation: int) -> tuple[CheckpointManifest, PinnedCommit, int]:
+        """Commits the flushed state and pins that commit, as the first step of a checkpoint.
+
+        Returns the manifest that will name it, the pin, and the engine's `replaced_bytes` at this moment.
+        """
+        assert self._records is not None, f"{self.directory} has no open state"
+        self._live.flush()
+        self._written_at_sync, replaced_bytes = self._written_bytes(), self._live.replaced_bytes()
+        pin = self._live.pin()
+        checkpoint = Checkpoint.of(self._records, format=self._live.format, root=pin.root)
+        return self._next_manifest(generation, checkpoint), pin, replaced_bytes
+
+    def _checkpoint_now(self, generation: int) -> None:
+        """Takes all steps of a checkpoint of the database with this `generation` in the calling thread."""
+        manifest, pin, replaced_bytes = self._commit(generation)
+        self._publish(manifest, sync_database=True)
+        self._on_checkpoint_durable(manifest, pin, replaced_bytes)
+
+    def _publish(self, manifest: CheckpointManifest, *, sync_database: bool) -> None:
+        """Durably writes both copies of `manifest`, with `sync_database` after syncing the file that it names.
+
+        It blocks, and may run in a thread. Raises: `OSError`, `SyncFailed`.
+        """
+        with self._syncing():
+            if sync_database:
+                self._sync_file(manifest.data_path(self.directory))
+            write_manifest(self._disk, self.directory, manifest)
+
+    def _publish_now(self, manifest: CheckpointManifest) -> None:
+        """Durably replaces the manifest while the database is closed. Raises: `OSError`, `SyncFailed`."""
+        self._publish(manifest, sync_database=False)
+        self._manifest = manifest
+
+    def _on_checkpoint_durable(self, manifest: CheckpointManifest, pin: PinnedCommit, replaced_bytes: int) -> None:
+        """Makes the commit `pin`, whose `manifest` is durable, the checkpoint, and releases the previous one."""
+        previous, self._pin, self._manifest = self._pin, pin, manifest
+        self._replaced_at_checkpoint = replaced_bytes
+        if previous is not None:
+            previous.release()
+
+    def _next_manifest(self, generation: int, checkpoint: Checkpoint, *, refused: str = "") -> CheckpointManifest:
+        """Returns a manifest with these fields that is newer than every manifest written or begun so far."""
+        self._sequence += 1
+        return CheckpointManifest(generation, self._sequence, checkpoint, refused)
+
+    def _sync_file(self, path: str) -> None:
+        """Makes all writes to the file at `path` durable. Raises: `OSError` if it cannot be opened; `SyncFailed`."""
+        with closing(self._disk.open(path)) as file, fatal_on_error(path):
+            file.fdatasync()
+
+    @contextmanager
+    def _syncing(self) -> Iterator[None]:
+        """Runs the `with` block while no other thread syncs this state, unless a sync has ever failed.
+
+        Raises: `SyncFailed` if one has.
+        """
+        with self._durability_lock:
+            if self._sync_failure is not None:
+                raise self._sync_failure
+            try:
+                yield
+            except SyncFailed as error:
+                self._sync_failure = error
+                raise
+
+    # --- Verification ---------------------------------------------------------------------------------------------
+
+    def begin_verification(self, on_done: OnDone) -> None:
+        """Checks every page and record of the checkpoint in the background, and passes the outcome to `on_done`.
+
+        `Corruption` means that the checkpoint is damaged; any other error says nothing about it. If the database is
+        closed, the next `open` acts on the outcome. If it is open, the check pins nothing more, and so has no result if
+        a newer checkpoint is taken meanwhile.
+        """
+        manifest, pin = self._require_manifest(), self._pin
+
+        def done(error: RaftCacheError | None) -> None:
+            if pin is not self._pin:
+                error = Unavailable("the checkpoint was replaced while it was being verified")
+            elif pin is None and (error is None or isinstance(error, Corruption)):
+                self._on_verified(error)
+            on_done(error)
+
+        self._start("verification", partial(self._verify, self.data_path, manifest.checkpoint), done)
+
+    def begin_live_verification(self, on_done: OnDone) -> None:
+        """Commits the state, checks every page and record of that commit in the background, and calls `on_done`.
+
+        The state machine must have been flushed just now. The commit stays pinned until the check ends, and does not
+        become the checkpoint. An outcome of `Corruption` means that it is damaged; any other error says nothing.
+
+        Raises: `StateLost` or `Corruption` if the state cannot be committed or described.
+        """
+        assert self._records is not None, f"{self.directory} has no open state"
+        try:
+            self._live.flush()
+            pin = self._live.pin()
+        except OSError as error:
+            self._tasks.post(partial(on_done, storage_error(error, action=f"the verification of {self.directory}")))
+            return
+        state = Checkpoint.of(self._records, format=self._live.format, root=pin.root)
+
+        def done(error: RaftCacheError | None) -> None:
+            pin.release()
+            on_done(error)
+
+        self._start("verification", partial(self._verify, self.data_path, state), done)
+
+    def begin_manifest_repair(self, on_done: OnDone) -> None:
+        """Rereads both copies of the manifest in the background, and rewrites and reports one that is damaged."""
+        manifest, repaired = self._manifest, []
+
+        def repair(task: BackgroundTask) -> None:
+            with self._syncing():
+                # The copies may differ from `manifest` without damage once a newer one has been begun.
+                if manifest is not None and manifest.sequence == self._sequence:
+                    repaired.extend(repair_manifest(self._disk, self.directory, manifest))
+
+        def done(error: RaftCacheError | None) -> None:
+            for path in repaired:
+                self._on_damage(path, "its content has changed on disk; it was rewritten from memory")
+            on_done(error)
+
+        self._start("manifest repair", repair, done)
+
+    def _verify(self, path: str, state: Checkpoint, task: BackgroundTask) -> None:
+        """Checks that the file at `path` holds the commit `state`, and blocks meanwhile. Raises: `Corruption` if not."""
+        state.check_same_state(self._verifier.verify(path, state.root, task))
+
+    def _on_verified(self, damage: Corruption | None) -> None:
+        """Records for the next `open` that the closed database is intact, or records and reports its `damage`."""
+        self._verified = damage is None
+        if damage is not None:
+            self._damage = damage.message
+            self._on_damage(self.data_path, damage.message)
+
+    # --- Copies ---------------------------------------------------------------------------------------------------
+
+    def begin_snapshot(self, on_done: OnSnapshot) -> None:
+        """Copies the checkpoint to a temporary file and verifies the copy, in the background.
+
+        `on_done` receives the snapshot, which it must discard in the end, or an error. `Corruption` means that the
+        checkpoint is probably damaged. One snapshot is made at a time.
+
+        Raises: `StateLost`.
+        """
+        checkpoint, pin = self._require_manifest().checkpoint, self._pin
+        assert pin is not None, f"{self.directory} has no open state to copy"
+        try:
+            if self._copying:
+                raise Unavailable("another snapshot of this replica is being made")
+            draft = self._new_draft(self._live.space()[0])
+        except (StorageFull, Unavailable) as error:
+            self._tasks.post(partial(on_done, error))
+            return
+        pin.retain()
+        self._copying = True
+
+        def write(block: bytes) -> None:
+            draft.append(block)
+            if draft.unsynced >= SYNC_EVERY_BYTES:
+                draft.unsynced = 0
+                draft.sync()
+
+        def copy(task: BackgroundTask) -> None:
+            self._stream(pin, write, task)
+            draft.seal()
+
+        def verify(task: BackgroundTask) -> Checkpoint:
+            found = self._verifier.verify(draft.path, None, task)
+            checkpoint.check_same_state(found)
+            return found
+
+        def copied(error: RaftCacheError | None) -> None:
+            pin.release()
+            self._copying = False
+            if error is None:
+                self._complete(draft, verify, on_done)
+            else:
+                self._discard(draft)
+                on_done(error)
+
+        self._start("snapshot", copy, copied)
+
+    def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None]) -> None:
+        """Copies the replica's database to a temporary file for a backup, in the background.
+
+        The state machine must have been flushed just now. `on_done` receives the copy, or an error message.
+        """
+        try:
+            self._live.flush()
+            target = BackupCopy(self.directory)
+            try:
+                pin = self._live.pin()
+            except BaseException:
+                target.close()
+                raise
+        except (StateLost, OSError) as error:
+            # After a `StateLost`, the replica meets the same error at its next step.
+            self._tasks.post(partial(on_done, str(error)))
+            return
+
+        def copied(error: RaftCacheError | None) -> None:
+            pin.release()
+            if error is not None:
+                target.close()
+            on_done(target if error is None else error.message)
+
+        self._start("backup copy", partial(self._stream, pin, target.append), copied)
+
+    def _stream(self, pin: PinnedCommit, write: Callable[[bytes], None], task: BackgroundTask) -> None:
+        """Passes a copy of the commit `pin` to `write` at the configured rate, in a background task.
+
+        Raises: `StorageFull` as soon as the disk is nearly full, and the errors of `PinnedCommit.stream_to`.
+        """
+        rate = self._config.copy_bytes_per_second
+
+        def paced(block: bytes) -> None:
+            self._require_space(len(block))
+            write(block)
+            task.pause(len(block) / rate if rate else 0)
+
+        pin.stream_to(paced)
+
+    # --- Receiving and installing ---------------------------------------------------------------------------------
+
+    def begin_incoming(self, meta: SnapshotMeta, *, size: int, digest: bytes) -> IncomingSnapshotFile:
+        """Starts to receive a snapshot of `size` bytes, and returns the object that takes its chunks.
+
+        It abandons any earlier one. A finished snapshot must be passed to `install` or `discard_received`.
+
+        Raises: `StorageFull` if the disk lacks space for it; `Unavailable` if the disk fails.
         """
         if self._incoming is not None:
             self._incoming.abandon()
-            self._incoming = None
-        self._tasks.cancel_all()
+        draft = self._new_draft(size)
 
-    def _prune_if_open(self) -> None:
-        """Removes the snapshots on disk that a newer one supersedes, unless the store is closed.
+        def complete(check: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot) -> None:
+            def done(result: SnapshotFile | RaftCacheError) -> None:
+                if isinstance(result, SnapshotFile):
+                    self._received.append(result)
+                on_done(result)
 
-        It runs when the sending of a snapshot has ended.
+            self._complete(draft, check, done)
+
+        self._incoming = IncomingSnapshotFile(
+            draft,
+            meta,
+            size=size,
+            digest=digest,
+            format=self._live.format,
+            tasks=self._tasks,
+            complete=complete,
+            discard=partial(self._discard, draft),
+        )
+        return self._incoming
+
+    def discard_received(self, snapshot: SnapshotFile) -> None:
+        """Deletes a received snapshot that the replica turns out not to need."""
+        if snapshot in self._received:
+            self._received.remove(snapshot)
+            snapshot.discard()
+
+    def install(self, meta: SnapshotMeta) -> Records:
+        """Durably replaces the replica's database by the received snapshot `meta`, opens it, and returns its records.
+
+        Earlier `Records` become invalid, and all background work is cancelled. It blocks for five small syncs.
+
+        Raises: `StateLost`; `SyncFailed`, which is fatal.
         """
-        if self._records is not None:
-            self._prune()
+        snapshot = next((each for each in self._received if each.meta == meta), None)
+        if snapshot is None:
+            raise StateLost(f"{self.directory}: the snapshot at index {meta.index} is gone")
+        self._received.remove(snapshot)
+        self.replace_by(snapshot)
+        with self._losing_state():
+            return self._open_database(self._require_manifest())
 
+    def replace_by(self, snapshot: SnapshotFile) -> None:
+        """Closes the database, and durably makes `snapshot` the replica's database and checkpoint, ready for `open`.
 
-def _cancellable(blocks: Iterator[bytes], task: BackgroundTask) -> Iterator[bytes]:
-    """Yields `blocks` unchanged, but raises `TaskCancelled` before the next one once `task` is cancelled."""
-    for block in blocks:
-        task.check()
-        yield block
+        Raises: `StateLost`, after which `open` finds either of the two; `SyncFailed`, which is fatal.
+        """
+        self.close()
+        self._verified, self.needs_verification = False, False
+        with self._losing_state():
+            try:
+                manifest = self._next_manifest(self._next_generation(), snapshot.checkpoint)
+                self._disk.rename(snapshot.directory, manifest.database_directory(self.directory))
+            except OSError:
+                snapshot.discard()
+                raise
+            sync_directory(self._disk, self.directory)
+            self._damage = ""
+            self._publish_now(manifest)
+            self._verified = True
+
+    # --- Files and tasks ------------------------------------------------------------------------------------------
+
+    def _require_manifest(self) -> CheckpointManifest:
+        """Returns the manifest that names the checkpoint, and asserts that the replica has one."""
+        assert self._manifest is not None, f"{self.directory} has no checkpoint"
+        return self._manifest
+
+    def _require_space(self, size: int) -> None:
+        """Raises `StorageFull` unless the disk can take `size` more bytes and still keep its reserve."""
+        needed, free = size + self._config.free_bytes_min, self._disk.free_bytes(self.directory)
+        if free < needed:
+            raise StorageFull(f"a copy of the state needs {needed} bytes of free disk space, and there are {free}")
+
+    def _generations(self) -> list[int]:
+        """Returns the generation numbers of all databases in the replica's directory. Raises: `OSError`."""
+        names = [name for name in self._disk.listdir(self.directory) if name.startswith(GENERATION_PREFIX)]
+        return [int(number) for name in names if (number := name.removeprefix(GENERATION_PREFIX)).isdecimal()]
+
+    def _next_generation(self) -> int:
+        """Returns a generation number above that of every database in the replica's directory and of the manifest."""
+        return max([self._manifest.generation if self._manifest else 0, *self._generations()]) + 1
+
+    def _remove_other_generations(self, manifest: CheckpointManifest) -> None:
+        """Deletes, in the background, every database but the one that the durable `manifest` names."""
+        for generation in self._generations():
+            if generation != manifest.generation:
+                self._remove(f"{self.directory}/{GENERATION_PREFIX}{generation}")
+
+    def _new_draft(self, size: int) -> SnapshotDraft:
+        """Creates the temporary file for a snapshot of about `size` bytes. Raises: `StorageFull`, `Unavailable`."""
+        self._drafts += 1
+        try:
+            self._require_space(size)
+            return SnapshotDraft(self._disk, f"{self.directory}/snapshot-{self._drafts}")
+        except OSError as error:
+            raise storage_error(error, action=f"a snapshot in {self.directory}") from error
+
+    def _complete(
+        self, draft: SnapshotDraft, check: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot
+    ) -> None:
+        """Runs `check` on the written `draft` in the background, and passes the finished snapshot to `on_done`.
+
+        If the check fails, it deletes the draft and passes the error.
+        """
+
+        def done(result: Checkpoint | RaftCacheError) -> None:
+            if isinstance(result, Checkpoint):
+                on_done(SnapshotFile(self._disk, draft, result, self._remove))
+            else:
+                self._discard(draft)
+                on_done(result)
+
+        self._start("snapshot check", check, done)
+
+    def _discard(self, draft: SnapshotDraft) -> None:
+        """Closes an unfinished snapshot, and deletes it in the background."""
+        draft.close()
+        self._remove(draft.directory)
+
+    def _remove(self, path: str) -> None:
+        """Deletes the directory `path` in the background. It ignores errors: the next start deletes what is left."""
+
+        def work(task: BackgroundTask) -> Continuation:
+            with self._removal_lock, suppress(OSError):
+                remove_tree(self._disk, path)
+            return do_nothing
+
+        self._tasks.start("removal", work, do_nothing)
+
+    def _start(
+        self, name: str, work: Callable[[BackgroundTask], _Result], on_done: Callable[[_Result | RaftCacheError], None]
+    ) -> None:
+        """Runs `work` as the background task `name`, and passes its result or its error to `on_done` on the event loop.
+
+        If the task is cancelled first, `on_done` receives `Unavailable`.
+        """
+
+        def run(task: BackgroundTask) -> Continuation:
+            try:
+                return partial(on_done, work(task))
+            except (RaftCacheError, OSError) as error:
+                return partial(on_done, storage_error(error, action=f"the {name} of {self.directory}"))
+
+        cancelled = Unavailable(f"the {name} was cancelled, because the replica's state was closed or replaced")
+        self._tasks.start(name, run, partial(on_done, cancelled))
+
+    @contextmanager
+    def _losing_state(self) -> Iterator[None]:
+        """Turns an `OSError` inside the `with` block into `StateLost`, and closes the database in that case."""
+        try:
+            yield
+        except OSError as error:
+            self.close()
+            raise StateLost(f"{self.directory}: {error}; free space or check the disk") from error

@@ -5,7 +5,6 @@ import os
 import random
 import shutil
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +13,8 @@ import pytest
 from raftcache import Client
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.storage.fs.disk import OsDisk
-from raftcache.storage.lmdb.records import page_bytes
-from raftcache.storage.lmdb.state import SubprocessVerifier
-from raftcache.storage.state.checkpoint_file import BlockDigest, decode_header
+from raftcache.storage.lmdb.pages import MetaPage
+from raftcache.storage.state.manifest import read_manifest
 from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import running
 
@@ -26,6 +24,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     settings = {"storage.segment_bytes": "8MiB"}
     with running(tmp_path_factory.mktemp("verify"), nodes=1, shards=1, settings=settings) as cluster:
         with Client(cluster.nodes[0].address) as client:
+            shutil.copytree(cluster.nodes[0].data / "replicas", cluster.nodes[0].data.with_name("early"))
             for number in range(30):
                 client.put(f"key{number:02}", b"secret%02d" % number)
         assert 0 == cluster.nodes[0].stop()
@@ -35,12 +34,6 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def data(original: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(original, tmp_path / "data"))
-
-
-@pytest.fixture
-def digests_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Saves a process for each state whose digest is right."""
-    monkeypatch.setattr(SubprocessVerifier, "verify", lambda *_: None)
 
 
 def stamps(data: Path) -> dict[Path, int]:
@@ -68,22 +61,19 @@ def damage_entry(data: Path) -> None:
     flip(segment, segment.read_bytes().index(b"secret10"))
 
 
-@pytest.mark.slow
 def test_sound_directory_is_left_as_it_is(run: Run, data: Path) -> None:
     """Verifying an intact directory changes no file, not even LMDB's lock file."""
     found = verified(run, data)
     assert ("sound", []) == (found["verdict"], found["damage"])
-    assert [True, True] == [each["live"] == each["reaches"] == each["log_end"] for each in found["replicas"]]
+    assert [True, True] == [each["checkpoint"] == each["reaches"] == each["log_end"] for each in found["replicas"]]
 
 
-@pytest.mark.usefixtures("digests_only")
 @pytest.mark.parametrize(
     ("patterns", "verdict"),
     [
         ("identity.json metadata.json log/hard_state.a", "repairs_itself"),
-        ("replicas/*/live/data.mdb", "repairs_itself"),
-        ("replicas/*/checkpoints/*/header.json", "repairs_itself"),
-        ("replicas/*/checkpoints/*/state replicas/*/clean", "needs_peers"),
+        ("replicas/*/checkpoint.json", "repairs_itself"),
+        ("replicas/*/checkpoint.json*", "needs_peers"),
         ("log/hard_state.*", "needs_replacing"),
         ("identity.json*", "needs_replacing"),
     ],
@@ -95,40 +85,43 @@ def test_verdict_says_what_to_do(run: Run, data: Path, patterns: str, verdict: s
         flip(path)
     found = verified(run, data)
     assert verdict == found["verdict"]
-    assert {str(path).removesuffix(".mirror") for path in paths} == {each["file"] for each in found["damage"]}
+    named = {each["file"].removesuffix(".mirror") for each in found["damage"]}
+    assert {str(path).removesuffix(".mirror") for path in paths} == named
     assert [0, 1] == [each["shard"] for each in found["replicas"]]
 
 
-@pytest.mark.usefixtures("digests_only")
-def test_lost_entries_are_named(run: Run, data: Path) -> None:
+def test_lost_entries_are_named(run: Run, original: Path, data: Path) -> None:
     """Entries are reported as lost only if no state has applied them."""
     lines = run("log", "dump", str(data), "--shard", "1").stdout.splitlines()
     first = next(line for line in lines if "key10" in line).split()[1]
     damage_entry(data)
     assert "repairs_itself" == verified(run, data)["verdict"]
-    for marker in data.glob("replicas/*/clean"):
-        marker.unlink()
+    shutil.copytree(original.with_name("early"), data / "replicas", dirs_exist_ok=True)
     assert f"entries {first} to {lines[-1].split()[1]}" in run("verify", str(data)).stdout
 
 
-def test_state_that_kills_its_reader_is_a_finding(run: Run, data: Path) -> None:
-    """A state with a valid digest that crashes LMDB's reader is reported as a finding."""
-    for marker in data.glob("replicas/*/clean"):
-        marker.unlink()
-    state = max(data.glob("replicas/*/checkpoints/*/state"))
+def test_page_that_would_kill_lmdb_is_a_finding(run: Run, data: Path) -> None:
+    """A page that points beyond itself is reported, and the replica needs its peers."""
+    directory = str(max(data.glob("replicas/*")))
+    manifest, _ = read_manifest(OsDisk(), directory)
+    assert manifest is not None
+    meta, state = MetaPage(manifest.checkpoint.root), Path(manifest.data_path(directory))
     content = bytearray(state.read_bytes())
-    # The only leaf lists its records from byte 16 on. The first one now lies beyond the file.
-    content[2 * page_bytes() + 17] = 0xF0
+    # A page lists the offsets of its nodes from byte 16 on.
+    content[meta.records.root_page * meta.page_bytes + 17] = 0xF0
     state.write_bytes(content)
-    digest, header = BlockDigest(), state.with_name("header.json")
-    digest.update(bytes(content))
-    header.write_bytes(replace(decode_header(header.read_bytes(), source=""), digest=digest.digest()).encode())
-    (found,) = verified(run, data)["damage"]
-    assert "died of SIG" in found["reason"]
+    found = verified(run, data)
+    assert ("needs_peers", [str(state)]) == (found["verdict"], [each["file"] for each in found["damage"]])
+
+
+def test_damaged_meta_pages_are_no_finding(run: Run, data: Path) -> None:
+    """A start rewrites LMDB's meta pages from the manifest, so what a power cut has done to them is no damage."""
+    for state in data.glob("replicas/*/state-*/data.mdb"):
+        flip(state, 16)
+    assert "sound" == verified(run, data)["verdict"]
 
 
 @pytest.mark.slow
-@pytest.mark.usefixtures("digests_only")
 @pytest.mark.parametrize(
     "seeds", [range(15), pytest.param(range(15, 300), marks=pytest.mark.long)], ids=["few", "many"]
 )

@@ -2,8 +2,8 @@
 
 - `disk`: a disk that loses unsynced data in a crash, and fails on request.
 - `clock`: a clock that a test advances by hand.
-- `background`: runs background work at once instead of in a thread.
+- `background`: runs background work at once or later, instead of in a thread.
 - `observer`: an `Observer` that ignores everything.
 - `records`: a state machine's records in a dict.
-- `state`: a `StateStore` without LMDB and without threads.
+- `state`: a copy-on-write storage engine on the fake disk, for a `StateStore` without LMDB.
 """

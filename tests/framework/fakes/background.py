@@ -1,4 +1,4 @@
-"""Stand-ins for background threads that do the work at once, so that runs are deterministic."""
+"""Stand-ins for background threads that do the work at once or at a chosen moment, so that runs are deterministic."""
 
 from collections.abc import Callable
 
@@ -15,6 +15,42 @@ class InlineBackground:
         job = BackgroundTask()
         job.run(work, self._post)
         return job
+
+
+class DeferredBackground:
+    """Runs each piece of background work when its owner decides, as if its thread had been slow to start.
+
+    `defer` receives the name of the work, and the function that runs it.
+    """
+
+    def __init__(self, post: Post, defer: Callable[[str, Callable[[], None]], None]) -> None:
+        self._post = post
+        self._defer = defer
+
+    def start(self, name: str, work: TaskFunction) -> BackgroundTask:
+        task = _DeferredTask(work, self._post)
+        self._defer(name, task.wait)
+        return task
+
+
+class _DeferredTask(BackgroundTask):
+    """A background task whose work runs when somebody first waits for it or cancels it."""
+
+    def __init__(self, work: TaskFunction, post: Post) -> None:
+        super().__init__()
+        self._work: TaskFunction | None = work
+        self._post = post
+
+    def wait(self) -> None:
+        work, self._work = self._work, None
+        if work is not None:
+            self.run(work, self._post)
+
+    def cancel(self) -> bool:
+        # As in a thread, the work goes on until it looks whether it was cancelled.
+        self._cancelled.set()
+        self.wait()
+        return super().cancel()
 
 
 def run_inline(work: Callable[[], None], done: Callable[[], None]) -> None:

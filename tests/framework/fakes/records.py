@@ -60,6 +60,10 @@ class MemoryRecords:
             self._order = sorted(self._data)
         return self._order
 
+    def written_keys(self) -> list[bytes]:
+        """Returns the keys that were put or deleted since the last flush."""
+        return list(self._undo)
+
     def flush(self) -> None:
         """Makes the present records the state that `rollback` returns to."""
         self._undo.clear()
@@ -75,5 +79,5 @@ class MemoryRecords:
         self._order = None
 
     def copy(self) -> "MemoryRecords":
-        """Returns an independent, flushed copy of the present records. The simulator uses it as a checkpoint."""
+        """Returns an independent, flushed copy of the present records."""
         return MemoryRecords(self._data)

@@ -1,160 +1,342 @@
-"""The simulator's parts of a `StateStore`: records in memory, state files as logical streams on a `Disk`, and no
-threads.
+"""The simulated parts of a `StateStore`: a copy-on-write storage engine on a `Disk`, and its verifier.
 
-The live records are lost with the process, as in production. Drafts, publication, the marker of a clean shutdown,
-pruning, sending and receiving are production code, on a disk that loses what was not synced.
+The engine serves from records in memory, and writes each commit to pages of a file, without a sync:
 
-It is deterministic: background work is done at once, and its continuations come through `post`, in order.
+    page 0      the root of the last commit, which is its number and the extent of its branch
+    branch      the extent of each leaf
+    leaf        a few records, in no order
+
+An *extent* is a run of pages with the checksum of its content, so the verifier finds any damage and any stale page.
+
+Rules of this file:
+- As in LMDB, a commit writes changed leaves to new pages, and a replaced page is reused only when no older commit is
+  pinned. Unlike LMDB, the engine reuses it at the very next commit, so a missing pin does harm at once.
+- A commit costs time for its changed leaves and one branch, because every in-process test runs this code.
+- Manifests, snapshot files and all syncs are production code, on a disk that loses and tears what was not synced.
+
+Caveat: reads never touch the file. Damage under a running replica shows only when the file is verified or copied.
 """
 
-from collections.abc import Callable, Iterator
+import marshal
+from collections import deque
+from collections.abc import Callable
+from contextlib import closing
+from dataclasses import dataclass
+from struct import Struct
+from zlib import crc32
 
-from raftcache.errors import Corruption
-from raftcache.statemachine.logical_dump import dump, load
+from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.model.records import Records
-from raftcache.storage.fs.background import BackgroundTask, Post
-from raftcache.storage.fs.disk import Disk, make_directory
-from raftcache.storage.state.checkpoint_file import LOGICAL_FORMAT, BlockDigest
-from raftcache.storage.state.checkpoints import READ_BYTES, checked_blocks
-from raftcache.storage.state.engine import StateDamaged, VerifiedState
+from raftcache.storage.fs.background import BackgroundRunner, BackgroundTask, Post
+from raftcache.storage.fs.disk import Disk, DiskFile
+from raftcache.storage.state.engine import StateLost, verify_records
+from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
 from tests.framework.fakes.background import InlineBackground
 from tests.framework.fakes.records import MemoryRecords
 
+FORMAT = "simulated pages"
+PAGE_BYTES = 512
+"""The size of a page. It is one sector, which the disk writes whole or not at all."""
+LEAF_RECORDS = 8
+"""The most records in one leaf."""
 
-def simulated_state_store(directory: str, *, disk: Disk, post: Post, free_bytes_min: int = 0) -> StateStore:
-    """Returns a `StateStore` for one replica that keeps its live records in memory and uses no threads."""
+Extent = tuple[int, int, int]
+"""The first page of a leaf or branch, the size of its content in bytes, and the CRC of that content."""
+Leaf = dict[bytes, bytes]
+
+_ROOT = Struct("<QQQI")
+"""The root of a commit: the commit's number, and the extent of its branch."""
+_MARSHAL_VERSION = 2
+"""The last format of `marshal` whose bytes do not depend on reference counts."""
+
+
+@dataclass(slots=True, frozen=True)
+class EngineProfile:
+    """When a simulated engine asks for the rare steps that LMDB needs only for large or many databases."""
+
+    verifies_quickly: bool = True
+    """Whether a checkpoint is verified at once when it is opened, and not in the background."""
+    waste_bytes_min: int = 1 << 60
+    """The unused bytes in the file from which the database asks to be replaced by a compact copy."""
+    map_bytes_min: int = 1 << 60
+    """The smallest size limit of the file. The database asks to grow when it has filled half of its limit."""
+    closes_when_idle: bool = False
+    """Whether the database asks for a checkpoint, so that it could be closed, whenever it has a newer commit."""
+
+
+def simulated_state_store(
+    directory: str,
+    *,
+    disk: Disk,
+    post: Post,
+    free_bytes_min: int = 0,
+    profile: EngineProfile | None = None,
+    background: BackgroundRunner | None = None,
+) -> StateStore:
+    """Returns a `StateStore` for one replica that uses neither LMDB nor threads.
+
+    By default its background work is done at once, and the continuations come through `post`, in order.
+    """
+    profile = profile or EngineProfile()
     return StateStore(
         directory,
         disk=disk,
-        live=MemoryLive(f"{directory}/live", disk),
-        verifier=InlineVerifier(disk),
-        background=InlineBackground(post),
+        live=PagedEngine(disk, profile),
+        verifier=PagedVerifier(disk, quick=profile.verifies_quickly),
+        background=background or InlineBackground(post),
         post=post,
-        config=StateConfig(follow_bytes_min=0, copy_bytes_per_second=0, free_bytes_min=free_bytes_min),
+        config=StateConfig(copy_bytes_per_second=0, free_bytes_min=free_bytes_min),
     )
 
 
-class MemoryLive:
-    """A `StateEngine` that keeps the live records in a dict. A clean shutdown writes them to a file, so that resuming
-    is simulated too.
+def pages_of(extent: Extent) -> range:
+    """Returns the numbers of the pages that `extent` takes."""
+    return range(extent[0], extent[0] - (-extent[1] // PAGE_BYTES))
+
+
+def extents_of(file: DiskFile, root: bytes) -> list[Extent]:
+    """Returns the extents of the commit `root` in `file`: its branch, and then its leaves. Raises: `Corruption`."""
+    branch: Extent = _ROOT.unpack(root)[1:]
+    return [branch, *marshal.loads(_read(file, branch))]
+
+
+def read_commit(disk: Disk, path: str, root: bytes | None) -> tuple[bytes, MemoryRecords]:
+    """Returns the root and all records of the commit `root` in the file at `path`, or of its last commit for None.
+
+    Raises: `Corruption` if the commit is damaged or the file is missing; `OSError`.
     """
+    if not disk.exists(path):
+        raise Corruption("the file is missing")
+    with closing(disk.open(path)) as file:
+        root = root or file.pread(_ROOT.size, 0).ljust(_ROOT.size, b"\0")
+        contents: Leaf = {}
+        for extent in extents_of(file, root)[1:]:
+            contents |= marshal.loads(_read(file, extent))
+    return root, MemoryRecords(contents)
 
-    format = LOGICAL_FORMAT
 
-    def __init__(self, directory: str, disk: Disk) -> None:
-        self._directory = directory
-        self._path = f"{directory}/state"
+def _read(file: DiskFile, extent: Extent) -> bytes:
+    """Returns the content of `extent`. Raises: `Corruption` if the file holds something else there; `OSError`."""
+    first, size, crc = extent
+    content = file.pread(size, first * PAGE_BYTES)
+    if not size or len(content) != size or crc32(content) != crc:
+        raise Corruption(f"page {first} is damaged, or was overwritten")
+    return content
+
+
+def _encode(value: Leaf | list[Extent]) -> bytes:
+    return marshal.dumps(value, _MARSHAL_VERSION)
+
+
+class PagedVerifier:
+    """The `StateVerifier` for the files of a `PagedEngine`. It runs in the calling thread."""
+
+    def __init__(self, disk: Disk, *, quick: bool = True) -> None:
         self._disk = disk
-        self._records: MemoryRecords | None = None
-        self._prepared: MemoryRecords | None = None
+        self._quick = quick
 
-    def create(self) -> Records:
-        self._records = MemoryRecords()
-        return self._records
+    def is_quick(self, root: bytes) -> bool:
+        return self._quick
 
-    def prepare(self, blocks: Iterator[bytes]) -> None:
-        self._prepared = None
-        prepared = _loaded(blocks)
-        prepared.flush()
-        self._prepared = prepared
+    def verify(self, path: str, root: bytes | None, task: BackgroundTask) -> Checkpoint:
+        task.check()
+        try:
+            root, records = read_commit(self._disk, path, root)
+        except OSError as error:
+            raise Unavailable(f"{path} could not be verified: {error}") from error
+        return verify_records(records, format=FORMAT, root=root)
 
-    def load(self) -> Records:
-        assert self._prepared is not None, "load without prepare"
-        self._records, self._prepared = self._prepared, None
-        return self._records
 
-    def resume(self, proof: dict[str, str]) -> Records:
-        blocks = checked_blocks(self._disk, self._path, size=int(proof["bytes"]), digest=bytes.fromhex(proof["digest"]))
-        self._records = _loaded(blocks)
-        return self._records
+class PagedEngine:
+    """A `StateEngine` that serves from memory, and commits by copy-on-write to a file on a `Disk`."""
+
+    format = FORMAT
+
+    def __init__(self, disk: Disk, profile: EngineProfile) -> None:
+        self._disk = disk
+        self._profile = profile
+        self._database: _Database | None = None
+        self._map_bytes = 0
+
+    def open(self, directory: str, root: bytes | None) -> Records:
+        self.close()
+        file = self._disk.open(f"{directory}/{DATA_FILE}", create=root is None)
+        self._database = database = _Database(file, self.before_write)
+        try:
+            if root is not None:
+                database.restore(root)
+        except Corruption as damage:
+            self.close()
+            raise StateLost(f"{directory} was opened, although {damage.message}") from damage
+        self._map_bytes = max(self._profile.map_bytes_min, 4 * database.file_bytes)
+        return database.records
+
+    def before_write(self, path: str, pages: range) -> None:
+        """Is called before `pages` of the file at `path` are overwritten or cut off. A subclass may check that."""
 
     def flush(self) -> None:
-        self._open().flush()
-
-    def copy(self) -> "MemoryCopy":
-        return MemoryCopy(self._open().copy())
-
-    def close(self, *, synced: bool) -> dict[str, str]:
-        records, self._records = self._records, None
-        if records is None or not synced:
-            return {}
-        make_directory(self._disk, self._directory)
-        digest = BlockDigest()
-        file = self._disk.open(self._path, create=True)
         try:
-            file.truncate(0)
-            for chunk in dump(records):
-                file.pwrite(chunk, digest.size)
-                digest.update(chunk)
-            file.fdatasync()
-        finally:
-            file.close()
-        self._disk.fsync_directory(self._directory)
-        return {"bytes": str(digest.size), "digest": digest.digest().hex()}
+            self._require_open().commit()
+        except OSError as error:
+            raise StateLost(f"the commit failed: {error}") from error
+
+    def pin(self) -> "PagedPin":
+        return PagedPin(self._require_open())
+
+    def close(self) -> None:
+        database, self._database = self._database, None
+        if database is not None:
+            database.file.close()
 
     def space(self) -> tuple[int, int]:
-        return 0, 0
+        return self._require_open().live_bytes, 0
+
+    def replaced_bytes(self) -> int:
+        return self._require_open().replaced_bytes
 
     def is_fragmented(self) -> bool:
-        return False
+        database = self._require_open()
+        return database.file_bytes - database.live_bytes >= self._profile.waste_bytes_min
 
-    def sweep(self) -> None:
-        """Does nothing: records in memory leave no files behind."""
+    def wants_to_close(self) -> bool:
+        return self._profile.closes_when_idle and self._require_open().has_older_pin()
 
-    def _open(self) -> MemoryRecords:
-        assert self._records is not None, "the live records are closed"
-        return self._records
+    def needs_to_grow(self) -> bool:
+        return 2 * self._require_open().file_bytes > self._map_bytes
+
+    def grow(self) -> None:
+        database = self._require_open()
+        if not database.has_older_pin():
+            self._map_bytes = 4 * database.file_bytes
+
+    def _require_open(self) -> "_Database":
+        assert self._database is not None, "the database is closed"
+        return self._database
 
 
-class MemoryCopy:
-    """A `LiveCopy` of records in memory, which is streamed into a checkpoint."""
+class PagedPin:
+    """A `PinnedCommit` of a `PagedEngine`."""
 
-    def __init__(self, records: MemoryRecords) -> None:
-        self._records = records
+    def __init__(self, database: "_Database") -> None:
+        self.root = database.root
+        self.commit = database.last_commit
+        self._database = database
+        self.retain()
 
-    def stream_to(self, write: Callable[[bytes], None]) -> None:
-        for chunk in dump(self._records):
-            write(chunk)
+    def retain(self) -> None:
+        self._database.pins.append(self)
 
     def release(self) -> None:
-        """Does nothing: the copy holds only memory."""
+        if self in self._database.pins:
+            self._database.pins.remove(self)
+
+    def stream_to(self, write: Callable[[bytes], None]) -> None:
+        file, parts, extents, first = self._database.file, [], [], 1
+        for extent in extents_of(file, self.root)[1:]:
+            count = len(pages_of(extent))
+            parts.append(_read(file, extent).ljust(count * PAGE_BYTES, b"\0"))
+            extents.append((first, extent[1], extent[2]))
+            first += count
+        branch = _encode(extents)
+        write(_ROOT.pack(1, first, len(branch), crc32(branch)).ljust(PAGE_BYTES, b"\0"))
+        write(b"".join([*parts, branch]))
 
 
-class InlineVerifier:
-    """A `StateVerifier` that runs in the calling process. Its files are logical streams already, so it converts
-    nothing.
-    """
+class _Database:
+    """One open database of a `PagedEngine`: its records in memory, and the pages that hold their last commit."""
 
-    def __init__(self, disk: Disk) -> None:
-        self._disk = disk
+    def __init__(self, file: DiskFile, before_write: Callable[[str, range], None]) -> None:
+        self.file = file
+        self.records = MemoryRecords()
+        self.root = b""
+        self.last_commit = 0
+        self.pins: list[PagedPin] = []
+        """The pinned commits, each as often as it is held."""
+        self.live_bytes = PAGE_BYTES
+        """The bytes of the pages that the last commit uses."""
+        self.replaced_bytes = 0
+        self._before_write = before_write
+        self._leaves: list[Leaf] = []
+        self._leaf_of: dict[bytes, int] = {}
+        """The position in `_leaves` of the leaf that holds each key."""
+        self._extents: dict[int, Extent] = {}
+        """The extent of each leaf that has records, by its position, and that of the branch under -1."""
+        self._taken = bytearray(b"\1")
+        """One byte for each page of the file, which is 0 if the page may be overwritten."""
+        self._replaced: deque[tuple[int, range]] = deque()
+        """The pages that are not reusable yet, each with the number of the commit that replaced them."""
 
-    def verify(self, path: str, task: BackgroundTask) -> VerifiedState:
-        task.check()
-        digest = BlockDigest()
-        try:
-            return VerifiedState.of(_loaded(_digested(self._disk, path, digest)), digest.digest())
-        except Corruption as error:
-            raise StateDamaged(error.message) from error
+    @property
+    def file_bytes(self) -> int:
+        """The bytes of all pages, including the free ones."""
+        return len(self._taken) * PAGE_BYTES
 
-    def convert(self, source: str, target: str, *, to_logical: bool, task: BackgroundTask) -> None:
-        raise AssertionError(f"{source} is a logical stream already")
+    def has_older_pin(self) -> bool:
+        """Returns whether a commit before the last one is pinned."""
+        return any(pin.commit != self.last_commit for pin in self.pins)
 
+    def restore(self, root: bytes) -> None:
+        """Loads the commit `root`, and discards all later ones. Raises: `Corruption`, `OSError`."""
+        self.root, self.last_commit = root, _ROOT.unpack(root)[0]
+        self._extents = dict(enumerate(extents_of(self.file, root), -1))
+        self._taken += bytes(max(pages_of(extent).stop for extent in self._extents.values()) - 1)
+        for position, extent in self._extents.items():
+            self._take(pages_of(extent))
+            if position >= 0:
+                self._leaves.append(marshal.loads(_read(self.file, extent)))
+                self._leaf_of |= dict.fromkeys(self._leaves[-1], position)
+        self.records = MemoryRecords({key: value for leaf in self._leaves for key, value in leaf.items()})
+        self.file.pwrite(root, 0)
+        if self.file.size() > self.file_bytes:
+            self._before_write(self.file.path, range(len(self._taken), self.file.size() // PAGE_BYTES + 1))
+            self.file.truncate(self.file_bytes)
 
-def _digested(disk: Disk, path: str, digest: BlockDigest) -> Iterator[bytes]:
-    file = disk.open(path)
-    try:
-        while block := file.pread(READ_BYTES, digest.size):
-            digest.update(block)
-            yield block
-    finally:
-        file.close()
+    def commit(self) -> None:
+        """Writes the changed leaves and a new branch to free pages, and the root to page 0. Raises: `OSError`."""
+        changed = dict.fromkeys(map(self._place, self.records.written_keys()))
+        if self.root and not changed:
+            return
+        oldest = min([pin.commit for pin in self.pins], default=self.last_commit)
+        while self._replaced and self._replaced[0][0] <= oldest:
+            pages = self._replaced.popleft()[1]
+            self._taken[pages.start : pages.stop] = bytes(len(pages))
+        for position in changed:
+            self._replace(position, _encode(self._leaves[position]) if self._leaves[position] else b"")
+        self._replace(-1, _encode([extent for position, extent in self._extents.items() if position >= 0]))
+        root = _ROOT.pack(self.last_commit + 1, *self._extents[-1])
+        self.file.pwrite(root, 0)
+        self.root, self.last_commit = root, self.last_commit + 1
+        self.records.flush()
 
+    def _place(self, key: bytes) -> int:
+        """Brings the leaf of `key` up to date with the records in memory, and returns its position."""
+        position, value = self._leaf_of.get(key), self.records.get(key)
+        if position is None:
+            if not self._leaves or len(self._leaves[-1]) >= LEAF_RECORDS:
+                self._leaves.append({})
+            position = self._leaf_of[key] = len(self._leaves) - 1
+        if value is None:
+            self._leaves[position].pop(key, None)
+            del self._leaf_of[key]
+        else:
+            self._leaves[position][key] = value
+        return position
 
-def _loaded(blocks: Iterator[bytes]) -> MemoryRecords:
-    records = MemoryRecords()
-    load(blocks, records)
-    # To the very end, where the digest is checked.
-    for block in blocks:
-        raise Corruption(f"{len(block)} bytes after the end of the stream")
-    return records
+    def _replace(self, position: int, content: bytes) -> None:
+        """Writes `content`, unless it is empty, to the first free pages, in place of the extent at `position`."""
+        if position in self._extents:
+            pages = pages_of(self._extents.pop(position))
+            self._replaced.append((self.last_commit + 1, pages))
+            self.replaced_bytes += len(pages) * PAGE_BYTES
+            self.live_bytes -= len(pages) * PAGE_BYTES
+        if content:
+            first = self._taken.find(bytes(-(-len(content) // PAGE_BYTES)))
+            extent = self._extents[position] = (first if first > 0 else len(self._taken), len(content), crc32(content))
+            self._take(pages_of(extent))
+            self._before_write(self.file.path, pages_of(extent))
+            self.file.pwrite(content, extent[0] * PAGE_BYTES)
+
+    def _take(self, pages: range) -> None:
+        self._taken[pages.start : pages.stop] = b"\1" * len(pages)
+        self.live_bytes += len(pages) * PAGE_BYTES

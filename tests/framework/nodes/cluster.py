@@ -40,7 +40,7 @@ from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, LeaseOperation, Operation, Put, SessionStamp
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import DataDirectory
-from raftcache.storage.state.store import OutgoingCheckpoint
+from raftcache.storage.state.snapshot_file import SnapshotReader
 from raftcache.storage.wal.wal import WalConfig
 from raftcache.telemetry.tracing import NO_TRACER, Tracer
 from raftcache.transport.codec import decode_section
@@ -190,7 +190,7 @@ class Network:
         node: NodeId,
         shard: ShardId,
         message: InstallSnapshot,
-        source: OutgoingCheckpoint,
+        source: SnapshotReader,
         on_done: Callable[[bool], None],
         pace: Callable[[], int],
     ) -> None:

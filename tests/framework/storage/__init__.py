@@ -3,6 +3,6 @@
 - `log_model`: a naive model of the write-ahead log, and a random workload that checks the real log against it.
 - `damaged_logs`: writes a log for a test to damage, and inspects what is left.
 - `state_driver`: drives one replica's `StateStore` as a node would.
-- `state_process`: a program that is killed, or whose files are damaged, while it stores a state.
+- `state_process`: a program that is killed while it stores a state.
 - `flipped_pages`: a program that flips bits in LMDB's pages and reads the state.
 """

@@ -9,6 +9,7 @@ import random
 import shutil
 import sys
 import tempfile
+from mmap import PAGESIZE
 from pathlib import Path
 
 from raftcache.errors import RaftCacheError
@@ -18,7 +19,8 @@ from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, GetResult, Put, Scan, ScanResult
 from raftcache.statemachine.scrub import LiveStateCheck
-from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords, page_bytes
+from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
+from raftcache.storage.state.manifest import DATA_FILE
 from tests.framework.statemachine.shard import Shard
 
 KEYS = [b"k%04d" % number for number in range(600)]
@@ -34,7 +36,8 @@ def write(directory: Path) -> None:
     for key in chance.sample(KEYS, len(KEYS)):
         shard.one(Put(key, key * chance.randrange(1, 50)))
     shard.machine.flush()
-    records.close(synced=True)
+    records.flush()
+    records.close()
 
 
 def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
@@ -43,7 +46,7 @@ def outcome(records: LmdbRecords, file: Path, chance: random.Random) -> str:
     """
     machine = StateMachine(records, KvLimits())
     said = "sound"
-    place = chance.randrange(2, file.stat().st_size // page_bytes()) * page_bytes() + chance.choice(OFFSETS)
+    place = chance.randrange(2, file.stat().st_size // PAGESIZE) * PAGESIZE + chance.choice(OFFSETS)
     with file.open("r+b", buffering=0) as pages:
         pages.seek(place)
         (byte,) = pages.read(1)
@@ -89,7 +92,7 @@ def main(first: int, last: int) -> None:
             records = LmdbRecords(damaged, LmdbConfig())
             sys.stdout.write(f"{number} {outcome(records, damaged / DATA_FILE, random.Random(number))}\n")
             sys.stdout.flush()
-            records.close(synced=False)
+            records.close()
             shutil.rmtree(damaged)
 
 

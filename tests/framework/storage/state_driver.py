@@ -4,7 +4,9 @@ import queue
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
+from typing import TypeVar
 
+from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ReplicaId, ShardId, Slot, Term
 from raftcache.raft.configuration import encode_configuration
 from raftcache.raft.messages import Configuration, SnapshotMeta
@@ -13,20 +15,23 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import Command, Get, GetResult, Put
-from raftcache.storage.fs.disk import Disk
+from raftcache.statemachine.operations import Command, Delete, Get, GetResult, Put
+from raftcache.storage.fs.disk import Disk, OsDisk, make_directory
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import lmdb_state_store
-from raftcache.storage.state.engine import VerifiedState
-from raftcache.storage.state.store import CheckpointResult, CheckpointVerified, StateConfig, StateStore
+from raftcache.storage.state.engine import verify_records
+from raftcache.storage.state.snapshot_file import SnapshotFile
+from raftcache.storage.state.store import StateConfig, StateStore
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.state import simulated_state_store
 
 CONFIGURATION = Configuration(voters=(ReplicaId(1), ReplicaId(2), ReplicaId(3)))
 FIRST = SnapshotMeta(Index(1), Term(1), CONFIGURATION)
-LMDB = LmdbConfig(map_bytes=1 << 30)
+LMDB = LmdbConfig(map_bytes_min=1 << 30)
 UNPACED = StateConfig(copy_bytes_per_second=0, free_bytes_min=0)
 TIMEOUT_SECONDS = 60
+
+_Result = TypeVar("_Result")
 
 
 class Loop:
@@ -42,6 +47,13 @@ class Loop:
         while not done():
             self._posted.get(timeout=TIMEOUT_SECONDS)()
 
+    def result_of(self, begin: Callable[[Callable[[_Result], None]], None]) -> _Result:
+        """Calls `begin` with a callback, runs until that is called, and returns its argument."""
+        results: list[_Result] = []
+        begin(results.append)
+        self.run_until(lambda: bool(results))
+        return results[0]
+
     def drain(self) -> None:
         """Runs the callbacks that are queued now. Background threads may post more later."""
         while not self._posted.empty():
@@ -49,38 +61,44 @@ class Loop:
 
 
 class Home:
-    """A data directory that creates the replicas' stores: on real files and LMDB, or on a simulated disk and in
-    memory.
-    """
+    """A data directory that creates the replicas' stores: on real files and LMDB, or on a simulated disk and engine."""
 
-    def __init__(self, root: str, disk: Disk | None, *, simulated: bool) -> None:
+    def __init__(self, root: str, disk: Disk) -> None:
         self.root = root
         self.disk = disk
-        self.simulated = simulated
         self.loop = Loop()
+        self._stores: list[StateStore] = []
 
     @staticmethod
-    def lmdb(path: Path, disk: Disk | None = None) -> "Home":
-        return Home(str(path), disk, simulated=False)
+    def lmdb(path: Path, disk: OsDisk | None = None) -> "Home":
+        return Home(str(path), disk or OsDisk())
 
     @staticmethod
     def memory(disk: SimulatedDisk | None = None) -> "Home":
         disk = disk or SimulatedDisk(Random(0))
-        if not disk.exists("data"):
-            disk.mkdir("data")
-            disk.fsync_directory(".")
-        return Home("data", disk, simulated=True)
+        make_directory(disk, "data")
+        return Home("data", disk)
 
     def directory(self, replica: int) -> str:
         return f"{self.root}/replicas/{replica}"
 
+    def names(self, replica: int) -> list[str]:
+        """Returns the sorted names in the replica's directory."""
+        return sorted(self.disk.listdir(self.directory(replica)))
+
     def store(self, replica: int, *, lmdb: LmdbConfig = LMDB, config: StateConfig = UNPACED) -> StateStore:
-        if self.simulated:
-            assert self.disk is not None, "a simulated home has a disk"
-            return simulated_state_store(self.directory(replica), disk=self.disk, post=self.loop.post)
-        return lmdb_state_store(
-            self.directory(replica), post=self.loop.post, lmdb_config=lmdb, config=config, disk=self.disk
+        directory, post = self.directory(replica), self.loop.post
+        self._stores.append(
+            simulated_state_store(directory, disk=self.disk, post=post)
+            if isinstance(self.disk, SimulatedDisk)
+            else lmdb_state_store(directory, post=post, lmdb_config=lmdb, config=config, disk=self.disk)
         )
+        return self._stores[-1]
+
+    def close(self) -> None:
+        """Closes all stores that were created here."""
+        for store in self._stores:
+            store.close()
 
 
 class Replica:
@@ -88,11 +106,12 @@ class Replica:
     as a node does.
     """
 
-    def __init__(self, home: Home, number: int = 1) -> None:
+    def __init__(self, home: Home, number: int = 1, *, lmdb: LmdbConfig = LMDB) -> None:
         self.home = home
         self.number = number
         self.log: dict[Index, bytes] = {}
-        self.store = home.store(number)
+        self.store = home.store(number, lmdb=lmdb)
+        self._lmdb = lmdb
         self._machine: StateMachine | None = None
 
     @property
@@ -107,13 +126,14 @@ class Replica:
 
     def bootstrap(self) -> "Replica":
         assert self.store.open() is None, "there is a state already"
-        self.adopt(self.store.bootstrap(FIRST, write_first_state))
+        self.adopt(self.store.bootstrap(write_first_state))
         return self
 
     def reopen(self) -> Index:
         """Opens the state as a restarted process would, applies the log from there, and returns the opened index."""
-        self.store = self.home.store(self.number)
-        records = self.store.open()
+        self.store.close()
+        self.store = self.home.store(self.number, lmdb=self._lmdb)
+        records = open_verified(self.store, self.home.loop)
         assert records is not None, "the replica never had a state"
         self.adopt(records)
         opened_at = self.machine.applied_index
@@ -131,6 +151,12 @@ class Replica:
 
     def put_many(self, values: dict[bytes, bytes]) -> None:
         commands = [Command(Put(key, value), slot_of(key)) for key, value in values.items()]
+        self._apply(commands)
+
+    def delete_many(self, keys: list[bytes]) -> None:
+        self._apply([Command(Delete(key), slot_of(key)) for key in keys])
+
+    def _apply(self, commands: list[Command]) -> None:
         index = Index(self.machine.applied_index + 1)
         self.log[index] = encode_batch(commands, proposed_ms=1)
         self.machine.apply(index, Term(1), self.log[index])
@@ -140,30 +166,49 @@ class Replica:
         assert isinstance(result, GetResult), f"reading {key!r} answered {result}"
         return None if result.entry is None else result.entry.value
 
-    def begin_checkpoint(self) -> list[CheckpointResult]:
-        """Starts a checkpoint, and returns a list to which its result will be appended."""
+    def commit(self) -> None:
+        """Writes all applied entries to the database's file, without a sync."""
         self.machine.flush()
-        results: list[CheckpointResult] = []
-        self.store.begin_checkpoint(self.meta, results.append)
+        self.store.flush()
+
+    def begin_checkpoint(self) -> list[RaftCacheError | None]:
+        """Starts a checkpoint, and returns a list to which its outcome will be appended."""
+        self.machine.flush()
+        results: list[RaftCacheError | None] = []
+        self.store.begin_checkpoint(results.append)
         return results
 
-    def checkpoint(self) -> CheckpointResult:
-        results = self.begin_checkpoint()
-        self.home.loop.run_until(lambda: bool(results))
-        return results[0]
-
-    def close_clean(self) -> None:
+    def try_checkpoint(self) -> RaftCacheError | None:
+        """Takes a checkpoint, and returns its error, or None if it has succeeded."""
         self.machine.flush()
-        self.store.close_clean()
-        self.home.loop.drain()
+        return self.home.loop.result_of(self.store.begin_checkpoint)
+
+    def checkpoint(self) -> None:
+        """Takes a checkpoint, and asserts that it has succeeded."""
+        error = self.try_checkpoint()
+        assert error is None, error
+
+    def snapshot(self) -> SnapshotFile:
+        """Copies the checkpoint to a snapshot file, and asserts that this has succeeded."""
+        return finished(self.home.loop.result_of(self.store.begin_snapshot))
+
+    def receive(self, snapshot: SnapshotFile) -> SnapshotFile | RaftCacheError:
+        """Receives another replica's `snapshot` chunk by chunk, and returns the received file or the error."""
+        reader = snapshot.reader()
+        incoming = self.store.begin_incoming(reader.meta, size=reader.size, digest=reader.digest)
+        while chunk := reader.chunk():
+            incoming.add(chunk)
+        reader.close()
+        return self.home.loop.result_of(incoming.finish)
+
+    def install(self, snapshot: SnapshotFile) -> None:
+        """Receives another replica's `snapshot`, and makes it this replica's state."""
+        self.adopt(self.store.install(finished(self.receive(snapshot)).meta))
 
     def verify(self) -> None:
-        """Checks the live records against their checksums and totals.
-
-        Raises: `StateDamaged`.
-        """
+        """Checks the live records against their checksums and totals. Raises: `Corruption`."""
         self.machine.flush()
-        VerifiedState.of(self.records, b"")
+        verify_records(self.records, format="", root=b"")
 
 
 def write_first_state(records: Records) -> None:
@@ -178,28 +223,31 @@ def write_first_state(records: Records) -> None:
     )
 
 
-def verified(result: CheckpointResult) -> CheckpointVerified:
-    """Asserts that a checkpoint succeeded, and returns its result."""
-    assert isinstance(result, CheckpointVerified), result
+def open_verified(store: StateStore, loop: Loop) -> Records | None:
+    """Opens the store as a node does, with a verification in the background if it asks for one."""
+    records = store.open()
+    if store.needs_verification:
+        loop.result_of(store.begin_verification)
+        records = store.open()
+    return records
+
+
+def blank(home: Home, number: int = 2) -> Replica:
+    """Returns a replica that has no state yet, and is ready to receive a snapshot."""
+    replica = Replica(home, number)
+    assert replica.store.open() is None, "there is a state already"
+    return replica
+
+
+def finished(result: SnapshotFile | RaftCacheError) -> SnapshotFile:
+    """Asserts that a snapshot was made or received, and returns it."""
+    assert isinstance(result, SnapshotFile), result
     return result
 
 
-def transfer(sender: StateStore, receiver: StateStore, loop: Loop, *, logical: bool = False) -> CheckpointResult:
-    """Sends the newest checkpoint, as the nodes do."""
-    meta = sender.newest()
-    assert meta is not None, "there is nothing to send"
-    source = sender.open_checkpoint_for_read(meta)
-    if logical:
-        source.close()
-        converted: list[object] = []
-        sender.begin_conversion(meta, converted.append)
-        loop.run_until(lambda: bool(converted))
-        source = converted[0]  # type: ignore[assignment] # an error would fail below, with its text
-    incoming = receiver.begin_incoming(meta, size=source.size, digest=source.digest)
-    while chunk := source.chunk():
-        incoming.add(chunk)
-    source.close()
-    results: list[CheckpointResult] = []
-    incoming.finish(results.append)
-    loop.run_until(lambda: bool(results))
-    return results[0]
+def chunks_of(snapshot: SnapshotFile) -> list[bytes]:
+    """Returns the chunks in which `snapshot` is sent."""
+    reader = snapshot.reader()
+    chunks = list(iter(reader.chunk, b""))
+    reader.close()
+    return chunks

@@ -98,7 +98,7 @@ def test_entry_that_is_damaged_everywhere_ends_the_shard(disks: list[Path]) -> N
     for disk in disks:
         damage(disk, "log/*.wal", VALUES[3])
     assert (VALUES, "") == recovered(*disks)
-    damage(disks[2], "replicas/*/live/data.mdb", VALUES[0])
+    damage(disks[2], "replicas/*/state-*/data.mdb", VALUES[0])
     values, missing = recovered(*disks)
     assert VALUES[:3] == values
     assert "no survivor has the next entry intact; the log went up to entry" in missing
@@ -120,7 +120,7 @@ def test_state_is_enough_and_a_log_is_not(disks: list[Path]) -> None:
     """A shard without any state is reported as lost."""
     shutil.rmtree(disks[2] / "log")
     assert VALUES[:EARLY] == recovered(disks[2])[0]
-    for path in disks[0].glob("replicas/*/checkpoints/*/state"):
+    for path in disks[0].glob("replicas/*/state-*/data.mdb"):
         path.unlink()
     assert "all its keys" in run(disks[0], "--dry-run").stdout
 

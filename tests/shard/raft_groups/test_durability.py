@@ -444,7 +444,7 @@ def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.Monkey
     for node in nodes:
         refused = nodes.put(node, mine).result
         assert isinstance(refused, StorageFull)
-        assert "storage.map_bytes" in refused.message
+        assert "storage.shard_bytes_max" in refused.message
         assert isinstance(nodes.ask(node, Increment(b"{%s}n" % mine)).result, StorageFull)
         assert isinstance(nodes.get(node, mine).result, GetResult)
         assert isinstance(nodes.put(node, other).result, WriteResult)
@@ -455,7 +455,7 @@ def test_state_near_its_limit_refuses_what_adds_to_it(monkeypatch: pytest.Monkey
     assert leader.leads()
     assert leader.engine.leader_transfers.accepts_leadership
     (problem,) = [p for p in administer(nodes, leader.administration.cluster()).problems if "refuses" in p]
-    assert "storage.map_bytes" in problem
+    assert "storage.shard_bytes_max" in problem
     taken[SHARD] = 860
     nodes.tick(10)
     assert isinstance(nodes.put(leader, mine).result, StorageFull), "what is at the edge does not flicker"

@@ -1,7 +1,6 @@
 """Replicas that are damaged, rebuilt, created and removed, one by one, while the others of their node go on."""
 
 import contextlib
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
@@ -30,11 +29,12 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.storage.data_directory import DataDirectory
-from raftcache.storage.fs.background import BackgroundTask, TaskFunction
+from raftcache.storage.fs.disk import read_file, write_file_atomically
+from raftcache.storage.state.manifest import DATA_FILE, manifest_paths
 from raftcache.storage.state.store import StateLost, StateStore
 from raftcache.storage.wal.wal import WalConfig
-from tests.framework.fakes.background import InlineBackground
 from tests.framework.fakes.disk import SimulatedCrash
+from tests.framework.fakes.state import PAGE_BYTES
 from tests.framework.nodes.cluster import (
     CATALOG,
     SHARD,
@@ -174,10 +174,8 @@ def test_state_without_any_intact_checkpoint_is_fetched_from_the_leader(monkeypa
     victim = others(nodes, leader)[0]
     victim.crash()
     replica_id = replica_ids(nodes)[victim.node]
-    state_files = [p for p in victim.disk._visible if f"replicas/{replica_id}/checkpoints" in p and p.endswith("state")]
-    assert state_files
-    for path in state_files:
-        victim.disk.flip_bit(path, 20, 3)
+    (path,) = [p for p in victim.disk._visible if f"replicas/{replica_id}/state-" in p and p.endswith(DATA_FILE)]
+    victim.disk.flip_bit(path, PAGE_BYTES + 20, 3)
     victim.start()
     assert "state_lost" in victim.observer.names()
     nodes.until(nodes.caught_up, "the state to be fetched")
@@ -187,7 +185,7 @@ def test_state_without_any_intact_checkpoint_is_fetched_from_the_leader(monkeypa
 
 @pytest.mark.interpreted
 def test_state_that_does_not_add_up_stops_no_start(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A replica whose checkpoint has a valid digest but wrong hashes starts without a state, and fetches one."""
+    """A replica whose checkpoint passes verification and yet cannot be loaded starts without a state, and fetches one."""
     nodes = InProcessCluster(3, shards=2)
     leader = nodes.lead()
     nodes.put(leader, b"k")
@@ -218,11 +216,11 @@ def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monke
     victim.crash()
     opened, refused = StateStore.open, []
 
-    def maybe(self: StateStore, *, keep_marker: bool) -> object:
+    def maybe(self: StateStore) -> object:
         if self.directory.endswith(f"/{replica_id}") and len(refused) < 3:
             refused.append(1)
             raise StateLost("the disk refuses")
-        return opened(self, keep_marker=keep_marker)
+        return opened(self)
 
     monkeypatch.setattr(StateStore, "open", maybe)
     victim.start()
@@ -234,34 +232,6 @@ def test_replica_that_cannot_be_opened_leaves_the_others_of_its_node_alone(monke
     assert {} == victim.engine.lifecycle.absent
 
 
-def test_other_shards_go_on_while_a_state_is_rebuilt() -> None:
-    """A state is rebuilt off the event loop, so the node's other shards keep serving."""
-    nodes = InProcessCluster(3, shards=2)
-    node = nodes.make_leader(nodes.make_leader(nodes.lead()), SECOND)
-    nodes.put(node, key_of(node, SHARD))
-    checkpoint(nodes, node)
-    damaged = node.replica()
-    jobs = damaged.state._tasks
-    begun: list[Callable[[], object]] = []
-
-    class Held:
-        def start(self, name: str, work: TaskFunction) -> BackgroundTask:
-            job = BackgroundTask()
-            begun.append(lambda: job.run(work, node.scheduler.call_soon))
-            return job
-
-    jobs._background = Held()
-    node.engine.lifecycle.rebuild(damaged, "an LMDB error")
-    nodes.run()
-    assert 1 == len(begun)
-    assert node.replica() is damaged
-    assert isinstance(nodes.put(node, key_of(node, SECOND)).result, WriteResult)
-    nodes.tick(20)
-    begun[0]()
-    jobs._background = InlineBackground(node.scheduler.call_soon)
-    nodes.until(nodes.caught_up, "the replica to be back")
-
-
 def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """A rebuild that fails on a full disk is retried with backoff, and succeeds when there is space."""
     nodes = InProcessCluster(3)
@@ -270,11 +240,11 @@ def test_rebuild_that_fails_is_tried_again_with_growing_pauses(monkeypatch: pyte
     nodes.tick(2)
     opened, attempts, free_space = StateStore.open, [], []
 
-    def maybe(self: StateStore, *, keep_marker: bool) -> object:
+    def maybe(self: StateStore) -> object:
         if not free_space:
             attempts.append(1)
             raise StateLost("no room")
-        return opened(self, keep_marker=keep_marker)
+        return opened(self)
 
     monkeypatch.setattr(StateStore, "open", maybe)
     victim.engine.lifecycle.rebuild(victim.replica(), "a full map")
@@ -347,27 +317,25 @@ def test_sender_that_was_rebuilt_hears_of_the_end_of_its_earlier_snapshot() -> N
 
 
 def test_older_checkpoint_below_the_logs_beginning_is_not_gone_on_from() -> None:
-    """If the newest checkpoint is damaged, an older one from before the log's start is not used."""
+    """If the disk has lost the newest manifest, an intact older checkpoint from before the log's start is not used."""
     nodes = InProcessCluster(3, trailing_log_bytes=0)
     leader = nodes.lead()
     victim = others(nodes, leader)[0]
     for number in range(5):
         nodes.put(leader, b"k%d" % number)
     nodes.tick(2)
-    # The older one stays, because it cannot be renamed away.
-    victim.disk.inject("rename", 13, path_part="old-", times=1000)
+    older = {path: read_file(victim.disk, path) for path in manifest_paths(victim.replica().state.directory)}
     index = checkpoint(nodes, victim)
     nodes.tick(2)
     assert victim.replica().log.start_index == index
     last = victim.replica().log.last_index()
     victim.crash()
-    replica_id = replica_ids(nodes)[victim.node]
-    newest = [p for p in victim.disk._visible if f"replicas/{replica_id}/checkpoints/" in p and p.endswith("state")]
-    for path in sorted(newest)[-1:]:
-        victim.disk.flip_bit(path, 20, 3)
+    for path, content in older.items():
+        write_file_atomically(victim.disk, path, content)
     victim.start()
     assert last <= victim.replica().log.last_index(), "acknowledged entries are still here"
     assert victim.replica().raft.snapshot_wanted
+    assert "damage_found" not in victim.observer.names(), "the older checkpoint is intact"
     nodes.until(nodes.caught_up, "the state to be fetched")
 
 
@@ -392,7 +360,7 @@ def test_follower_that_lags_behind_the_log_gets_a_snapshot_while_it_is_being_rem
     for start in nodes.held_snapshots:
         start()
     nodes.run()
-    assert {} == leader.engine.snapshots._sending
+    assert not any(each.receivers for each in leader.engine.snapshots._outgoing.values())
     assert not [path for path in victim.disk._visible if path.startswith(f"data/replicas/{replica_id}/")]
 
 

@@ -18,6 +18,7 @@ from raftcache.statemachine.model.footprint import record_footprint
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_HEAD, seal
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import OpenSession, Result, SessionResult, SessionStamp
+from tests.framework.fakes.state import PagedVerifier
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode, RecordedRpc, administer
 from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
 
@@ -149,12 +150,13 @@ def test_of_two_that_differ_the_one_that_does_not_add_up_is_wrong() -> None:
     nodes.until(lambda: "state_lost" in leader.observer.names(), "the damage to be found", 2 * ROUND)
     nodes.until(nodes.caught_up, "the two to be level", 2 * ROUND)
     assert "state_lost" not in followers[1].observer.names()
+    assert "snapshot_installed" not in leader.observer.names()
     assert b"v" == value(nodes, followers[1])
 
 
 @pytest.mark.slow
 def test_verification_waits_for_space_on_the_disk() -> None:
-    """A replica without disk space for its verification checkpoint verifies itself once there is space."""
+    """A replica without disk space to flush its state verifies itself once there is space."""
     nodes, leader, followers = written()
     followers[0].crash()
     machine_of(followers[1])._keys.hashes.touch(slot_of(KEY)).low += 1
@@ -166,7 +168,7 @@ def test_verification_waits_for_space_on_the_disk() -> None:
 
 
 @pytest.mark.slow
-def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
+def test_without_a_majority_nobody_is_replaced_until_there_is_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two differing replicas that both pass verification are reported by `status`, and the third decides when it
     returns.
     """
@@ -177,9 +179,9 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one() -> None:
     assert leader.server is not None
     info = administer(nodes, leader.administration.cluster())
     assert 1 == sum("have different states" in problem for problem in info.problems)
-    taken = [node.engine.checkpointer.checkpoints for node in (leader, followers[1])]
-    nodes.tick(3 * ROUND)
-    assert taken == [node.engine.checkpointer.checkpoints for node in (leader, followers[1])]
+    with monkeypatch.context() as patch:
+        patch.setattr(PagedVerifier, "verify", lambda *arguments: pytest.fail("a replica verifies its state again"))
+        nodes.tick(3 * ROUND)
     assert [] == [node.node for node in (leader, followers[1]) if "state_lost" in node.observer.names()]
     followers[0].start()
     nodes.until(

@@ -246,7 +246,7 @@ def test_state_of_a_clean_shutdown_replaces_damaged_entries(count: int, disk_ful
         node.stop()
         damage(node, 4)
         if disk_full:
-            node.disk.inject("pwrite", errno.ENOSPC, path_part="draft")
+            node.disk.inject("pwrite", errno.ENOSPC, path_part="checkpoint.json")
     for node in nodes:
         node.start()
     assert_heals(nodes, 10)

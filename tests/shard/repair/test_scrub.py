@@ -10,14 +10,16 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.scrub import STEP_BYTES
 from raftcache.storage.fs.disk import read_file, write_file_atomically
+from raftcache.storage.state.manifest import manifest_paths, read_manifest
+from tests.framework.fakes.state import PAGE_BYTES, extents_of
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer
 from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
 from tests.framework.statemachine.shard import Shard
 from tests.simulation.zoo import broken
 
 FILES = [
-    "checkpoint",
-    "header",
+    "manifest",
+    "mirror",
     "sealed segment",
     "open segment",
     "log/hard_state.b",
@@ -41,8 +43,20 @@ def scrubbing(rate: int = 5 * PASS_BYTES_MIN) -> tuple[InProcessCluster, InProce
 def path_of(node: InProcessNode, file: str) -> str:
     if file.endswith("segment"):
         return node.engine.wal.segment_checks()[-1 if file == "open segment" else -2]._path
-    header, state = [path for path in node.disk.paths() if path.startswith(f"{node.replica().state.directory}/check")]
-    return {"checkpoint": state, "header": header}.get(file, f"data/{file}")
+    state = node.replica().state
+    manifest, mirror = manifest_paths(state.directory)
+    return {"manifest": manifest, "mirror": mirror}.get(file, f"data/{file}")
+
+
+def damage_checkpoint(node: InProcessNode) -> str:
+    """Flips a bit on the disk in a page that the checkpoint uses, and returns the path of its file."""
+    state = node.replica().state
+    manifest, _ = read_manifest(node.disk, state.directory)
+    assert manifest is not None
+    with closing(node.disk.open(state.data_path)) as file:
+        first_page = extents_of(file, manifest.checkpoint.root)[1][0]
+    node.disk.flip_bit(state.data_path, first_page * PAGE_BYTES + 7, 3)
+    return state.data_path
 
 
 def findings(node: InProcessNode) -> list[str]:
@@ -81,7 +95,7 @@ def test_damaged_file_is_repaired_while_the_node_runs(file: str, harm: str) -> N
 def test_live_record_is_repaired_though_the_checkpoint_is_damaged_too() -> None:
     """If a live record and the checkpoint are both damaged, the state is fetched from another replica."""
     nodes, node = scrubbing()
-    node.disk.flip_bit(path_of(node, "checkpoint"), 70, 3)
+    damage_checkpoint(node)
     machine_of(node).table.records.stored.delete(DEFAULT_PREFIX + KEY)
     nodes.until(lambda: "snapshot_installed" in node.observer.names() and nodes.caught_up(), "a new state")
     assert b"v" == value(nodes, nodes.make_leader(node))
@@ -92,7 +106,7 @@ def test_live_record_is_repaired_before_anybody_reads_it() -> None:
     nodes, node = scrubbing()
     machine_of(node).table.records.stored.put(DEFAULT_PREFIX + KEY, b"rotten")
     passes(nodes, node, 2)
-    assert [f"{node.replica().state.directory}/live"] == findings(node)
+    assert [node.replica().state.data_path] == findings(node)
     nodes.until(nodes.caught_up, "the rebuilt state")
     assert machine_of(node).table.get(KEY) is not None
     assert any("check its disk" in notice for notice in administer(nodes, node.administration.cluster()).notices)
@@ -101,7 +115,7 @@ def test_live_record_is_repaired_before_anybody_reads_it() -> None:
 def test_write_that_only_the_page_cache_has_is_found() -> None:
     """The scrub reads the disk, not the page cache, and so finds a write that was lost."""
     nodes, node = scrubbing()
-    path = path_of(node, "checkpoint")
+    path = path_of(node, "manifest")
     content = read_file(node.disk, path)
     node.disk.flip_bit(path, 70, 3)
     with closing(node.disk.open(path)) as file:
@@ -184,7 +198,7 @@ def test_pass_leaves_a_state_that_a_snapshot_replaces() -> None:
 def test_shortage_of_descriptors_is_no_damage() -> None:
     """Running out of file descriptors during a scrub is not reported as damage."""
     nodes, node = scrubbing()
-    for part in ("checkpoints", ".wal", "identity", "hard_state"):
+    for part in ("checkpoint.json", "data.mdb", ".wal", "identity", "hard_state"):
         node.disk.inject("pread", errno.EMFILE, path_part=part, times=2)
     passes(nodes, node, 3)
     assert [] == findings(node)
@@ -193,7 +207,7 @@ def test_shortage_of_descriptors_is_no_damage() -> None:
 def test_checkpoint_that_is_damaged_when_it_is_sent_is_replaced() -> None:
     """A checkpoint that is found damaged while it is sent as a snapshot is replaced without waiting for the scrub."""
     nodes, node = scrubbing(rate=0)
-    node.disk.flip_bit(path_of(node, "checkpoint"), 70, 3)
+    damage_checkpoint(node)
     follower = next(other for other in nodes if other is not node)
     follower.engine.lifecycle.rebuild(follower.replica(), "a test", from_peers=True)
     nodes.until(nodes.caught_up, "a sound snapshot")

@@ -1,7 +1,9 @@
 """When checkpoints are taken, how far they compact the log, and how snapshots are sent and received."""
 
+import errno
 import itertools
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import pytest
@@ -10,22 +12,25 @@ from raftcache.errors import RaftCacheError, StorageFull
 from raftcache.ids import CATALOG_SHARD, Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.raft.messages import AppendEntriesReply, Configuration, InstallSnapshot, Message, SnapshotMeta
 from raftcache.shard.settings import MS
+from raftcache.shard.state import checkpoints, snapshots
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.storage.state.checkpoint_result import OnCheckpoint
-from raftcache.storage.state.checkpoints import CheckpointReader
-from raftcache.storage.state.store import CheckpointDamaged, CheckpointFailed, StateLost, StateStore
+from raftcache.statemachine.operations import WriteResult
+from raftcache.storage.state.snapshot_file import SnapshotReader
+from raftcache.storage.state.store import OnDone, StateLost, StateStore
 from raftcache.storage.wal.wal import ReplicaWrite, WalConfig
+from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.nodes import cluster as nodes_module
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
+from tests.framework.nodes.replica_state import KEY, checkpoint, value
 
-Begun = list[tuple[SnapshotMeta, OnCheckpoint]]
+Begun = list[OnDone]
 
 
 @pytest.fixture
 def begun(monkeypatch: pytest.MonkeyPatch) -> Begun:
-    """The checkpoints that were begun, each with its completion callback; none completes by itself."""
+    """The completion callbacks of the checkpoints that were begun; none completes by itself."""
     begun: Begun = []
-    monkeypatch.setattr(StateStore, "begin_checkpoint", lambda self, meta, done: begun.append((meta, done)))
+    monkeypatch.setattr(StateStore, "begin_checkpoint", lambda self, done: begun.append(done))
     return begun
 
 
@@ -86,34 +91,118 @@ def two_due(**settings: int) -> tuple[InProcessCluster, InProcessNode]:
     return nodes, node
 
 
-def test_a_node_pauses_twice_as_long_as_its_checkpoint_took(begun: Begun) -> None:
-    """Where a checkpoint takes long the next is not begun at once, however much log there is."""
-    nodes, _ = two_due()
-    nodes.tick()
-    ((meta, done),) = begun
-    nodes.tick(10)
-    done(CheckpointFailed(meta, StorageFull("no room")))
-    nodes.tick(19)
-    assert 1 == len(begun)
-    nodes.tick(1)
-    assert 2 == len(begun)
-
-
-@pytest.mark.interpreted
-def test_a_log_that_is_too_long_is_not_rested_for(begun: Begun, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node skips the pause between checkpoints when its log exceeds `log_bytes_max`."""
+def test_next_checkpoint_follows_without_a_pause() -> None:
+    """A checkpoint that is due begins as soon as the running one has ended, because pinned pages grow meanwhile."""
     nodes, node = two_due()
     nodes.tick()
-    ((meta, done),) = begun
-    nodes.tick(10)
-    done(CheckpointFailed(meta, StorageFull("no room")))
+    assert {SHARD, ShardId(2)} <= {event["shard"] for event in node.observer.of("checkpoint_taken")}
+
+
+def overwrite(nodes: InProcessCluster, node: InProcessNode, count: int) -> None:
+    """Overwrites `count` of 40 keys with 1,000 bytes each, and lets a tick pass after every fifth."""
+    for number in range(count):
+        assert isinstance(nodes.put(node, b"k%d" % (number % 40), b"%04d" % number * 250).result, WriteResult)
+        if number % 5 == 0:
+            nodes.tick()
+
+
+def test_pinned_pages_make_a_checkpoint_due() -> None:
+    """A checkpoint is taken when the previous one pins too many pages, however little log there is."""
+    nodes = InProcessCluster(1, memtable_bytes=4_000, pinned_bytes_min=50_000)
+    node = nodes.lead()
+    for _ in range(10):
+        overwrite(nodes, node, 20)
+        assert node.replica().state.pinned_bytes() < 100_000
+    assert node.engine.checkpointer.checkpoints >= 3
+
+
+def test_large_state_may_pin_an_eighth_of_its_size(begun: Begun, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The larger a state is, the more pages its checkpoint may pin before the next one is due."""
+    monkeypatch.setattr(StateStore, "space", lambda self: (80_000_000, 0))
+    nodes = InProcessCluster(1, pinned_bytes_min=1_000)
+    node = nodes.lead()
+    nodes.put(node, KEY)
+    for pinned, taken in ((7_000_000, False), (10_000_000, True)):
+        monkeypatch.setattr(StateStore, "pinned_bytes", lambda self, pinned=pinned: pinned)
+        nodes.tick()
+        assert taken == bool(begun)
+
+
+def test_checkpoint_is_due_sooner_on_a_nearly_full_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pinned pages and unflushed writes never take more than a part of the free space, so a flush always fits."""
+    monkeypatch.setattr(checkpoints, "LOW_SPACE_BYTES_MIN", 1_000)
+    nodes = InProcessCluster(1, disk_free_bytes_min=8_000)
+    node = nodes.lead()
+    overwrite(nodes, node, 60)
+    assert 0 == node.engine.checkpointer.checkpoints
+    node.disk_free = 300_000
     nodes.tick()
-    assert 1 == len(begun)
-    node.engine.checkpointer._settings = replace(node.engine.settings, log_bytes_max=1)
-    (other,) = {node.replica().replica_id, node.replica(ShardId(2)).replica_id} - {*meta.configuration.voters}
-    monkeypatch.setattr(node.engine.wal, "pinned_by", lambda: other)
+    assert 0 == node.replica().state.pinned_bytes() + node.replica().checkpoint_log_bytes
+
+
+@pytest.mark.parametrize("path_part", ["data.mdb", "checkpoint.json.tmp", "checkpoint.json.mirror.tmp"])
+def test_disk_that_fills_while_pages_are_pinned_loses_nothing(path_part: str) -> None:
+    """A full disk is no damage: the only replica of a shard keeps its checkpoint, and has every write afterwards."""
+    nodes = InProcessCluster(1, memtable_bytes=4_000)
+    node = nodes.lead()
+    overwrite(nodes, node, 40)
+    checkpoint(nodes, node)
+    before = node.replica().log.snapshot()
+    overwrite(nodes, node, 40)
+    nodes.put(node, KEY, b"last")
+    node.disk.inject("pwrite", errno.ENOSPC, path_part=path_part)
+    node.engine.checkpointer.begin(node.replica())
+    nodes.run()
+    assert {"state_lost", "checkpoint_failed"} & set(node.observer.names())
+    assert before == node.replica().log.snapshot()
+    nodes.lead()
+    overwrite(nodes, node, 80)
+    assert "damage_found" not in node.observer.names()
+    node.crash()
+    node.start()
+    assert b"last" == value(nodes, node)
+    assert "damage_found" not in node.observer.names()
+
+
+@pytest.mark.parametrize("path_part", ["data.mdb", "checkpoint.json.tmp"])
+def test_failed_sync_of_a_checkpoint_ends_the_process(path_part: str) -> None:
+    """After a failed sync of the database or the manifest the node exits, and its next start has every write."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    nodes.put(node, KEY, b"kept")
+    node.disk.inject("fdatasync", errno.EIO, path_part=path_part)
+    node.engine.checkpointer.begin(node.replica())
+    nodes.run()
+    assert "could not be synced" in node.fatal_reason
+    node.start()
+    assert b"kept" == value(nodes, node)
+
+
+def test_database_is_synced_between_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Unsynced pages stay few however rare checkpoints are, so that no single sync can stall the log."""
+    monkeypatch.setattr(checkpoints, "SYNC_EVERY_BYTES", 30_000)
+    nodes = InProcessCluster(1, memtable_bytes=4_000)
+    node = nodes.lead()
+    overwrite(nodes, node, 100)
     nodes.tick()
-    assert 2 == len(begun)
+    assert node.replica().state.unsynced_bytes() < 30_000 < node.replica().state.pinned_bytes()
+    node.disk.inject("fdatasync", errno.EIO, path_part="data.mdb")
+    for number in range(40):
+        nodes.put(node, b"k%d" % number, bytes(1_000))
+    nodes.tick()
+    assert "could not be synced" in node.fatal_reason
+
+
+def test_idle_database_gets_the_checkpoint_that_lets_it_close(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A database that waits for a checkpoint so that it can be closed gets one, however little it has pinned."""
+    profile = EngineProfile(closes_when_idle=True)
+    monkeypatch.setattr(nodes_module, "simulated_state_store", partial(simulated_state_store, profile=profile))
+    nodes = InProcessCluster(1, memtable_bytes=1)
+    node = nodes.lead()
+    nodes.put(node, KEY)
+    assert node.replica().state.wants_checkpoint()
+    nodes.tick(2)
+    assert not node.replica().state.wants_checkpoint()
 
 
 @pytest.mark.slow
@@ -174,13 +263,13 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
     engine, wal = node.engine, node.engine.wal
     settings = engine.settings
 
-    def checkpoint(*shards: ShardId) -> None:
+    def checkpoint_all(*shards: ShardId) -> None:
         for shard in shards:
             engine.checkpointer.begin(node.replica(shard))
             nodes.run()
 
     # Nothing is held to begin with.
-    checkpoint(CATALOG_SHARD, *(ShardId(number + 1) for number in range(4)))
+    checkpoint_all(CATALOG_SHARD, *(ShardId(number + 1) for number in range(4)))
     engine.checkpointer._settings = replace(settings, log_bytes_max=1)
     nodes.tick(20)
     engine.checkpointer._settings = settings
@@ -191,7 +280,7 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
     late = (ShardId(3), ShardId(4))
     for shard in late:
         nodes.put(node, keys[shard], bytes(100))
-    checkpoint(SHARD, ShardId(2), *late)
+    checkpoint_all(SHARD, ShardId(2), *late)
     kept = [node.replica(shard).log.start_index for shard in late]
     engine.checkpointer._settings = replace(settings, log_bytes_max=wal.log_bytes - 1)
     with monkeypatch.context() as patch:
@@ -203,8 +292,8 @@ def test_one_replica_that_lets_go_is_enough(monkeypatch: pytest.MonkeyPatch) -> 
     assert wal.log_bytes <= engine.checkpointer._settings.log_bytes_max // 2
 
 
-def test_what_was_written_before_a_clean_restart_counts() -> None:
-    """Log written before a clean restart counts towards the next checkpoint, because a crash would replay it."""
+def test_what_was_written_before_a_crash_counts() -> None:
+    """Log written before a crash counts towards the next checkpoint, because another crash would replay it again."""
     nodes = InProcessCluster(1, log_bytes_per_checkpoint=20_000)
     node = nodes.lead()
     for _ in range(6):
@@ -212,11 +301,27 @@ def test_what_was_written_before_a_clean_restart_counts() -> None:
             nodes.put(node, b"k%d" % number, b"x" * 50)
         nodes.tick(3)
         assert node.replica().log.data_bytes <= 20_000
-        node.stop()
+        node.crash()
         node.start()
         nodes.run()
         nodes.lead()
-    assert node.replica().log.start_index > 0
+    assert node.replica().log.start_index > 1
+
+
+def test_clean_stop_leaves_nothing_to_replay() -> None:
+    """A clean stop takes a last checkpoint, even while another one is running."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    nodes.put(node, KEY, b"kept")
+    replica = node.replica()
+    assert replica.machine is not None
+    replica.machine.flush()
+    replica.state.begin_checkpoint(lambda error: None)
+    applied = replica.raft.applied
+    node.stop()
+    node.start()
+    assert applied == node.replica().raft.applied
+    assert b"kept" == value(nodes, node)
 
 
 def test_replicas_of_a_group_take_their_checkpoints_one_after_the_other() -> None:
@@ -256,24 +361,55 @@ def test_no_sync_holds_the_loop_up_while_a_checkpoint_is_written(begun: Begun) -
     assert 1 == len(node.scheduler.blocking)
     node.scheduler.hold = False
     nodes.run()
-    ((meta, done),) = begun
-    done(CheckpointFailed(meta, StorageFull("no room")))
+    (done,) = begun
+    done(StorageFull("no room"))
     node.scheduler.hold = True
     nodes.put(node, b"k")
     assert not node.scheduler.blocking
 
 
-def test_checkpoint_that_does_not_add_up_condemns_the_live_state() -> None:
-    """A checkpoint that finds the live state damaged makes the replica rebuild itself, even if it leads."""
+def test_damaged_checkpoint_is_never_sent() -> None:
+    """A leader whose checkpoint is damaged finds that out when it copies it, and fetches a state instead of sending it."""
     nodes = InProcessCluster(3)
     leader = nodes.lead()
-    nodes.put(leader, b"k")
-    replica = leader.replica()
-    meta = SnapshotMeta(replica.raft.applied, Term(1), Configuration())
-    leader.engine.checkpointer._on_checkpoint(replica, CheckpointDamaged(meta, "a hash is wrong"))
-    nodes.run()
-    assert leader.replica() is not replica
-    nodes.until(nodes.caught_up, "the rebuilt replica to be level")
+    follower = others(nodes, leader)[0]
+    nodes.away(follower)
+    overwrite(nodes, leader, 10)
+    checkpoint(nodes, leader)
+    nodes.tick(3)
+    path = leader.replica().state.data_path
+    for offset in range(512, leader.disk.open(path).size(), 512):
+        leader.disk.flip_bit(path, offset, 1)
+    follower.start()
+    nodes.until(lambda: "snapshot_installed" in leader.observer.names() and nodes.caught_up(), "all to be level")
+    assert 0 == leader.engine.snapshots.sent
+    assert [path] == [event["file"] for event in leader.observer.of("damage_found")]
+
+
+def test_retries_share_one_copy_which_is_deleted_in_the_end() -> None:
+    """Transfers that fail again and again cost one copy of the checkpoint, and no copy outlives its last use."""
+    nodes = InProcessCluster(3)
+    leader = nodes.lead()
+    follower = others(nodes, leader)[0]
+    nodes.away(follower)
+    overwrite(nodes, leader, 10)
+    checkpoint(nodes, leader)
+    nodes.tick(3)
+
+    def copies() -> set[str]:
+        return {path for node in nodes for path in node.disk._visible if "/snapshot-" in path and "data.mdb" in path}
+
+    nodes.no_new_connections.add((leader.node, follower.node))
+    follower.start()
+    nodes.until(lambda: len(leader.observer.of("snapshot_sent")) >= 3, "three attempts")
+    assert ["snapshot-1"] == [path.split("/")[-2] for path in copies()]
+    follower.crash()
+    nodes.tick(snapshots.KEEP_TICKS + 30)
+    assert set() == copies()
+    nodes.no_new_connections.clear()
+    follower.start()
+    nodes.until(nodes.caught_up, "the follower to be level")
+    assert set() == copies()
 
 
 def test_flush_that_fails_before_a_checkpoint_rebuilds_that_replica_only(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -344,16 +480,16 @@ def test_snapshot_that_is_damaged_on_its_way_is_not_installed_and_comes_again() 
     nodes.hold_snapshots = True
     victim.start()
     nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
-    chunk = CheckpointReader.chunk
+    chunk = SnapshotReader.chunk
     with pytest.MonkeyPatch.context() as patch:
 
-        def flipped(self: CheckpointReader) -> bytes:
+        def flipped(self: SnapshotReader) -> bytes:
             data = bytearray(chunk(self))
             if len(data) > 40:
                 data[-20] ^= 4
             return bytes(data)
 
-        patch.setattr(CheckpointReader, "chunk", flipped)
+        patch.setattr(SnapshotReader, "chunk", flipped)
         for start in nodes.held_snapshots:
             start()
         nodes.run()
@@ -381,7 +517,7 @@ def test_snapshots_on_their_way_are_bounded_and_nobody_is_forgotten() -> None:
     nodes.hold_snapshots = True
     victim.start()
     nodes.tick(20)
-    assert 1 == len(leader.engine.snapshots._sending)
+    assert 1 == len(leader.engine.snapshots._outgoing)
     nodes.hold_snapshots = False
     for start in nodes.held_snapshots:
         start()
@@ -470,8 +606,8 @@ def test_log_is_not_kept_for_followers_without_end() -> None:
     assert needed(replica) == 2
     progress.pending_snapshot = Index(4)
     assert needed(replica) == 4, "the snapshot on its way brings what is before it"
-    sent = engine.snapshots._sending
-    sent[replica.replica_id, follower.replica().replica_id] = Index(3)
+    sent = engine.snapshots._outgoing
+    sent[replica.replica_id] = snapshots._OutgoingSnapshot(replica, Index(3))
     assert needed(replica) == 3, "nor does one that was asked for because a state was lost, and not the log"
     sent.clear()
     progress.pending_snapshot = Index(0)
@@ -502,9 +638,9 @@ def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
     nodes.hold_snapshots = True
     follower.start()
     nodes.until(lambda: bool(nodes.held_snapshots), "a snapshot to be on its way")
-    chunk, changed = CheckpointReader.chunk, False
+    chunk, changed = SnapshotReader.chunk, False
 
-    def slow(self: CheckpointReader) -> bytes:
+    def slow(self: SnapshotReader) -> bytes:
         nonlocal changed
         if not changed:
             changed = True
@@ -513,7 +649,7 @@ def test_snapshot_of_an_earlier_leader_is_not_wasted() -> None:
         return chunk(self)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(CheckpointReader, "chunk", slow)
+        patch.setattr(SnapshotReader, "chunk", slow)
         nodes.held_snapshots.pop(0)()
     nodes.until(nodes.caught_up, "the follower to be level")
     assert 1 == follower.observer.names().count("snapshot_installed")

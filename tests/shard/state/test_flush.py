@@ -216,19 +216,20 @@ def test_a_state_that_cannot_be_stored_is_the_one_that_is_rebuilt(monkeypatch: p
 
 
 def test_a_stop_in_the_middle_of_a_slice_is_clean() -> None:
-    """A shutdown between two slices stores the whole state, so the next start resumes it."""
+    """A shutdown between two slices stores the whole state, so the next start has nothing to replay."""
     nodes = InProcessCluster(1)
     node = nodes.lead()
     put_many(nodes, node, 0, 4 * STORE_RECORDS, b"v")
     node.engine.checkpointer.begin(node.replica())
     node.scheduler.step()
     events = len(node.observer.events)
+    applied = node.replica().raft.applied
     node.stop()
     while node.scheduler.step():
         pass
     assert [] == node.observer.events[events:]
     node.start()
-    assert node.replica().state.resumed
+    assert applied == node.replica().raft.applied
 
 
 def test_a_checkpoint_is_of_one_state_though_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:

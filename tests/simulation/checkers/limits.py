@@ -36,7 +36,8 @@ def over_limits(engine: Engine) -> list[str]:
     # that in the pause after it.
     held = len(engine.replicas) * 4 * (settings.log_bytes_per_checkpoint + settings.trailing_log_bytes)
     hold("log", engine.wal.log_bytes, held + WAL.pinned_bytes_max + SEGMENTS_SPARE * WAL.segment_bytes)
-    hold("snapshots on their way out", len(engine.snapshots._sending), settings.snapshots_out_max)
+    transfers = sum(len(each.receivers) for each in engine.snapshots._outgoing.values())
+    hold("snapshots on their way out", transfers, settings.snapshots_out_max)
     for replica in engine.replicas.values():
         raft, name = replica.raft, f"replica {replica.replica_id}, "
         hold(name + "uncommitted bytes", raft._uncommitted_bytes, settings.uncommitted_bytes_max + SLACK_BYTES)

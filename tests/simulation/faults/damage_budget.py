@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from tests.simulation.world.nodes import SimulatedNode
     from tests.simulation.world.world import World
 
-TARGETS = {"log": ".wal", "hard state": "/hard_state.", "checkpoint": "/checkpoints/"}
+TARGETS = {"log": ".wal", "hard state": "/hard_state.", "checkpoint": "/replicas/"}
 """The kinds of files that may be damaged, each with a substring of their paths."""
 DRAWS_MAX = 8
 """How often the damage of one fault is drawn again until the budget allows it."""

@@ -20,7 +20,7 @@ from raftcache.raft.messages import (
 )
 from raftcache.shard.settings import MS
 from raftcache.storage.boot_ids import BootHistory
-from raftcache.storage.state.store import OutgoingCheckpoint
+from raftcache.storage.state.snapshot_file import SnapshotReader
 from raftcache.transport.requests import decode_error, encode_error
 from tests.framework.network.raft_messages import section
 
@@ -132,7 +132,7 @@ class SimulatedNetwork:
         node: NodeId,
         shard: ShardId,
         message: InstallSnapshot,
-        reader: OutgoingCheckpoint,
+        reader: SnapshotReader,
         on_done: Callable[[bool], None],
         pace: Callable[[], int],
     ) -> None:

@@ -220,10 +220,10 @@ def test_bytes_counted_are_within_a_tenth_of_the_pages_used(value_bytes: int, tm
         shard.one(PutMany([draw.randbytes(20) for _ in range(1500)], [bytes(value_bytes)] * 1500, ttl_ms))
     stored = list(shard.records.scan(b"D", b"E"))
     draw.shuffle(stored)
-    pages = LmdbRecords(tmp_path, LmdbConfig(map_bytes=1 << 28))
+    pages = LmdbRecords(tmp_path, LmdbConfig(map_bytes_min=1 << 28))
     for key, record in stored:
         pages.put(key, record)
     pages.flush()
     used = pages.live_bytes()
-    pages.close(synced=False)
+    pages.close()
     assert pytest.approx(used, rel=0.1) == shard.machine.namespaces.usage(0).record_bytes

@@ -150,7 +150,8 @@ def test_the_reader_of_a_damaged_copy_is_told_why(shard: Shard, tmp_path: Path) 
     live = LmdbRecords(tmp_path, LmdbConfig())
     for key, record in shard.records.scan(b"", None):
         live.put(key, record)
-    live.close(synced=True)
+    live.flush()
+    live.close()
     with closing(BackupCopy(str(tmp_path))) as copy, pytest.raises(Corruption, match="fails its checksum"):
         copy.append((tmp_path / DATA_FILE).read_bytes().replace(b"v" * 199, b"v" * 198 + b"w"))
         offset = 0

@@ -11,21 +11,22 @@ import pytest
 
 from raftcache.storage.lmdb import open_envs
 from raftcache.storage.lmdb.open_envs import FILES_PER_STATE, OpenEnvironments
-from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords
+from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from raftcache.storage.state.engine import StateLost
+from raftcache.storage.state.manifest import DATA_FILE
 
 
 @pytest.fixture
 def states(tmp_path: Path) -> Iterator[list[LmdbRecords]]:
     """Four states, each with an unflushed write, of which only the last two are open."""
-    config = LmdbConfig(map_bytes=1 << 20, open_states=OpenEnvironments(2))
+    config = LmdbConfig(map_bytes_min=1 << 20, open_states=OpenEnvironments(2))
     made = []
     for number in range(4):
         made.append(LmdbRecords(tmp_path / str(number), config))
         made[-1].put(b"k", b"%d" % number)
     yield made
     for each in made:
-        each.close(synced=False)
+        each.close()
 
 
 def files_open(directory: Path) -> int:
@@ -54,11 +55,11 @@ def test_sweep_spares_a_state_that_is_used(states: list[LmdbRecords], monkeypatc
 
 
 def test_state_stays_open_while_it_is_copied(states: list[LmdbRecords]) -> None:
-    """A state is not closed while any copy of it is pinned."""
-    copy = states[0].pin()
-    states[0].pin().release()
+    """A state is not closed while anybody besides the owner of the checkpoint holds its pinned commit."""
+    checkpoint = states[0].pin()
+    checkpoint.retain()
     assert [False, False] == [states[0].suspend_if_idle() for _ in range(2)]
-    copy.release()
+    checkpoint.release()
     assert states[0].suspend_if_idle()
 
 
@@ -95,10 +96,9 @@ def test_failed_commit_is_raised_by_its_own_state(states: list[LmdbRecords]) -> 
         states[3].get(b"k")
 
 
-@pytest.mark.parametrize("synced", [False, True])
-def test_closed_state_is_not_reopened(states: list[LmdbRecords], synced: bool) -> None:
+def test_closed_state_is_not_reopened(states: list[LmdbRecords]) -> None:
     """A state that was closed for good is never reopened, because its directory may hold another state by then."""
-    states[0].close(synced=synced)
+    states[0].close()
     with pytest.raises(StateLost):
         states[0].get(b"k")
     assert 0 == files_open(states[0].directory)
@@ -114,6 +114,6 @@ def test_many_open_states_are_reported_once_and_below_the_limit(
     queue = OpenEnvironments(100, lambda: reported_after.append(len(made)))
     with ExitStack() as stack:
         for number in range(5):
-            made.append(LmdbRecords(tmp_path / str(number), LmdbConfig(map_bytes=1 << 20, open_states=queue)))
-            stack.callback(made[-1].close, synced=False)
+            made.append(LmdbRecords(tmp_path / str(number), LmdbConfig(map_bytes_min=1 << 20, open_states=queue)))
+            stack.callback(made[-1].close)
     assert [2] == reported_after

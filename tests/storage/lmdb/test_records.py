@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import lmdb
@@ -9,6 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftcache.errors import Corruption
 from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes.memtable import Memtable
@@ -17,18 +19,20 @@ from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import Command, PutMany
 from raftcache.statemachine.verification import verify
-from raftcache.storage.lmdb.records import DATA_FILE, KEY_BYTES_MAX, LmdbConfig, LmdbRecords, ReadOnlyRecords
-from raftcache.storage.state.engine import StateDamaged, StateLost
+from raftcache.storage.lmdb.pages import CommitReader
+from raftcache.storage.lmdb.records import KEY_BYTES_MAX, LmdbConfig, LmdbRecords
+from raftcache.storage.state.engine import StateLost
+from raftcache.storage.state.manifest import DATA_FILE
 
-SMALL = LmdbConfig(map_bytes=1 << 20)
-LARGE = LmdbConfig(map_bytes=1 << 30)
+SMALL = LmdbConfig(map_bytes_min=1 << 20)
+LARGE = LmdbConfig(map_bytes_min=1 << 30)
 
 
 @pytest.fixture
 def records(tmp_path: Path) -> Iterator[LmdbRecords]:
     opened = LmdbRecords(tmp_path, LARGE)
     yield opened
-    opened.close(synced=False)
+    opened.close()
 
 
 KEYS = st.one_of(st.sampled_from([b"a", b"ab", b"b", b"c"]), st.binary(min_size=1, max_size=KEY_BYTES_MAX))
@@ -65,7 +69,7 @@ def test_records_behave_as_an_ordered_dict(
         else:
             expected = [(k, model[k]) for k in sorted(model) if k >= key and (value is None or k < value)]
             assert list(records.scan(key, value)) == expected
-    records.close(synced=False)
+    records.close()
 
 
 def test_scan_is_lazy_and_may_be_dropped(records: LmdbRecords) -> None:
@@ -115,11 +119,10 @@ def test_full_map_is_lost_state(tmp_path: Path) -> None:
         lambda: list(records.scan(b"", None)),
         records.flush,
         records.live_bytes,
-        lambda: records.close(synced=True),
     ):
         with pytest.raises(StateLost):
             call()
-    records.close(synced=False)
+    records.close()
 
 
 def test_second_environment_on_the_same_path_is_refused(tmp_path: Path, records: LmdbRecords) -> None:
@@ -152,16 +155,14 @@ def test_pinned_copy_is_the_last_flush_whatever_the_writer_does(tmp_path: Path) 
         records.delete(b"00000")
         records.flush()
     with (tmp_path / "copy").open("wb") as file:
-        thread = threading.Thread(target=copy.write_to, args=(file.fileno(),))
+        thread = threading.Thread(target=copy.stream_to, args=(file.write,))
         thread.start()
         thread.join()
     copy.release()
-    records.close(synced=False)
+    records.close()
 
-    closed = ReadOnlyRecords(str(tmp_path / "copy"))
-    assert dict(closed.scan(b"", None)) == expected
-    assert closed.check_lookups() == len(expected)
-    closed.close()
+    with closing(CommitReader(str(tmp_path / "copy"), None)) as closed:
+        assert dict(closed.scan(b"", None)) == expected
 
 
 def test_released_copy_lets_pages_be_reused(tmp_path: Path) -> None:
@@ -175,11 +176,11 @@ def test_released_copy_lets_pages_be_reused(tmp_path: Path) -> None:
         records.flush()
 
     assert records.used_bytes() < 8 * records.live_bytes()
-    records.close(synced=False)
+    records.close()
 
 
 def test_key_hidden_by_a_damaged_separator_is_found_missing(tmp_path: Path) -> None:
-    """A scan walks past a damaged branch page and sees every record; only lookups notice that some cannot be found."""
+    """A damaged key in a branch page, which hides records from lookups but not from LMDB's scans, is reported."""
     path = tmp_path / "file"
     environment = lmdb.open(str(path), subdir=False, lock=False, map_size=1 << 26, lib_version=0)
     with environment.begin(write=True) as transaction:
@@ -187,28 +188,23 @@ def test_key_hidden_by_a_damaged_separator_is_found_missing(tmp_path: Path) -> N
             transaction.put(b"key%06d" % number, b"v" * 20)
     environment.close()
     data = bytearray(path.read_bytes())
-    closed = ReadOnlyRecords(str(path))
-    records = list(closed.scan(b"", None))
-    assert closed.check_lookups() == 3000
-    closed.close()
+    with closing(CommitReader(str(path), None)) as closed:
+        assert 3000 == len(list(closed.scan(b"", None)))
     # The separators of the one branch page: its flag is 1, at offset 10 of a page.
     branch = next(page for page in range(2, len(data) // 4096) if data[page * 4096 + 10] == 0x01)
     at = data.index(b"key0015", branch * 4096, (branch + 1) * 4096)
     data[at + 3] = ord("9")
     path.write_bytes(data)
 
-    closed = ReadOnlyRecords(str(path))
-    assert list(closed.scan(b"", None)) == records
-    with pytest.raises(StateDamaged, match="cannot be looked up"):
-        closed.check_lookups()
-    closed.close()
+    with closing(CommitReader(str(path), None)) as closed, pytest.raises(Corruption, match="out of order"):
+        list(closed.scan(b"", None))
 
 
 def test_a_copy_that_cannot_be_begun_is_a_lost_state(records: LmdbRecords) -> None:
     """Pinning more copies than LMDB has reader slots raises `StateLost`, not an LMDB error."""
     pinned = []
     try:
-        with pytest.raises(StateLost, match="begin of a copy"):
+        with pytest.raises(StateLost, match="pin failed"):
             for _ in range(1000):
                 pinned.append(records.pin())  # noqa: PERF401 - it ends with the error
     finally:
@@ -217,11 +213,11 @@ def test_a_copy_that_cannot_be_begun_is_a_lost_state(records: LmdbRecords) -> No
 
 
 def test_file_that_is_none_of_lmdb_is_damage(tmp_path: Path) -> None:
-    """Opening a file that is not an LMDB file read-only raises `StateDamaged`, not an LMDB error."""
+    """Opening a file that is not an LMDB file for verification raises `Corruption`."""
     path = tmp_path / "file"
     path.write_bytes(b"no database" * 1000)
-    with pytest.raises(StateDamaged, match="LMDB cannot open"):
-        ReadOnlyRecords(str(path))
+    with pytest.raises(Corruption, match="not one of LMDB"):
+        CommitReader(str(path), None)
 
 
 def store(machine: StateMachine) -> None:
@@ -277,4 +273,4 @@ def test_ascending_keys_fill_their_pages_after_a_checkpoint_too(tmp_path: Path) 
     assert grown[1] <= grown[0], f"{grown} bytes for as many records"
     machine.flush()
     assert [] == verify(records).problems
-    records.close(synced=False)
+    records.close()

@@ -1,335 +1,242 @@
-"""A replica's state over LMDB: damage, full maps, foreign formats, dying verifiers and kill -9."""
+"""A replica's state over LMDB: large states, maps, page sizes, idle environments, dying verifiers and kill -9."""
 
 import os
-import signal
+import struct
 import subprocess
 import sys
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
-import crc32c
 import pytest
 
-from raftcache.errors import StorageFull, Unavailable, UnsupportedVersion
-from raftcache.ids import Index, Term
-from raftcache.statemachine.codec import encode_batch
-from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import Command, Delete
-from raftcache.storage.fs.background import BackgroundTask
+from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
+from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.fs.disk import OsDisk
-from raftcache.storage.lmdb.records import LmdbConfig
-from raftcache.storage.lmdb.state import LmdbEngine, SubprocessVerifier
-from raftcache.storage.lmdb.verify_checkpoint import check_size, verify
-from raftcache.storage.state.checkpoint_file import LOGICAL_FORMAT, STREAM_LENGTH
-from raftcache.storage.state.engine import StateDamaged
-from raftcache.storage.state.store import (
-    CheckpointDamaged,
-    CheckpointFailed,
-    CheckpointResult,
-    StateConfig,
-    StateLost,
-)
-from tests.framework.storage.state_driver import FIRST, LMDB, Home, Replica, transfer, verified
+from raftcache.storage.lmdb.open_envs import OpenEnvironments
+from raftcache.storage.lmdb.pages import MetaPage
+from raftcache.storage.lmdb.records import LmdbConfig, LmdbPin, LmdbRecords
+from raftcache.storage.lmdb.state import QUICK_BYTES_MAX, LmdbEngine
+from raftcache.storage.state.store import StateConfig, StateLost
+from tests.framework.storage.state_driver import FIRST, LMDB, Home, Replica, blank, write_first_state
 
 
 @pytest.fixture
-def home(tmp_path: Path) -> Home:
-    return Home.lmdb(tmp_path)
+def home(tmp_path: Path) -> Iterator[Home]:
+    home = Home.lmdb(tmp_path)
+    yield home
+    home.close()
 
 
-def flip_in_place(path: Path, needle: bytes) -> None:
-    """One bit of a mapped file changes, as on a failing disk or in bad memory."""
-    data = path.read_bytes()
-    offset = data.index(needle)
-    with path.open("r+b", buffering=0) as file:
-        file.seek(offset)
-        file.write(bytes([data[offset] ^ 1]))
-
-
-def live_file(home: Home) -> Path:
-    return Path(home.directory(1)) / "live" / "data.mdb"
-
-
-@pytest.mark.slow
-def test_flipped_bit_in_the_live_state_is_found_by_its_checkpoint(home: Home) -> None:
-    """A checkpoint detects a flipped bit in the live state, and the rebuilt state is intact."""
+def closed_large_state(home: Home) -> Replica:
+    """Returns a closed replica whose checkpoint is too large to be verified on the event loop."""
     replica = Replica(home).bootstrap()
-    replica.put(b"key", b"precious value")
-    replica.machine.flush()
-    replica.store.flush()
-    flip_in_place(live_file(home), b"precious")
-
-    result = replica.checkpoint()
-    assert isinstance(result, CheckpointDamaged)
-    assert "checksum" in result.found
-    assert replica.store.newest() == FIRST
-    replica.store.discard_live()
-    replica.reopen()
-    assert replica.get(b"key") == b"precious value"
-    verified(replica.checkpoint())
-    replica.store.discard_live()
+    replica.put_many({b"key": b"precious value", b"large 1": bytes(QUICK_BYTES_MAX // 2)})
+    replica.put(b"large 2", bytes(QUICK_BYTES_MAX // 2))
+    replica.checkpoint()
+    replica.store.close()
+    return replica
 
 
-@pytest.mark.slow
-def test_flipped_bits_anywhere_in_the_live_state_never_make_a_wrong_checkpoint(tmp_path: Path) -> None:
-    """Wherever the bit lies, the checkpoint reports damage, or the process dies, or the bit meant nothing."""
-    lines = victim(["flips", str(tmp_path), "16", "1"]).splitlines()
-
-    outcomes = [int(line.split()[1]) for line in lines]
-    assert len(outcomes) == 16
-    signals = [-signal.SIGBUS, -signal.SIGSEGV, -signal.SIGABRT]
-    assert set(outcomes) <= {10, 11, *signals}, lines
-    assert 10 in outcomes
+def rewrite(replica: Replica, commits: int) -> None:
+    """Commits new values for the same 20 keys so many times, so that unpinned pages are reused."""
+    for number in range(commits):
+        replica.put_many({b"key%d" % key: b"%03d" % number * 300 for key in range(20)})
+        replica.commit()
 
 
-@pytest.mark.slow
-def test_truncated_file_is_refused_before_it_is_mapped(home: Home) -> None:
-    """A state file shorter than its meta page claims is damage, and not a SIGBUS; be it by one byte."""
-    replica = Replica(home).bootstrap()
-    replica.put_many({b"key%d" % number: bytes(1000) for number in range(100)})
-    verified(replica.checkpoint())
-    path = f"{home.directory(1)}/checkpoints/2-1/state"
-    replica.store.discard_live()
-    check_size(path)
-    size = os.stat(path).st_size
-    for left in (size - 1, size // 2):
-        os.truncate(path, left)
-        with pytest.raises(StateDamaged, match="claims"):
-            check_size(path)
-    with pytest.raises(StateDamaged, match="claims"):
-        SubprocessVerifier().verify(path, BackgroundTask())
-    os.truncate(path, 0)
-    with pytest.raises(StateDamaged, match="not an LMDB file"):
-        SubprocessVerifier().verify(path, BackgroundTask())
+def file_bytes(replica: Replica) -> int:
+    return os.stat(replica.store.data_path).st_size
 
 
-def test_verified_file_is_forgotten_by_the_page_cache(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    """`verify` drops a file from the page cache after unmapping it, also if the file is damaged."""
-    replica = Replica(home).bootstrap()
-    replica.put(b"key", b"precious value")
-    replica.machine.flush()
-    replica.store.flush()
-    path = live_file(home).parent / "closed"
-    path.write_bytes(live_file(home).read_bytes())
-    forgotten: list[tuple[int, int]] = []
+def records_of(replica: Replica) -> LmdbRecords:
+    assert isinstance(replica.records, LmdbRecords)
+    return replica.records
 
-    def fadvise(descriptor: int, offset: int, length: int, advice: int) -> None:
-        assert (0, 0, os.POSIX_FADV_DONTNEED) == (offset, length, advice)
-        mapped = Path("/proc/self/maps").read_text()
-        forgotten.append((os.fstat(descriptor).st_ino, mapped.count(str(path))))
 
-    monkeypatch.setattr(os, "posix_fadvise", fadvise)
-    expected = (path.stat().st_ino, 0)
-    verify(str(path))
-    assert [expected] == forgotten
-    flip_in_place(path, b"precious")
-    with pytest.raises(StateDamaged):
-        verify(str(path))
-    assert [expected, expected] == forgotten
-    replica.store.discard_live()
+def fake_python(path: Path, script: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the verifying child process run the shell `script`."""
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(path))
 
 
 @pytest.mark.slow
-def test_full_map_loses_the_state_and_a_larger_one_rebuilds_it(home: Home) -> None:
-    """The replica stops at the full map; opened with more space, it comes back by checkpoint and log."""
-    replica = Replica(home)
-    replica.store = home.store(1, lmdb=LmdbConfig(map_bytes=4 << 20))
-    replica.bootstrap()
-    with pytest.raises(StateLost, match=r"storage\.map_bytes"):
-        for number in range(1000):
-            replica.put_many({b"key%d-%d" % (number, item): bytes(1000) for item in range(20)})
-            replica.machine.flush()
-    replica.store.discard_live()
+def test_large_state_is_opened_only_after_a_child_has_verified_it(home: Home) -> None:
+    """A large state stays closed and unchanged until its verification ends, and for good if that finds damage."""
+    replica = closed_large_state(home)
+    assert (None, True) == (replica.store.open(), replica.store.needs_verification)
+    assert 3 == replica.reopen()
+    replica.store.close()
+    path = Path(replica.store.data_path)
+    damaged = path.read_bytes().replace(b"precious", b"Precious")
+    path.write_bytes(damaged)
 
-    assert replica.reopen() == FIRST.index
-    assert replica.machine.applied_index == max(replica.log)
-    replica.verify()
-    replica.store.discard_live()
+    with pytest.raises(Corruption, match="checksum"):
+        replica.reopen()
+    assert damaged == path.read_bytes()
 
 
-def test_first_state_begins_without_what_an_interrupted_one_left(tmp_path: Path) -> None:
-    """Creating a state again discards the records of an interrupted first attempt."""
-    live = LmdbEngine(str(tmp_path), LMDB, OsDisk())
-    for _ in range(2):
-        records = live.create()
-        assert [] == list(records.scan(b"", None))
-        records.put(b"k", b"v")
-        live.close(synced=True)
-
-
-def test_deleted_records_make_space_at_once(home: Home) -> None:
-    """The space that a state reports shrinks as soon as its records are deleted."""
-    replica = Replica(home)
-    replica.store = home.store(1, lmdb=LmdbConfig(map_bytes=16 << 20))
-    assert (0, 0) == replica.store.space(), "not open"
-    replica.bootstrap()
-    empty, limit = replica.store.space()
-    assert 16 << 20 == limit
-    keys = [b"key%d" % number for number in range(500)]
-    replica.put_many(dict.fromkeys(keys, bytes(4_000)))
-    replica.machine.flush()
-    full, _ = replica.store.space()
-    assert full > empty + 500 * 4_000
-    for key in keys:
-        index = Index(replica.machine.applied_index + 1)
-        replica.machine.apply(index, Term(1), encode_batch([Command(Delete(key), slot_of(key))], proposed_ms=1))
-    replica.machine.flush()
-    left, _ = replica.store.space()
-    assert left < empty + 100_000
-    replica.store.discard_live()
-
-
-def test_state_rewritten_during_its_checkpoint_is_not_lost(tmp_path: Path) -> None:
-    """A checkpoint copy that pins so many pages that the map would fill up is abandoned, and the state survives."""
-    live = LmdbEngine(str(tmp_path), LmdbConfig(map_bytes=8 << 20), OsDisk())
-    records = live.create()
-
-    def rewrite(count: int = 1_700) -> None:
-        for number in range(count):
-            records.put(b"%d" % number, bytes(3_000))
-        live.flush()
-
-    rewrite()
-    taken, limit = live.space()
-    assert 0.8 < taken / limit < 0.9
-    copy = live.copy()
-    rewrite()
-    with pytest.raises(StorageFull, match="was abandoned"):
-        copy.stream_to(lambda block: rewrite(100))
-    copy.release()
-    for _ in range(50):
-        rewrite(100)
-    assert live.space() == (taken, limit)
-    live.close(synced=False)
-
-
-@pytest.mark.slow
-def test_full_map_at_a_clean_stop_leaves_no_marker(home: Home) -> None:
-    """A state that could not be committed gets no clean-shutdown marker."""
-    replica = Replica(home)
-    replica.store = home.store(1, lmdb=LmdbConfig(map_bytes=4 << 20))
-    replica.bootstrap()
-    with pytest.raises(StateLost):
-        for number in range(1000):
-            replica.put_many({b"key%d-%d" % (number, item): bytes(1000) for item in range(20)})
-            replica.machine.flush()
-    replica.store.close_clean()
-
-    assert not (Path(home.directory(1)) / "clean").exists()
-    assert replica.reopen() == FIRST.index
-    replica.store.discard_live()
-
-
-@pytest.mark.slow
-def test_checkpoint_travels_as_a_logical_stream_between_formats(home: Home) -> None:
-    """A checkpoint sent as a logical stream gives the same records from LMDB to memory, memory to LMDB, and LMDB to
-    LMDB.
-    """
-    sender = Replica(home, 1).bootstrap()
-    sender.put_many({b"key%d" % number: b"%d" % number for number in range(50)})
-    verified(sender.checkpoint())
-    elsewhere = Home.memory()
-    elsewhere.loop = home.loop
-    memory = Replica(elsewhere, 2)
-    assert memory.store.open() is None
-    verified(transfer(sender.store, memory.store, home.loop, logical=True))
-    memory.adopt(memory.store.install(sender.meta))
-    other = Replica(home, 3)
-    assert other.store.open() is None
-    verified(transfer(memory.store, other.store, home.loop))
-    other.adopt(other.store.install(sender.meta))
-    again = Replica(home, 4)
-    assert again.store.open() is None
-    verified(transfer(sender.store, again.store, home.loop, logical=True))
-    again.adopt(again.store.install(sender.meta))
-
-    for replica in (memory, other, again):
-        replica.verify()
-        assert replica.machine.state_hash == sender.machine.state_hash
-        assert replica.get(b"key49") == b"49"
-        replica.store.discard_live()
-    sender.store.discard_live()
-
-
-def test_snapshot_of_a_foreign_format_is_refused_by_its_name(home: Home) -> None:
-    """A snapshot of another engine or page size is refused without being opened, and the error names the accepted
-    format.
-    """
-    sender = Replica(Home.memory(), 1).bootstrap()
-    receiver = Replica(home, 2)
-    assert receiver.store.open() is None
-    source = sender.store.open_checkpoint_for_read(FIRST)
-    stream = b"".join(iter(source.chunk, b""))
-    assert LOGICAL_FORMAT.encode() in stream
-    receiver.store._live.format = "something else"
-    # Without logical streams: rename the format in the header, which needs a new checksum.
-    (length,) = STREAM_LENGTH.unpack_from(stream)
-    body = stream[4 : 4 + length].split(b"\n")[0].replace(LOGICAL_FORMAT.encode(), b"lmdb 3")
-    header = body + b"\n" + f"{crc32c.crc32c(body):08x}\n".encode()
-    stream = STREAM_LENGTH.pack(len(header)) + header + stream[4 + length :]
-    incoming = receiver.store.begin_incoming(FIRST, size=len(stream), digest=source.digest)
-    incoming.add(stream)
-    results: list[CheckpointResult] = []
-    incoming.finish(results.append)
-    home.loop.run_until(lambda: bool(results))
-
-    assert isinstance(results[0], CheckpointFailed)
-    assert isinstance(results[0].error, UnsupportedVersion)
-    receiver.store.discard_live()
-
-
-@pytest.mark.parametrize(
-    ("script", "error"),
-    [
-        ("kill -BUS $$", StateDamaged),
-        ("kill -SEGV $$", StateDamaged),
-        ("kill -XCPU $$", StateDamaged),
-        ("kill -KILL $$", Unavailable),
-        ("echo broken >&2; exit 3", Unavailable),
-    ],
-)
-def test_verifier_that_dies_means_damage_only_after_a_read_fault(
-    home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, error: type[Exception]
+@pytest.mark.parametrize("script", ["kill -KILL $$", "echo broken >&2; exit 3"])
+def test_verifier_that_dies_proves_nothing(
+    home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str
 ) -> None:
-    """A verifier that dies of a read fault proves damage, and any other death proves nothing."""
-    replica = Replica(home).bootstrap()
-    replica.put(b"a", b"1")
-    fake = tmp_path / "python"
-    fake.write_text(f"#!/bin/sh\n{script}\n")
-    fake.chmod(0o700)
-    monkeypatch.setattr(sys, "executable", str(fake))
-    result = replica.checkpoint()
+    """After a verifier has died, the state counts neither as intact nor as damaged."""
+    store = closed_large_state(home).store
+    fake_python(tmp_path / "python", script, monkeypatch)
 
-    if error is StateDamaged:
-        assert isinstance(result, CheckpointDamaged)
-    else:
-        assert isinstance(result, CheckpointFailed)
-        assert isinstance(result.error, error)
-        assert not result.fatal
-    assert replica.store.newest() == FIRST
-    assert os.listdir(f"{home.directory(1)}/checkpoints") == ["1-1"]
-    replica.store.discard_live()
+    assert isinstance(home.loop.result_of(store.begin_verification), Unavailable)
+    assert (None, True) == (store.open(), store.needs_verification)
 
 
 def test_verifier_that_hangs_is_ended_with_its_replica(
     home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Discarding the state does not wait for a verifier: it kills it, and the checkpoint is reported as cancelled."""
-    replica = Replica(home).bootstrap()
-    replica.put(b"a", b"1")
-    fifo = tmp_path / "started"
+    """Closing the state does not wait for a verifier: it kills it, and the check is reported as cancelled."""
+    store, fifo = closed_large_state(home).store, tmp_path / "started"
     os.mkfifo(fifo)
-    fake = tmp_path / "python"
-    fake.write_text(f"#!/bin/sh\necho x > {fifo}\nexec cat {fifo}\n")
-    fake.chmod(0o700)
-    monkeypatch.setattr(sys, "executable", str(fake))
-    results = replica.begin_checkpoint()
+    fake_python(tmp_path / "python", f"echo x > {fifo}\nexec cat {fifo}", monkeypatch)
+    results: list[RaftCacheError | None] = []
+    store.begin_verification(results.append)
     assert fifo.read_text() == "x\n"
-    replica.store.discard_live()
+    store.close()
     home.loop.drain()
 
-    assert isinstance(results[0], CheckpointFailed)
-    assert isinstance(results[0].error, Unavailable)
+    assert isinstance(results[0], Unavailable)
+
+
+def test_map_grows_with_the_state(home: Home) -> None:
+    """A state grows to many times its first map, and its checkpoint stays pinned each time that it is reopened."""
+    replica = Replica(home, lmdb=LmdbConfig(map_bytes_min=1 << 20)).bootstrap()
+    growths = 0
+    for number in range(60):
+        replica.put(b"large %d" % number, bytes(100_000))
+        replica.commit()
+        if replica.store.needs_to_grow():
+            replica.store.checkpoint_now()
+            assert not replica.store.needs_to_grow()
+            growths += 1
+    assert (True, True) == (growths >= 3, file_bytes(replica) > 6 << 20)
+    assert home.loop.result_of(replica.store.begin_verification) is None
+
+
+def test_full_map_loses_the_state_and_a_restart_enlarges_it(home: Home) -> None:
+    """A state whose map fills up before it could grow goes back to its checkpoint, and then has space for its log."""
+    replica = Replica(home, lmdb=LmdbConfig(map_bytes_min=1 << 20)).bootstrap()
+    with pytest.raises(StateLost, match="MDB_MAP_FULL"):
+        for number in range(100):
+            replica.put(b"large %d" % number, bytes(100_000))
+            replica.commit()
+
+    assert FIRST.index == replica.reopen()
+    replica.commit()
+    replica.verify()
+
+
+def test_deleted_records_make_space_at_once(home: Home) -> None:
+    """The space that a state reports shrinks as soon as its records are deleted."""
+    replica = Replica(home, lmdb=replace(LMDB, shard_bytes_max=16 << 20))
+    assert (0, 0) == replica.store.space(), "not open"
+    empty, limit = replica.bootstrap().store.space()
+    assert 16 << 20 == limit
+    keys = [b"key%d" % number for number in range(500)]
+    replica.put_many(dict.fromkeys(keys, bytes(4_000)))
+    replica.machine.flush()
+    assert replica.store.space()[0] > empty + 500 * 4_000
+    replica.delete_many(keys)
+    replica.machine.flush()
+    assert replica.store.space()[0] < empty + 100_000
+
+
+def test_state_rewritten_during_its_copy_is_not_lost(tmp_path: Path) -> None:
+    """A copy that pins so many pages that the map would fill up is abandoned, and the state survives."""
+    records = LmdbRecords(tmp_path, LmdbConfig(map_bytes_min=16 << 20))
+
+    def write(count: int) -> None:
+        for number in range(count):
+            records.put(b"%d" % number, bytes(3_000))
+        records.flush()
+
+    write(1_700)
+    pin = records.pin()
+    write(1_700)
+    with pytest.raises(StorageFull, match="was abandoned"):
+        pin.stream_to(lambda block: write(100))
+    pin.release()
+    for _ in range(50):
+        write(100)
+    records.close()
+
+
+def test_snapshot_with_another_page_size_is_installed_and_written_to(home: Home) -> None:
+    """A snapshot from a machine with pages of 16 KiB is installed, takes writes and checkpoints, and is sent on."""
+    page_bytes, no_root = 16 << 10, 2**64 - 1
+    trees = struct.pack("=IHHQQQQQ", page_bytes, 8, *[0] * 5, no_root) + struct.pack("=IHHQQQQQ", *[0] * 7, no_root)
+    meta = struct.pack("=IIQQ", 0xBEEFC0DE, 1, 0, 1 << 20) + trees + struct.pack("=QQ", 1, 0)
+    empty = b"".join((struct.pack("=QHHHH", number, 0, 8, 0, 0) + meta).ljust(page_bytes, b"\0") for number in (0, 1))
+    sender, create = blank(home, 1), LmdbEngine.open
+
+    def create_with_large_pages(engine: LmdbEngine, directory: str, root: bytes | None) -> object:
+        Path(directory, "data.mdb").write_bytes(empty)
+        return create(engine, directory, root)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(LmdbEngine, "open", create_with_large_pages)
+        sender.adopt(sender.store.bootstrap(write_first_state))
+    sender.put_many({b"small": b"1", b"large": bytes(40_000)})
+    sender.checkpoint()
+    receiver = Replica(home, 2).bootstrap()
+    receiver.install(sender.snapshot())
+    rewrite(receiver, 3)
+    receiver.checkpoint()
+    rewrite(receiver, 5)
+
+    assert (5, b"1", bytes(40_000)) == (receiver.reopen(), receiver.get(b"small"), receiver.get(b"large"))
+    assert page_bytes == MetaPage(receiver.snapshot().checkpoint.root).page_bytes
+
+
+def test_idle_environment_is_closed_only_at_its_checkpoint(home: Home) -> None:
+    """An idle state with commits after its checkpoint stays open and asks for a checkpoint, and is closed after it."""
+    replica = Replica(home).bootstrap()
+    rewrite(replica, 1)
+    assert [False, False] == [records_of(replica).suspend_if_idle() for _ in range(2)]
+    assert replica.store.wants_checkpoint()
+    replica.checkpoint()
+    assert not replica.store.wants_checkpoint()
+    assert [False, True] == [records_of(replica).suspend_if_idle() for _ in range(2)]
+
+
+@pytest.mark.parametrize(
+    "pins_again", [True, pytest.param(False, marks=pytest.mark.interpreted)], ids=["sound", "canary"]
+)
+def test_checkpoint_survives_the_closing_of_its_idle_environment(
+    home: Home, monkeypatch: pytest.MonkeyPatch, pins_again: bool
+) -> None:
+    """Commits after an idle environment was reopened spare its checkpoint; without the new pin they ruin it."""
+    replica = Replica(home, lmdb=replace(LMDB, open_states=OpenEnvironments(1))).bootstrap()
+    rewrite(replica, 2)
+    replica.checkpoint()
+    assert [False, True] == [records_of(replica).suspend_if_idle() for _ in range(2)]
+    if not pins_again:
+        monkeypatch.setattr(LmdbPin, "attach", lambda pin, environment: None)
+    rewrite(replica, 5)
+
+    assert pins_again == (home.loop.result_of(replica.store.begin_verification) is None)
+
+
+def test_backup_that_is_read_slowly_pins_nothing(home: Home) -> None:
+    """While a backup waits for its reader, checkpoints release their pages and the file does not grow."""
+    replica = Replica(home).bootstrap()
+    copy = home.loop.result_of(replica.store.begin_backup_copy)
+    assert isinstance(copy, BackupCopy)
+    sizes = []
+    for _ in range(20):
+        rewrite(replica, 2)
+        replica.checkpoint()
+        sizes.append(file_bytes(replica))
+    copy.close()
+
+    assert sizes[-1] <= 1.2 * sizes[3]
 
 
 def test_little_free_space_refuses_a_snapshot_before_it_comes(home: Home) -> None:
@@ -341,103 +248,55 @@ def test_little_free_space_refuses_a_snapshot_before_it_comes(home: Home) -> Non
         store.begin_incoming(FIRST, size=1000, digest=b"")
 
 
-def test_checkpoint_without_space_is_not_begun(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A checkpoint that would fill the disk fails with `StorageFull` before any copying, and succeeds later."""
+def test_snapshot_without_space_is_not_begun(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A snapshot that would fill the disk fails with `StorageFull` before any file is made, and succeeds later."""
     replica = Replica(home).bootstrap()
-    replica.put_many({b"key%d" % number: bytes(1_000) for number in range(1_000)})
-    replica.put(b"key", b"value")
     with monkeypatch.context() as patch:
-        patch.setattr(OsDisk, "free_bytes", lambda self, path: 500_000)
-        patch.setattr(LmdbEngine, "copy", lambda self: pytest.fail("it was begun"))
-        result = replica.checkpoint()
-    assert isinstance(result, CheckpointFailed)
-    assert isinstance(result.error, StorageFull)
-    assert not result.fatal
-    assert verified(replica.checkpoint()).meta == replica.meta
+        patch.setattr(OsDisk, "free_bytes", lambda self, path: 5_000)
+        patch.setattr(OsDisk, "mkdir", lambda self, path: pytest.fail("it was begun"))
+        assert isinstance(home.loop.result_of(replica.store.begin_snapshot), StorageFull)
+    assert FIRST == replica.snapshot().meta
 
 
-def test_environment_grown_past_twice_its_records_is_replaced(home: Home) -> None:
-    """After most keys are gone the live file is waste; a checkpoint and a new start make it small again."""
-    replica = Replica(home)
-    replica.store = home.store(1, lmdb=LmdbConfig(map_bytes=1 << 30, waste_bytes_min=1 << 20))
-    replica.bootstrap()
-    names = [b"key%d" % number for number in range(300)]
-    replica.put_many({name: bytes(10_000) for name in names})
-    replica.machine.flush()
-    replica.store.flush()
+def test_file_that_is_mostly_free_is_replaced_by_a_compact_copy(home: Home) -> None:
+    """After most data is gone the state asks for compaction, and a snapshot of itself makes its file small again."""
+    replica = Replica(home, lmdb=replace(LMDB, waste_bytes_min=1 << 20)).bootstrap()
+    keys = [b"key%d" % number for number in range(300)]
+    replica.put_many(dict.fromkeys(keys, bytes(10_000)))
+    replica.checkpoint()
     assert not replica.store.needs_compaction()
-    replica.put_many(dict.fromkeys(names, b""))
-    replica.machine.flush()
-    replica.store.flush()
+    replica.put_many(dict.fromkeys(keys, b""))
+    replica.checkpoint()
     assert replica.store.needs_compaction()
-    before = live_file(home).stat().st_size
-    verified(replica.checkpoint())
-    replica.adopt(replica.store.install(replica.meta))
+    before = file_bytes(replica)
+    replica.store.replace_by(replica.snapshot())
 
-    assert not replica.store.needs_compaction()
-    assert live_file(home).stat().st_size < before // 2
-    replica.verify()
-    replica.store.discard_live()
-    assert not (Path(home.directory(1)) / "live-old").exists()
+    assert 3 == replica.reopen()
+    assert (False, True) == (replica.store.needs_compaction(), file_bytes(replica) < before // 10)
 
 
 def test_paced_copy_is_the_same_copy(home: Home) -> None:
-    """A rate-limited checkpoint is complete and passes verification."""
+    """A rate-limited snapshot is complete and passes verification."""
     replica = Replica(home)
     replica.store = home.store(1, config=StateConfig(copy_bytes_per_second=1 << 30, free_bytes_min=0))
-    replica.bootstrap()
-    replica.put_many({b"key%d" % number: bytes(5000) for number in range(600)})
+    replica.bootstrap().put_many({b"key%d" % number: bytes(5000) for number in range(100)})
+    replica.checkpoint()
 
-    assert verified(replica.checkpoint()).bytes > 3 << 20
-    replica.store.discard_live()
-
-
-def victim(arguments: list[str]) -> str:
-    """Runs `state_process` in a subprocess, because it forks, and returns what it printed."""
-    command = [sys.executable, "-m", "tests.framework.storage.state_process", *arguments]
-    return subprocess.run(command, check=True, capture_output=True, text=True, timeout=100).stdout
-
-
-@pytest.mark.slow
-def test_kill_before_any_disk_operation_reopens_as_old_or_as_new(tmp_path: Path) -> None:
-    """After a kill at every fifth disk operation of its life cycle, the state reopens as the old one or the new one."""
-    lines = victim(["operations", str(tmp_path), "5"]).splitlines()
-
-    assert len(lines) > 10
-    for line in lines[:-1]:
-        assert line.endswith(f" {-signal.SIGKILL} 0"), line
-    assert lines[-1].endswith(" 0 0")
+    assert replica.snapshot().size > 500_000
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("promises", [1, 4, 9])
 def test_kill_in_the_middle_of_a_busy_run_keeps_every_promise(tmp_path: Path, promises: int) -> None:
-    """A process that is killed during flushes, copies and installs reopens at or above the last index reported
-    durable.
-    """
-    command = [sys.executable, "-m", "tests.framework.storage.state_process", "busy", str(tmp_path)]
+    """A process that is killed during commits, checkpoints and installs reopens at or above its last durable index."""
+    command = [sys.executable, "-m", "tests.framework.storage.state_process", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None
         promised = [int(process.stdout.readline().split()[1]) for _ in range(promises)]
         process.kill()
         promised += [int(line.split()[1]) for line in process.stdout if line.endswith("\n")]
 
-    replica = Replica(Home.lmdb(tmp_path / "data", OsDisk()))
-    assert replica.reopen() >= Index(promised[-1])
+    replica = Replica(Home.lmdb(tmp_path / "data"))
+    assert replica.reopen() >= promised[-1]
     replica.verify()
-    replica.store.discard_live()
-
-
-def test_kept_marker_is_still_valid_after_a_checkpoint(home: Home) -> None:
-    """Opening and checkpointing a cleanly closed state change no byte of its LMDB file, so its marker stays valid."""
-    replica = Replica(home).bootstrap()
-    replica.put(b"key", b"value")
-    replica.machine.flush()
-    store = replica.store
-    store.close_clean()
-    store.open(keep_marker=True)
-    assert store.checkpoint_resumed(replace(FIRST, index=Index(2)))
-    store.discard_live()
-    store.open()
-    assert store.resumed
-    store.discard_live()
+    replica.store.close()

@@ -1,196 +1,155 @@
 """Disk errors on the way to a checkpoint: some are survived, some fatal, and a failed sync is never forgotten."""
 
 import errno
+from random import Random
 
 import pytest
 
-from raftcache.errors import Corruption, StorageFull
-from raftcache.storage.state.checkpoints import SYNC_EVERY_BYTES, SyncFailed
-from raftcache.storage.state.store import CheckpointFailed, CheckpointResult, StateLost
+from raftcache.errors import StorageFull, Unavailable
+from raftcache.storage.state.manifest import SyncFailed
+from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES
+from raftcache.storage.state.store import StateLost
 from tests.framework.fakes.disk import SimulatedDisk, SimulatedFile
-from tests.framework.storage.state_driver import FIRST, Home, Replica, transfer, verified
+from tests.framework.storage.state_driver import FIRST, Home, Replica, blank, chunks_of
 
 
 @pytest.fixture
-def home() -> Home:
-    return Home.memory()
+def disk() -> SimulatedDisk:
+    return SimulatedDisk(Random(0))
 
 
-def disk_of(home: Home) -> SimulatedDisk:
-    assert isinstance(home.disk, SimulatedDisk)
-    return home.disk
+@pytest.fixture
+def home(disk: SimulatedDisk) -> Home:
+    return Home.memory(disk)
 
 
-def failed(result: CheckpointResult) -> CheckpointFailed:
-    assert isinstance(result, CheckpointFailed), result
-    return result
-
-
-def big(replica: Replica, size: int = 100_000) -> None:
-    replica.put_many({b"key%d" % number: bytes([number]) * size for number in range(4)})
-
-
-def test_full_disk_fails_the_checkpoint_and_nothing_else(home: Home) -> None:
-    """The draft goes away, the old checkpoint stays, and the next attempt succeeds where there is space again."""
+@pytest.fixture
+def replica(home: Home) -> Replica:
+    """A replica that has applied one entry since its first checkpoint."""
     replica = Replica(home).bootstrap()
-    big(replica)
-    disk_of(home).inject("pwrite", errno.ENOSPC, path_part="draft")
-
-    result = failed(replica.checkpoint())
-    assert isinstance(result.error, StorageFull)
-    assert not result.fatal
-    assert disk_of(home).listdir(f"{home.directory(1)}/checkpoints") == ["1-1"]
-    assert verified(replica.checkpoint()).meta == replica.meta
+    replica.put(b"a", b"1")
+    return replica
 
 
-def test_kept_state_supersedes_the_checkpoint_before_it(home: Home) -> None:
-    """A kept state removes the checkpoint before it, which may be damaged and which an idle shard would never
-    replace.
-    """
-    replica = Replica(home).bootstrap()
-    big(replica)
-    replica.machine.flush()
-    assert replica.store.checkpoint_resumed(replica.meta)
-    assert "1-1" not in disk_of(home).listdir(f"{home.directory(1)}/checkpoints")
+def large_sender(home: Home, size: int) -> Replica:
+    """Returns a replica whose checkpoint has a little more than `size` bytes."""
+    sender = Replica(home, 3).bootstrap()
+    sender.put_many({b"key%d" % number: bytes(1 << 20) for number in range(size // (1 << 20) + 2)})
+    sender.checkpoint()
+    return sender
 
 
-@pytest.mark.parametrize("operation", ["mkdir", "create", "rename"])
-def test_disk_that_refuses_a_name_fails_the_checkpoint(home: Home, operation: str) -> None:
-    """Every operation of a publication may fail; the state that was there before is still there."""
-    replica = Replica(home).bootstrap()
-    big(replica)
-    disk_of(home).inject(operation, errno.EIO, path_part="checkpoints")
+@pytest.mark.parametrize("copy", ["checkpoint.json.tmp", "mirror"])
+@pytest.mark.parametrize(
+    ("operation", "number", "error"),
+    [("pwrite", errno.ENOSPC, StorageFull), ("create", errno.ENOSPC, StorageFull), ("create", errno.EIO, Unavailable)],
+)
+def test_manifest_that_cannot_be_written_fails_the_checkpoint_and_nothing_else(
+    disk: SimulatedDisk, replica: Replica, copy: str, operation: str, number: int, error: type[Exception]
+) -> None:
+    """After either copy of a manifest has failed, later commits spare every checkpoint that a copy names."""
+    disk.inject(operation, number, path_part=copy)
+    assert isinstance(replica.try_checkpoint(), error)
+    assert FIRST == replica.store.newest()
+    for value in range(5):
+        replica.put(b"a", b"%d" % value)
+        replica.commit()
+    disk.crash(Random(0))
 
-    result = failed(replica.checkpoint())
-    assert isinstance(result.error, Corruption)
-    assert not result.fatal
-    assert replica.store.newest() == FIRST
-    assert replica.get(b"key1") == bytes([1]) * 100_000
+    assert (2 if copy == "mirror" else 1) == replica.reopen()
+    replica.checkpoint()
 
 
 @pytest.mark.parametrize(
-    ("operation", "part"), [("fdatasync", "state"), ("fdatasync", "header"), ("fsync_directory", "draft")]
+    ("operation", "part"), [("fdatasync", "data.mdb"), ("fdatasync", "checkpoint.json"), ("fsync_directory", "")]
 )
-def test_failed_sync_of_a_checkpoint_is_fatal(home: Home, operation: str, part: str) -> None:
+def test_failed_sync_of_a_checkpoint_is_fatal(disk: SimulatedDisk, replica: Replica, operation: str, part: str) -> None:
     """A failed sync of a checkpoint is fatal and never retried, because the disk's contents are then unknown."""
-    replica = Replica(home).bootstrap()
-    big(replica)
-    disk_of(home).inject(operation, errno.EIO, path_part=part)
+    disk.inject(operation, errno.EIO, path_part=part)
 
-    assert failed(replica.checkpoint()).fatal
+    assert isinstance(replica.try_checkpoint(), SyncFailed)
+    assert isinstance(replica.try_checkpoint(), SyncFailed)
+    replica.store.close()
+    with pytest.raises(SyncFailed):
+        replica.store.open()
 
 
-def test_failed_sync_of_a_first_state_is_raised(home: Home) -> None:
+def test_failed_sync_between_checkpoints_fails_the_next_one(disk: SimulatedDisk, replica: Replica) -> None:
+    """Pages that an earlier sync has lost never become part of a checkpoint, although its own sync would succeed."""
+    replica.commit()
+    disk.inject("fdatasync", errno.EIO)
+
+    assert isinstance(replica.home.loop.result_of(replica.store.begin_sync), SyncFailed)
+    assert isinstance(replica.try_checkpoint(), SyncFailed)
+
+
+def test_failed_sync_of_a_first_state_is_raised(disk: SimulatedDisk, home: Home) -> None:
     """Bootstrapping a replica raises `SyncFailed` if its first state cannot be synced."""
-    replica = Replica(home)
-    assert replica.store.open() is None
-    disk_of(home).inject("fdatasync", errno.EIO, path_part="draft")
+    disk.inject("fdatasync", errno.EIO, path_part="data.mdb")
 
     with pytest.raises(SyncFailed):
-        replica.bootstrap()
+        Replica(home).bootstrap()
 
 
-def test_failed_sync_in_the_middle_of_a_receipt_is_fatal_at_its_end(home: Home) -> None:
+def test_full_disk_at_a_commit_goes_back_to_the_checkpoint(disk: SimulatedDisk, replica: Replica) -> None:
+    """A commit that finds no space loses the live state, and the checkpoint opens while the disk is still full."""
+    replica.put(b"large", bytes(50_000))
+    disk.capacity_bytes = disk.used_bytes()
+    with pytest.raises(StateLost):
+        replica.commit()
+
+    assert FIRST.index == replica.reopen()
+
+
+def test_failed_sync_in_the_middle_of_a_receipt_is_fatal_at_its_end(disk: SimulatedDisk, home: Home) -> None:
     """One failed sync while a snapshot is received makes the result fatal, even if later syncs succeed."""
-    sender = Replica(home, 1).bootstrap()
-    sender.put_many({b"key%d" % number: bytes(1 << 20) for number in range(SYNC_EVERY_BYTES // (1 << 20) + 2)})
-    verified(sender.checkpoint())
-    receiver = Replica(home, 2)
-    assert receiver.store.open() is None
-    disk_of(home).inject("fdatasync", errno.EIO, path_part="replicas/2")
+    snapshot, receiver = large_sender(home, SYNC_EVERY_BYTES).snapshot(), blank(home)
+    disk.inject("fdatasync", errno.EIO, path_part="replicas/2")
 
-    assert failed(transfer(sender.store, receiver.store, home.loop)).fatal
-    assert receiver.store.newest() is None
+    assert isinstance(receiver.receive(snapshot), SyncFailed)
 
 
-def test_full_disk_during_a_receipt_is_told_to_the_sender(home: Home) -> None:
-    """A snapshot chunk that finds no space raises `StorageFull`, and abandoning the snapshot removes its draft."""
-    sender = Replica(home, 1).bootstrap()
-    receiver = Replica(home, 2)
-    assert receiver.store.open() is None
-    source = sender.store.open_checkpoint_for_read(FIRST)
-    incoming = receiver.store.begin_incoming(FIRST, size=source.size, digest=source.digest)
-    disk_of(home).inject("pwrite", errno.ENOSPC, path_part="replicas/2")
+def test_full_disk_during_a_receipt_is_told_to_the_sender(disk: SimulatedDisk, home: Home, replica: Replica) -> None:
+    """A snapshot chunk that finds no space raises `StorageFull`, and abandoning the snapshot removes its file."""
+    snapshot = replica.snapshot()
+    stream = b"".join(chunks_of(snapshot))
+    incoming = blank(home).store.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
+    disk.inject("pwrite", errno.ENOSPC, path_part="replicas/2")
 
     with pytest.raises(StorageFull):
-        while chunk := source.chunk():
-            incoming.add(chunk)
+        incoming.add(stream)
     incoming.abandon()
-    assert disk_of(home).listdir(f"{home.directory(2)}/checkpoints") == []
+    assert [] == home.names(2)
 
 
 def test_receipt_is_synced_every_stretch_and_not_every_chunk(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An incoming snapshot is synced once per `SYNC_EVERY_BYTES`, not once per chunk, so that the log is not kept
-    waiting.
-    """
-    sender = Replica(home, 1).bootstrap()
-    sender.put_many({b"key%d" % number: bytes(1 << 20) for number in range(2 * SYNC_EVERY_BYTES // (1 << 20) + 2)})
-    verified(sender.checkpoint())
-    receiver = Replica(home, 2)
-    assert receiver.store.open() is None
-    source = sender.store.open_checkpoint_for_read(sender.meta)
-    incoming = receiver.store.begin_incoming(sender.meta, size=source.size, digest=source.digest)
+    """An incoming snapshot is synced once per `SYNC_EVERY_BYTES`, so that the log is not kept waiting."""
+    snapshot = large_sender(home, 2 * SYNC_EVERY_BYTES).snapshot()
+    chunks = chunks_of(snapshot)
+    incoming = blank(home).store.begin_incoming(snapshot.meta, size=sum(map(len, chunks)), digest=snapshot.digest)
     syncs: list[str] = []
-    fdatasync = SimulatedFile.fdatasync
-
-    def counted(file: SimulatedFile) -> None:
-        syncs.append(file.path)
-        fdatasync(file)
-
-    monkeypatch.setattr(SimulatedFile, "fdatasync", counted)
-    chunks = 0
-    while chunk := source.chunk():
+    monkeypatch.setattr(SimulatedFile, "fdatasync", lambda file: syncs.append(file.path))
+    for chunk in chunks:
         incoming.add(chunk)
         home.loop.drain()
-        chunks += 1
-    assert (2, True) == (len(syncs), chunks > 6)
-    incoming.abandon()
+    assert (2, True) == (len(syncs), len(chunks) > 6)
 
 
-def test_snapshot_that_cannot_be_converted_leaves_nothing(home: Home) -> None:
-    """If there is no space to convert a received logical stream, both the stream and the partial result are removed."""
-    sender = Replica(home, 1).bootstrap()
-    receiver = Replica(home, 2)
-    assert receiver.store.open() is None
-    receiver.store._live.format = "something else"
-    disk_of(home).inject("mkdir", errno.ENOSPC, path_part="replicas/2", skip=1)
+def test_snapshot_that_cannot_be_written_leaves_nothing(disk: SimulatedDisk, home: Home, replica: Replica) -> None:
+    """A copy of the checkpoint that finds no space is deleted, and the next one succeeds."""
+    before = home.names(1)
+    disk.inject("pwrite", errno.ENOSPC, path_part="snapshot")
 
-    result = failed(transfer(sender.store, receiver.store, home.loop))
-    assert isinstance(result.error, StorageFull)
-    assert disk_of(home).listdir(f"{home.directory(2)}/checkpoints") == []
+    assert isinstance(home.loop.result_of(replica.store.begin_snapshot), StorageFull)
+    assert before == home.names(1)
+    assert FIRST == replica.snapshot().meta
 
 
-def test_unreadable_checkpoint_is_reported_at_the_start(home: Home) -> None:
-    """A read error is damage like any other: the replica says what to do instead of raising an OSError."""
-    replica = Replica(home).bootstrap()
-    replica.store.discard_live()
-    disk_of(home).inject("pread", errno.EIO, path_part="state")
+def test_error_that_says_nothing_about_the_file_is_no_damage(disk: SimulatedDisk, replica: Replica) -> None:
+    """A start that runs out of file descriptors raises `Unavailable`, and the same store opens at the next attempt."""
+    replica.store.close()
+    disk.inject("open", errno.EMFILE, path_part="data.mdb")
 
-    with pytest.raises(Corruption, match="fetches a snapshot"):
-        home.store(1).open()
-
-
-def test_disk_that_cannot_remove_the_marker_keeps_the_state_closed(home: Home) -> None:
-    """A state is not opened if its clean-shutdown marker cannot be removed, because the marker could be trusted
-    twice.
-    """
-    replica = Replica(home).bootstrap()
-    replica.close_clean()
-    disk_of(home).inject("unlink", errno.EIO, path_part="clean")
-
-    with pytest.raises(StateLost):
-        home.store(1).open()
-    assert replica.reopen() == FIRST.index
-
-
-@pytest.mark.parametrize("operation", ["fdatasync", "rename", "fsync_directory"])
-def test_clean_stop_that_fails_leaves_no_valid_marker(home: Home, operation: str) -> None:
-    """A clean stop that meets a disk error does not raise, and the next start rebuilds the state."""
-    replica = Replica(home).bootstrap()
-    replica.put(b"a", b"1")
-    disk_of(home).inject(operation, errno.EIO)
-    replica.close_clean()
-
-    replica.reopen()
-    assert replica.get(b"a") == b"1"
-    replica.verify()
+    with pytest.raises(Unavailable):
+        replica.store.open()
+    assert replica.store.open() is not None

@@ -1,85 +1,129 @@
 """A snapshot is proven by its digest, and received at the pace of the disk."""
 
 import threading
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from raftcache.errors import Corruption, RaftCacheError, Unavailable, UnsupportedVersion
+from raftcache.ids import Index, Term
+from raftcache.raft.messages import SnapshotMeta
 from raftcache.storage.state import incoming_snapshot
-from raftcache.storage.state.checkpoints import CheckpointDraft
-from raftcache.storage.state.store import CheckpointFailed, CheckpointResult
-from tests.framework.processes.cluster import wait_until
-from tests.framework.storage.state_driver import FIRST, TIMEOUT_SECONDS, UNPACED, Home, Replica, transfer, verified
+from raftcache.storage.state.snapshot_file import SnapshotDraft, SnapshotFile
+from tests.framework.storage.state_driver import (
+    CONFIGURATION,
+    FIRST,
+    TIMEOUT_SECONDS,
+    Home,
+    Replica,
+    blank,
+    chunks_of,
+    finished,
+)
 
 
-def pair(home: Home, follow_bytes_min: int = 1) -> tuple[Replica, Replica]:
-    """Returns a sending and a receiving replica."""
-    receiver = Replica(home, 2)
-    receiver.store = home.store(2, config=replace(UNPACED, follow_bytes_min=follow_bytes_min))
-    assert receiver.store.open() is None
-    return Replica(home, 1).bootstrap(), receiver
+@pytest.fixture
+def home() -> Home:
+    return Home.memory()
 
 
-def test_snapshot_is_copied_while_it_arrives_and_may_be_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A snapshot that is copied while it arrives can be interrupted, and a second one then replaces it."""
-    home = Home.lmdb(tmp_path)
-    sender, receiver = pair(home)
-    sender.put_many({bytes([number]): bytes([number]) * 900_000 for number in range(4)})
-    source = sender.store.open_checkpoint_for_read(verified(sender.checkpoint()).meta)
-    monkeypatch.setattr(incoming_snapshot, "SYNC_EVERY_BYTES", 1000)
-    sink = receiver.store.begin_incoming(sender.meta, size=source.size, digest=source.digest)
-    sink.add(b"".join(iter(source.chunk, b""))[:-1])
-    source.close()
-    copy = Path(home.directory(2), "live-next/data.mdb")
-    wait_until(lambda: copy.exists() and copy.stat().st_size == 3 << 20, "the whole blocks to be copied")
-    assert receiver.store.newest() is None
+@pytest.fixture
+def snapshot(home: Home) -> SnapshotFile:
+    """A snapshot of the first state of replica 1."""
+    return Replica(home).bootstrap().snapshot()
 
-    receiver.adopt(receiver.store.install(verified(transfer(sender.store, receiver.store, home.loop)).meta))
+
+@pytest.mark.parametrize("damage", ["flipped", "cut", "too long", "other index", "other digest"])
+def test_snapshot_that_is_not_what_was_announced_is_refused(home: Home, snapshot: SnapshotFile, damage: str) -> None:
+    """A snapshot that arrives damaged, short, long or under another name is deleted, and the state stays as it was."""
+    receiver = Replica(home, 2).bootstrap()
+    before = home.names(2)
+    sound = b"".join(chunks_of(snapshot))
+    flipped = sound[:-20] + bytes([sound[-20] ^ 1]) + sound[-19:]
+    stream = {"flipped": flipped, "cut": sound[:-1], "too long": sound + b"x"}.get(damage, sound)
+    meta = SnapshotMeta(Index(7), Term(1), CONFIGURATION) if damage == "other index" else FIRST
+    digest = bytes(16) if damage == "other digest" else snapshot.digest
+
+    incoming = receiver.store.begin_incoming(meta, size=len(sound), digest=digest)
+    if damage == "too long":
+        with pytest.raises(Corruption):
+            incoming.add(stream)
+        incoming.abandon()
+    else:
+        incoming.add(stream)
+        assert isinstance(home.loop.result_of(incoming.finish), Corruption)
+    assert (FIRST, before) == (receiver.store.newest(), home.names(2))
+
+
+def test_snapshot_of_a_foreign_format_is_refused_by_its_name(snapshot: SnapshotFile, tmp_path: Path) -> None:
+    """A snapshot of another storage engine is refused without being opened, and the error names both formats."""
+    result = blank(Home.lmdb(tmp_path)).receive(snapshot)
+
+    assert isinstance(result, UnsupportedVersion)
+    assert "'simulated pages', and not 'lmdb 0.9" in result.message
+
+
+def test_snapshot_that_has_come_to_its_end_is_not_abandoned(home: Home, snapshot: SnapshotFile) -> None:
+    """Abandoning a snapshot that is already being verified has no effect, and it accepts no more data."""
+    stream = b"".join(chunks_of(snapshot))
+    incoming = blank(home).store.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
+    incoming.add(stream)
+    results: list[SnapshotFile | RaftCacheError] = []
+    incoming.finish(results.append)
+    incoming.abandon()
+    with pytest.raises(Unavailable, match="not wanted"):
+        incoming.add(b"x")
+    home.loop.drain()
+    assert FIRST == finished(results[0]).meta
+
+
+def test_second_incoming_snapshot_replaces_the_first(home: Home, snapshot: SnapshotFile) -> None:
+    """A second incoming snapshot replaces an unfinished first one, whose further chunks are refused."""
+    receiver = blank(home)
+    first = receiver.store.begin_incoming(FIRST, size=1000, digest=b"")
+    finished(receiver.receive(snapshot))
+
+    with pytest.raises(Unavailable, match="not wanted"):
+        first.add(b"x")
+    assert ["snapshot-2"] == home.names(2)
+    receiver.adopt(receiver.store.install(FIRST))
     receiver.verify()
-    assert sender.machine.state_hash == receiver.machine.state_hash
-    sender.store.discard_live()
-    receiver.store.discard_live()
 
 
-@pytest.mark.parametrize("follow_bytes_min", [0, 1])
 def test_snapshot_that_the_receivers_disk_damages_is_refused(
-    follow_bytes_min: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    home: Home, snapshot: SnapshotFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A snapshot that arrives intact but is damaged by the receiver's disk is refused when it is read back."""
-    home, seal = Home.lmdb(tmp_path), CheckpointDraft.seal
-    sender, receiver = pair(home, follow_bytes_min)
+    seal = SnapshotDraft.seal
 
-    def damaging(draft: CheckpointDraft) -> None:
-        draft.file.pwrite(b"rot", 5000)
+    def damaging(draft: SnapshotDraft) -> None:
+        draft._file.pwrite(b"rot", 600)
         seal(draft)
 
-    monkeypatch.setattr(CheckpointDraft, "seal", damaging)
-    assert isinstance(transfer(sender.store, receiver.store, home.loop), CheckpointFailed)
-    assert receiver.store.newest() is None
-    sender.store.discard_live()
+    monkeypatch.setattr(SnapshotDraft, "seal", damaging)
+    assert isinstance(blank(home).receive(snapshot), Corruption)
+    assert [] == home.names(2)
 
 
 def test_sender_waits_for_a_slow_disk_and_the_loop_does_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """While the receiver's sync hangs, the sender is told to wait and `finish` does not block the event loop."""
     home, disk_responds = Home.lmdb(tmp_path), threading.Event()
-    sender, receiver = pair(home)
+    sender = Replica(home).bootstrap()
+    snapshot = sender.snapshot()
     in_time: list[bool] = []
-    monkeypatch.setattr(CheckpointDraft, "_sync", lambda *_: in_time.append(disk_responds.wait(TIMEOUT_SECONDS)))
+    monkeypatch.setattr(SnapshotDraft, "sync", lambda *_: in_time.append(disk_responds.wait(TIMEOUT_SECONDS)))
     monkeypatch.setattr(incoming_snapshot, "SYNC_EVERY_BYTES", 1000)
     monkeypatch.setattr(incoming_snapshot, "UNSYNCED_BYTES_MAX", 2000)
-    source = sender.store.open_checkpoint_for_read(FIRST)
-    stream, resumed = b"".join(iter(source.chunk, b"")), threading.Event()
-    source.close()
+    stream, resumed = b"".join(chunks_of(snapshot)), threading.Event()
 
-    sink = receiver.store.begin_incoming(FIRST, size=source.size, digest=source.digest)
+    sink = blank(home).store.begin_incoming(FIRST, size=len(stream), digest=snapshot.digest)
     sink.add(stream[:4000])
     assert not sink.is_behind(resumed.set)
     sink.add(stream[4000:])
     assert sink.is_behind(resumed.set)
-    results: list[CheckpointResult] = []
+    results: list[SnapshotFile | RaftCacheError] = []
     sink.finish(results.append)
     disk_responds.set()
     home.loop.run_until(lambda: bool(results) and resumed.is_set())
-    assert ({True}, FIRST) == (set(in_time), verified(results[0]).meta)
-    sender.store.discard_live()
+    assert ({True}, FIRST) == (set(in_time), finished(results[0]).meta)
+    sender.store.close()

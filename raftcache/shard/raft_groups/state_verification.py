@@ -1,0 +1,80 @@
+"""Verifies the checkpoints of the replicas that have just been opened, a few at a time.
+
+A large checkpoint takes seconds per gigabyte to verify. Meanwhile its replica runs without a state machine: it votes
+and acknowledges entries, and its node forwards the shard's requests. `ReplicaLifecycle` then opens the replica again,
+with its state if that is intact, and otherwise to fetch a snapshot.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import Corruption, RaftCacheError
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.replica.replica import Replica
+
+VERIFICATIONS_MAX: Final = 4
+"""The most checkpoints that a node verifies at a time. Each takes a core, and reads from the same disk."""
+RETRY_TICKS: Final = 20
+"""The ticks (2 s) before a verification that could not run, for example for lack of memory, is tried again."""
+
+
+class VerificationQueue:
+    """The replicas of this node that wait for their checkpoint to be verified before they may use their state."""
+
+    def __init__(self, env: Env, registry: ReplicaRegistry, on_verdict: Callable[[Replica], None]) -> None:
+        """Creates an empty queue. `on_verdict` is called with each replica whose checkpoint was found intact or damaged."""
+        self._env = env
+        self._replicas = registry.replicas
+        self._on_verdict = on_verdict
+        self._waiting: deque[Replica] = deque()
+        self._failed: list[Replica] = []
+        """The replicas whose verification could not run. They are queued again after `RETRY_TICKS`."""
+        self._free_slots = max(1, min(VERIFICATIONS_MAX, env.cores - 1))
+        """How many more verifications may run at the same time."""
+
+    def add(self, replica: Replica) -> None:
+        """Queues the verification of the replica's checkpoint, and starts it if few others are running."""
+        self._waiting.append(replica)
+        self._start_next()
+
+    def tick(self) -> None:
+        """Queues the verifications that could not run again, every `RETRY_TICKS`."""
+        if self._failed and self._env.timers.is_due(RETRY_TICKS):
+            self._waiting += self._failed
+            self._failed.clear()
+            self._start_next()
+
+    def close(self) -> None:
+        """Forgets the waiting replicas, so that no further verification starts."""
+        self._waiting.clear()
+        self._failed.clear()
+
+    def _start_next(self) -> None:
+        """Starts the verifications that have waited longest, as far as the limit allows."""
+        while self._free_slots and self._waiting:
+            replica = self._waiting.popleft()
+            if self._is_waiting(replica):
+                self._free_slots -= 1
+                replica.state.begin_verification(partial(self._on_ended, replica, self._env.clock.monotonic_ns()))
+
+    def _on_ended(self, replica: Replica, began_ns: int, error: RaftCacheError | None) -> None:
+        """Reports how the verification of a replica's checkpoint, which began at `began_ns`, has ended."""
+        self._free_slots += 1
+        if self._is_waiting(replica):
+            if error is None:
+                seconds = round((self._env.clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
+                self._env.observer.event("state_verified", shard=replica.shard, seconds=seconds)
+            if error is None or isinstance(error, Corruption):
+                self._on_verdict(replica)
+            else:
+                self._env.observer.event("state_verification_failed", shard=replica.shard, error=error.message)
+                self._failed.append(replica)
+        self._start_next()
+
+    def _is_waiting(self, replica: Replica) -> bool:
+        """Returns whether this `Replica` object still runs on this node, and has not got a snapshot meanwhile."""
+        return self._replicas.get(replica.replica_id) is replica and not replica.stopped and replica.is_verifying

@@ -1,0 +1,114 @@
+"""Gives disk space back after many keys were deleted, by replacing a replica's database with a compact copy.
+
+LMDB reuses its free pages, but never shrinks its file. The copy is a snapshot that the replica makes for itself. The
+replica then restarts from it, and applies the log since.
+
+Rules of this file:
+- a node compacts one replica at a time;
+- clients do not notice: a leader transfers its leadership first, and the switch waits until no request is pending;
+- the log after the snapshot is kept meanwhile. If it has to go, the snapshot is dropped.
+"""
+
+from functools import partial
+from typing import Final
+
+from raftcache.errors import Corruption, RaftCacheError
+from raftcache.ids import NO_REPLICA, Index, ReplicaId
+from raftcache.shard.env import Env
+from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
+from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
+from raftcache.shard.replica.replica import Replica
+from raftcache.storage.state.manifest import SyncFailed
+from raftcache.storage.state.snapshot_file import SnapshotFile
+
+BEGIN_EVERY_TICKS: Final = 50
+"""The ticks between two attempts (5 s) to begin a compaction, or to move a leadership away for one."""
+
+
+class StateCompactor:
+    """Replaces the databases of this node's replicas by compact copies when most of their files is unused."""
+
+    def __init__(
+        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, leader_transfers: LeaderTransfers
+    ) -> None:
+        self._env = env
+        self._replicas = registry.replicas
+        self._lifecycle = lifecycle
+        self._leader_transfers = leader_transfers
+        self._due: set[ReplicaId] = set()
+        """The replicas whose file was mostly unused at their last checkpoint."""
+        self._replica: Replica | None = None
+        """The replica that is being compacted, or None."""
+        self._index = Index(0)
+        """The log index of the state that is being copied."""
+        self._snapshot: SnapshotFile | None = None
+        """The finished copy, which waits for a moment without requests, or None."""
+
+    def on_checkpoint(self, replica: Replica) -> None:
+        """Notes whether a replica that has just taken a checkpoint needs to be compacted. Raises: `StateLost`."""
+        self._due.discard(replica.replica_id)
+        if replica is not self._replica and replica.state.needs_compaction():
+            self._due.add(replica.replica_id)
+
+    def indexes_needed(self, replica: Replica) -> list[Index]:
+        """Returns the log index after which a running compaction needs the replica's entries, as a list of at most one."""
+        return [self._index] if replica is self._replica else []
+
+    def on_log_compacted(self, replica: Replica, index: Index) -> None:
+        """Gives up the compaction of the replica's database if its log is about to lose entries that the copy needs."""
+        if replica is self._replica and index > self._index:
+            self._end()
+
+    def tick(self) -> None:
+        """Begins the next compaction if one is due, or switches a replica to its finished copy if no client notices."""
+        replica, snapshot, due = self._replica, self._snapshot, self._env.timers.is_due(BEGIN_EVERY_TICKS)
+        if replica is None:
+            if self._due and due:
+                self._begin(self._replicas.get(self._due.pop()))
+        elif not self._is_running(replica) or replica.log.start_index > self._index:
+            self._end()
+        elif snapshot is None:
+            return
+        elif replica.is_leader and len(replica.raft.configuration.voters) > 1:
+            if due and replica.raft.lead_transferee == NO_REPLICA:
+                self._leader_transfers.transfer(replica, reason="its database is compacted to free disk space")
+        elif not (replica.writes or replica.reads or replica.log.unreadable or replica.raft.vote_floor is not None):
+            self._replica = self._snapshot = None
+            self._lifecycle.replace_state(replica, snapshot)
+
+    def _begin(self, replica: Replica | None) -> None:
+        """Starts to copy the checkpoint of `replica`, unless that has stopped or is gone."""
+        checkpoint = replica.log.snapshot() if replica is not None else None
+        if replica is None or checkpoint is None or not self._is_running(replica):
+            return
+        self._replica, self._index = replica, checkpoint.index
+        try:
+            replica.state.begin_snapshot(partial(self._on_copied, replica))
+        except Exception as error:  # noqa: BLE001 - the supervisor of replicas
+            self._lifecycle.on_error(replica, error)
+
+    def _on_copied(self, replica: Replica, result: SnapshotFile | RaftCacheError) -> None:
+        """Keeps the finished copy of the replica's checkpoint for the switch, or handles the error that prevented it."""
+        if isinstance(result, SnapshotFile):
+            if replica is self._replica and result.meta.index == self._index and self._snapshot is None:
+                self._snapshot = result
+            else:
+                result.discard()
+            return
+        if replica is self._replica:
+            self._end()
+        if isinstance(result, SyncFailed) or (isinstance(result, Corruption) and self._is_running(replica)):
+            self._lifecycle.on_error(replica, result)
+        elif self._is_running(replica):
+            self._env.observer.event("state_compaction_failed", shard=replica.shard, error=result.message)
+
+    def _end(self) -> None:
+        """Gives up the running compaction. The replica's next checkpoint makes another one due."""
+        if self._snapshot is not None:
+            self._snapshot.discard()
+        self._replica = self._snapshot = None
+
+    def _is_running(self, replica: Replica) -> bool:
+        """Returns whether this `Replica` object has a state machine, and has not been stopped, removed or replaced."""
+        return self._replicas.get(replica.replica_id) is replica and not replica.stopped and replica.machine is not None

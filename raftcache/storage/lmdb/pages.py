@@ -1,0 +1,342 @@
+"""Reads one commit of an LMDB 0.9 file page by page, without LMDB, and checks the structure of all that it reads.
+
+LMDB trusts its pages, which have no checksums. A flipped bit in one can hide keys, crash the process, or make a later
+commit overwrite live data. This reader maps nothing and checks every offset, so damage only makes it raise
+`Corruption`. It also needs no lock and no meta page in the file, so it can read a checkpoint while LMDB writes beside
+it, or before the file has been opened.
+
+    file        two meta pages, then branch, leaf and overflow pages; all numbers have the host's byte order
+    meta page   the roots of two B+trees: the records, and the free list, which has the pages that each commit freed
+    page        number u64, unused u16, flags u16, end of the offsets u16, start of the nodes u16, an offset per node
+    node        size of the value u32 and flags u16 (in a branch: the child's number u48), size of the key u16, key, value
+
+py-lmdb's `lmdb.verify` cannot take its place. It does not compare the keys in branch pages with those in the leaves,
+which is the damage that hides keys, and it rejects intact files in which a large value has shrunk in place.
+
+Source: the structures `MDB_meta`, `MDB_page` and `MDB_node` of LMDB's `mdb.c`.
+"""
+
+import os
+import struct
+import sys
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Final
+
+from raftcache.errors import Corruption
+from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
+
+FORMAT: Final = f"lmdb 0.9, {sys.byteorder} endian, {struct.calcsize('P') * 8} bit"
+"""The name of this host's LMDB file format. The page size is no part of it: LMDB adopts that of an existing file."""
+
+_PAGE_HEADER: Final = struct.Struct("=QHHHH")
+_OVERFLOW_HEADER: Final = struct.Struct("=QHHI")
+"""The start of a run of pages that holds one large value: its page number, flags, and the number of pages."""
+_NODE: Final = struct.Struct("=IHH")
+_META: Final = struct.Struct("=IIQQ" + 2 * "IHHQQQQQ" + "QQ")
+"""The content of a meta page: magic, version, address, map size, the two trees, the last page, and the commit's id."""
+_HEADER_BYTES: Final = 16
+_NODE_BYTES: Final = 8
+_META_PAGES: Final = 2
+_MAGIC: Final = 0xBEEFC0DE
+_BRANCH: Final = 1
+_LEAF: Final = 2
+_OVERFLOW: Final = 4
+_META_FLAG: Final = 8
+_LARGE_VALUE: Final = 1
+"""The flag of a leaf's node that holds the number of an overflow page instead of its value."""
+_INTEGER_KEYS: Final = 8
+_NO_SUBDIRECTORY: Final = 0x4000
+_DEPTH_MAX: Final = 32
+_PAGE_SIZES: Final = tuple(1 << shift for shift in range(12, 16))
+_PAGES_MAX: Final = 1 << 34
+"""The most pages that a meta page may claim (64 TiB). More is damage, and would exhaust the memory of the check."""
+
+
+@dataclass(slots=True, frozen=True)
+class BTree:
+    """The location and the totals of one B+tree in an LMDB file, as a meta page states them."""
+
+    depth: int
+    """The number of levels of pages. It is 0 for an empty tree, and 1 if the root is a leaf."""
+    branch_pages: int
+    leaf_pages: int
+    overflow_pages: int
+    entries: int
+    root_page: int
+    is_free_list: bool
+
+
+class MetaPage:
+    """The decoded meta page of one LMDB commit, from which all pages of that commit can be found."""
+
+    def __init__(self, root: bytes) -> None:
+        """Decodes `root`, the bytes of a meta page after its page header. Raises: `Corruption` if they are invalid."""
+        if len(root) != _META.size:
+            raise Corruption(f"a meta page has {len(root)} bytes")
+        fields = _META.unpack(root)
+        self.root = root
+        self.page_bytes: int = fields[4]
+        self.free_list = BTree(fields[6], fields[7], fields[8], fields[9], fields[10], fields[11], True)
+        self.records = BTree(fields[14], fields[15], fields[16], fields[17], fields[18], fields[19], False)
+        self.page_count: int = fields[20] + 1
+        """The number of pages that this commit accounts for, whether they are in use or free."""
+        self.commit: int = fields[21]
+        """The id of the LMDB transaction that wrote this meta page. It rises by 1 with each commit."""
+        flags_known = fields[5] & ~_NO_SUBDIRECTORY == _INTEGER_KEYS and fields[13] == 0
+        sizes_possible = self.page_bytes in _PAGE_SIZES and _META_PAGES <= self.page_count <= _PAGES_MAX
+        shallow = max(self.free_list.depth, self.records.depth) <= _DEPTH_MAX
+        if (fields[0], fields[1]) != (_MAGIC, 1) or not (flags_known and sizes_possible and shallow):
+            raise Corruption("the meta page is damaged, or not one of LMDB 0.9")
+
+    @property
+    def used_bytes(self) -> int:
+        """The bytes of the pages that verifying this commit has to read."""
+        trees = (self.free_list, self.records)
+        return self.page_bytes * sum([tree.branch_pages + tree.leaf_pages + tree.overflow_pages for tree in trees])
+
+
+def read_root(descriptor: int) -> bytes:
+    """Returns the meta page, without its page header, of the newest commit in the open LMDB file `descriptor`.
+
+    Raises: `Corruption` if either meta page is damaged; `OSError`.
+    """
+    first = MetaPage(os.pread(descriptor, _META.size, _HEADER_BYTES))
+    second = MetaPage(os.pread(descriptor, _META.size, first.page_bytes + _HEADER_BYTES))
+    return first.root if first.commit >= second.commit else second.root
+
+
+def restore_root(descriptor: int, root: bytes) -> None:
+    """Makes the commit with the meta page `root` the newest in the open LMDB file `descriptor`, without a sync.
+
+    It overwrites both meta pages, and cuts off the pages that later commits have appended.
+
+    Raises: `OSError`.
+    """
+    meta = MetaPage(root)
+    for commit in (max(0, meta.commit - 1), meta.commit):
+        # LMDB uses its two meta pages in turns, and reads only the one with the higher id.
+        number = commit % _META_PAGES
+        page = _PAGE_HEADER.pack(number, 0, _META_FLAG, 0, 0) + root[:-8] + commit.to_bytes(8, sys.byteorder)
+        os.pwrite(descriptor, page.ljust(meta.page_bytes, b"\0"), number * meta.page_bytes)
+    os.ftruncate(descriptor, meta.page_count * meta.page_bytes)
+
+
+class _PageTally:
+    """The pages and records that a scan of a whole LMDB commit has met so far."""
+
+    def __init__(self, page_count: int) -> None:
+        self.seen = bytearray(page_count)
+        """One byte for each page of the file, which is 1 once the page was found in a tree or on the free list."""
+        self.seen[0] = self.seen[1] = 1
+        self.branch_pages = self.leaf_pages = self.overflow_pages = self.entries = 0
+
+    def mark(self, first: int, count: int) -> None:
+        """Records that `count` pages from `first` on were found. Raises: `Corruption` if one was found before."""
+        for number in range(first, first + count):
+            if number >= len(self.seen) or self.seen[number]:
+                raise Corruption(f"page {number} is used twice, is both used and free, or lies beyond the last page")
+            self.seen[number] = 1
+
+    def check_totals(self, tree: BTree) -> None:
+        """Raises `Corruption` unless the counts since the last call are those that `tree` states, and resets them."""
+        found = (self.branch_pages, self.leaf_pages, self.overflow_pages, self.entries)
+        stated = (tree.branch_pages, tree.leaf_pages, tree.overflow_pages, tree.entries)
+        if found != stated:
+            raise Corruption(f"a tree has {found} branch pages, leaves, overflow pages and records, and not {stated}")
+        self.branch_pages = self.leaf_pages = self.overflow_pages = self.entries = 0
+
+
+class CommitReader:
+    """Read-only `Records` on one commit of an LMDB file, whose pages nobody may overwrite meanwhile.
+
+    Every method raises `Corruption` if a page that it needs is damaged or unreadable. A key that a scan yields is also
+    found by LMDB's own lookups.
+    """
+
+    def __init__(self, path: str, root: bytes | None) -> None:
+        """Opens the file at `path` at the commit with the meta page `root`, or at its newest commit if that is None.
+
+        Raises: `Corruption` if the file is missing or `root` is invalid; another `OSError`.
+        """
+        try:
+            self._descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        except FileNotFoundError as missing:
+            raise Corruption("the file is missing") from missing
+        try:
+            self.meta = MetaPage(read_root(self._descriptor) if root is None else root)
+        except BaseException:
+            os.close(self._descriptor)
+            raise
+        self._page_bytes = self.meta.page_bytes
+        # Reading ahead would fill the page cache with large folios, which double the cost of LMDB's later writes.
+        os.posix_fadvise(self._descriptor, 0, 0, os.POSIX_FADV_RANDOM)
+
+    def close(self) -> None:
+        """Closes the file. Call it once."""
+        os.close(self._descriptor)
+
+    def get(self, key: bytes) -> bytes | None:
+        """Returns the value under `key`, or None."""
+        for _, value in self.scan(key, key + b"\0"):
+            return value
+        return None
+
+    def put(self, key: bytes, value: bytes) -> None:
+        """Always raises `AssertionError`, because a finished commit cannot be changed."""
+        raise AssertionError("a finished commit is not written to")
+
+    def delete(self, key: bytes) -> bool:
+        """Always raises `AssertionError`, because a finished commit cannot be changed."""
+        raise AssertionError("a finished commit is not written to")
+
+    def keys(self, lo: bytes, hi: bytes, most: int) -> list[bytes]:
+        """Returns the first `most` keys in `[lo, hi)`, ascending."""
+        return [key for key, _ in islice(self.scan(lo, hi), most)]
+
+    def scan(self, lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        """Yields `(key, value)` for the keys in `[lo, hi)`, ascending. A `hi` of None means no upper bound.
+
+        A scan of all keys ends by checking the rest of the commit: the totals in its meta page, and that each page is
+        either used or on the free list, exactly once.
+        """
+        tally = _PageTally(self.meta.page_count) if not lo and hi is None else None
+        for records in self._leaves(self.meta.records, lo, hi, tally):
+            yield from records
+        if tally is not None:
+            tally.check_totals(self.meta.records)
+            self._check_free_list(tally)
+
+    def pages_freed_after(self, commit: int) -> int:
+        """Returns how many pages the commits after the one with the id `commit` have put on the free list.
+
+        That commit must be pinned, or LMDB may have reused those pages.
+        """
+        leaves = self._leaves(self.meta.free_list, (commit + 1).to_bytes(8, "big"), None, None)
+        return sum([len(value) // 8 - 1 for records in leaves for _, value in records])
+
+    def _check_free_list(self, tally: _PageTally) -> None:
+        """Raises `Corruption` unless the free list holds exactly the pages that `tally` has not seen in a tree."""
+        for records in self._leaves(self.meta.free_list, b"", None, tally):
+            for key, value in records:
+                # The value is a count, and then that many page numbers in descending order.
+                numbers = array("Q", value[: len(value) // 8 * 8])
+                known = len(key) == 8 and 0 < int.from_bytes(key, "big") <= self.meta.commit
+                if not known or not numbers or numbers[0] >= len(numbers):
+                    raise Corruption("a record of the free list is damaged")
+                previous = _PAGES_MAX
+                for number in numbers[1 : 1 + numbers[0]]:
+                    if number >= previous:
+                        raise Corruption("the page numbers in a record of the free list are out of order")
+                    tally.mark(number, 1)
+                    previous = number
+        tally.check_totals(self.meta.free_list)
+        if (lost := tally.seen.find(0)) >= 0:
+            raise Corruption(f"page {lost} is neither used nor on the free list")
+
+    def _leaves(
+        self, tree: BTree, lo: bytes, hi: bytes | None, tally: _PageTally | None
+    ) -> Iterator[list[tuple[bytes, bytes]]]:
+        """Yields the records of `tree` with keys in `[lo, hi)` as one list for each leaf page, ascending.
+
+        Each page is counted in `tally`, if there is one.
+        """
+        # Each item is a page, its level (1 is a leaf), and the range of keys that the pages above allow for it.
+        stack: list[tuple[int, int, bytes, bytes | None]] = (
+            [(tree.root_page, tree.depth, b"", None)] if tree.depth else []
+        )
+        while stack:
+            number, level, first, end = stack.pop()
+            page, offsets, keys = self._read_nodes(tree, number, level, first, end)
+            if tally is not None:
+                tally.mark(number, 1)
+                tally.branch_pages += level > 1
+                tally.leaf_pages += level == 1
+                tally.entries += len(keys) if level == 1 else 0
+            stop = len(keys) if hi is None else bisect_left(keys, hi)
+            if level == 1:
+                start = bisect_left(keys, lo) if lo else 0
+                yield [(keys[at], self._value(number, page, offsets[at], tally)) for at in range(start, stop)]
+                continue
+            for at in range(stop - 1, max(0, bisect_right(keys, lo) - 1) - 1, -1):
+                low, high, _ = _NODE.unpack_from(page, offsets[at])
+                child: int = low | high << 32
+                stack.append((child, level - 1, keys[at], keys[at + 1] if at + 1 < len(keys) else end))
+                if tally is not None and child < self.meta.page_count:
+                    # After a power cut nothing is cached. Let the disk read all children at once.
+                    os.posix_fadvise(
+                        self._descriptor, child * self._page_bytes, self._page_bytes, os.POSIX_FADV_WILLNEED
+                    )
+
+    def _read_nodes(
+        self, tree: BTree, number: int, level: int, first: bytes, end: bytes | None
+    ) -> tuple[bytes, tuple[int, ...], list[bytes]]:
+        """Reads the branch or leaf page `number` of `tree`, and returns its bytes and its nodes' offsets and keys.
+
+        The keys must ascend within `[first, end)`. The first key of a branch page is not stored, and is returned as
+        `first`. The keys of the free list, which are numbers, are returned in big-endian order.
+        """
+        page = self._read(number, 0, self._page_bytes)
+        found, _, flags, lower, upper = _PAGE_HEADER.unpack_from(page)
+        count: int = (lower - _HEADER_BYTES) // 2
+        count_min = 2 if level > 1 and not tree.is_free_list else 1
+        expected = _LEAF if level == 1 else _BRANCH
+        if found != number or flags != expected or lower % 2 or count < count_min or not lower <= upper <= len(page):
+            raise Corruption(f"the header of page {number} is damaged")
+        offsets = struct.unpack_from(f"={count}H", page, _HEADER_BYTES)
+        if min(offsets) != upper or max(offsets) + _NODE_BYTES > len(page):
+            raise Corruption(f"page {number} has a node outside its bounds")
+        reverse = tree.is_free_list and sys.byteorder == "little"
+        keys: list[bytes] = []
+        for offset in offsets:
+            key_end: int = offset + _NODE_BYTES + _NODE.unpack_from(page, offset)[2]
+            key = page[offset + _NODE_BYTES : key_end]
+            if reverse:
+                key = key[::-1]
+            if level > 1 and not keys:
+                key = first
+            if key_end > len(page) or (key <= keys[-1] if keys else key < first):
+                raise Corruption(f"the keys of page {number} are damaged or out of order")
+            keys.append(key)
+        if end is not None and keys[-1] >= end:
+            raise Corruption(f"page {number} has a key that a lookup would search for in the next page")
+        return page, offsets, keys
+
+    def _value(self, number: int, page: bytes, offset: int, tally: _PageTally | None) -> bytes:
+        """Returns the value of the node at `offset` of the leaf `page`, which has the page number `number`.
+
+        A large value is read from its overflow pages, which are counted in `tally` if there is one.
+        """
+        size, flags, key_bytes = _NODE.unpack_from(page, offset)
+        start: int = offset + _NODE_BYTES + key_bytes
+        if flags == 0 and start + size <= len(page):
+            return page[start : start + size]
+        if flags != _LARGE_VALUE or start + 8 > len(page):
+            raise Corruption(f"a node of page {number} is damaged")
+        first = int.from_bytes(page[start : start + 8], sys.byteorder)
+        found, _, kind, count = _OVERFLOW_HEADER.unpack(self._read(first, 0, _HEADER_BYTES))
+        # The run may be longer than its value needs, because LMDB lets a value shrink in place.
+        fits = _HEADER_BYTES + size <= count * self._page_bytes and first + count <= self.meta.page_count
+        if found != first or kind != _OVERFLOW or not fits:
+            raise Corruption(f"the overflow page {first} is damaged, or page {number} wrongly points to it")
+        if tally is not None:
+            tally.mark(first, count)
+            tally.overflow_pages += count
+        return self._read(first, _HEADER_BYTES, size)
+
+    def _read(self, number: int, offset: int, size: int) -> bytes:
+        """Returns `size` bytes from `offset` in the page `number` on. They may extend into the following pages."""
+        if not _META_PAGES <= number < self.meta.page_count:
+            raise Corruption(f"page {number} does not exist: the last one is {self.meta.page_count - 1}")
+        try:
+            data = os.pread(self._descriptor, size, number * self._page_bytes + offset)
+        except OSError as error:
+            if error.errno in RESOURCE_ERRNOS:
+                raise
+            raise Corruption(f"page {number} cannot be read: {error.strerror}") from error
+        if len(data) != size:
+            raise Corruption(f"the file ends before the end of page {number}")
+        return data

@@ -1,0 +1,187 @@
+"""The manifest: the small file that says which commit of which database file is a replica's checkpoint.
+
+    checkpoint.json, checkpoint.json.mirror     one line of JSON with a CRC32C, which an operator can read with `cat`
+
+Rules of this file:
+- Each copy is replaced atomically, one after the other. After a crash they may name two different checkpoints, so the
+  older one must stay intact until both copies are durable.
+- Of two intact copies, the one with the higher generation and sequence number counts.
+- A failed sync raises `SyncFailed`, because it must end the process.
+"""
+
+import errno
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+
+import msgspec
+
+from raftcache.errors import Corruption, RaftCacheError
+from raftcache.ids import Index, Term
+from raftcache.raft.configuration import decode_configuration
+from raftcache.raft.messages import SnapshotMeta
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.meta import AppliedState, StoredConfiguration
+from raftcache.storage.fs.disk import Disk, read_file
+from raftcache.storage.fs.mirrored import MIRROR, seal, unseal
+from raftcache.storage.fs.small_files import differs
+
+MANIFEST_FILE = "checkpoint.json"
+GENERATION_PREFIX = "state-"
+"""The start of the name of a directory that holds a replica's database. The number of its generation follows."""
+DATA_FILE = "data.mdb"
+"""The name of the file that holds the pages of a database, inside the database's directory."""
+
+
+class SyncFailed(RaftCacheError):
+    """Raised when an fsync fails. The disk's content is then unknown, so the process must exit and never retry."""
+
+    reason = "SYNC_FAILED"
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """The description of one commit of a database that holds a shard's complete state as of one log entry."""
+
+    format: str
+    """The name of the storage engine's file format. It is only compared for equality."""
+    root: bytes
+    """The data with which the storage engine finds this commit in its file. For LMDB it is the commit's meta page."""
+    index: Index
+    """The index of the last log entry that the state includes."""
+    term: Term
+    """The term of the last log entry that the state includes."""
+    configuration: bytes
+    """The encoded members of the Raft group as of `index`."""
+    record_count: int
+    """The number of keys in the state."""
+    state_hash: str
+    """The sum of the checksums of all keys, as 32 hexadecimal digits."""
+
+    @staticmethod
+    def of(records: Records, *, format: str, root: bytes) -> "Checkpoint":
+        """Describes the commit `root`, whose content is `records`, by the position and totals that are stored in it.
+
+        Raises: `Corruption` if those records are damaged, or the state was not flushed completely.
+        """
+        state = AppliedState.load(records)
+        if not state.complete:
+            raise Corruption(f"the state at index {state.applied_index} was not flushed completely")
+        return Checkpoint(
+            format=format,
+            root=root,
+            index=state.applied_index,
+            term=state.applied_term,
+            configuration=StoredConfiguration.load(records).data,
+            record_count=state.record_count,
+            state_hash=f"{state.state_hash:032x}",
+        )
+
+    @property
+    def meta(self) -> SnapshotMeta:
+        """The index, term and group members of this state, in the form that the Raft core uses."""
+        return SnapshotMeta(self.index, self.term, decode_configuration(self.configuration))
+
+    def check_same_state(self, found: "Checkpoint") -> None:
+        """Raises `Corruption` unless `found` has the same log position, key count and hash as this checkpoint."""
+        if msgspec.structs.replace(found, root=self.root) != self:
+            raise Corruption(f"it holds {found._summary()}, instead of {self._summary()}")
+
+    def _summary(self) -> str:
+        """Returns the log position, key count and hash of this state, for an error message."""
+        return f"entry {self.index} of term {self.term} with {self.record_count} keys and the hash {self.state_hash}"
+
+
+class CheckpointManifest(msgspec.Struct, frozen=True):
+    """The content of the file that names a replica's checkpoint, which is the state to start from after a crash."""
+
+    generation: int
+    """The number of the database that holds the checkpoint. It rises whenever a snapshot replaces the database."""
+    sequence: int
+    """A number that rises with each manifest, so that the newer of two copies can be told."""
+    checkpoint: Checkpoint
+    refused: str = ""
+    """Why the replica must not use this state although its files may be intact, or "" if it may."""
+
+    def database_directory(self, directory: str) -> str:
+        """Returns the path of the directory that holds the checkpoint's database, given the replica's `directory`."""
+        return f"{directory}/{GENERATION_PREFIX}{self.generation}"
+
+    def data_path(self, directory: str) -> str:
+        """Returns the path of the file that holds the checkpoint's pages, given the replica's `directory`."""
+        return f"{self.database_directory(directory)}/{DATA_FILE}"
+
+
+def manifest_paths(directory: str) -> tuple[str, str]:
+    """Returns the paths of the two copies of the file that names the checkpoint of the replica in `directory`."""
+    return f"{directory}/{MANIFEST_FILE}", f"{directory}/{MANIFEST_FILE}{MIRROR}"
+
+
+def read_manifest(disk: Disk, directory: str) -> tuple[CheckpointManifest | None, list[str]]:
+    """Reads both copies of the file that names the checkpoint of the replica in `directory`, and changes nothing.
+
+    Returns the newest intact manifest, or None if there is none, and the paths of the damaged copies.
+
+    Raises: `OSError`.
+    """
+    intact, damaged = [], []
+    for path in filter(disk.exists, manifest_paths(directory)):
+        try:
+            intact.append(unseal(read_file(disk, path), CheckpointManifest))
+        except (ValueError, Corruption):
+            damaged.append(path)
+    return max(intact, key=lambda each: (each.generation, each.sequence), default=None), damaged
+
+
+def write_manifest(disk: Disk, directory: str, manifest: CheckpointManifest) -> None:
+    """Durably replaces both copies of the file that names the checkpoint of the replica in `directory`.
+
+    Raises: `OSError`, after which each copy is the old or the new one; `SyncFailed`.
+    """
+    for path in manifest_paths(directory):
+        _replace(disk, directory, path, seal(manifest))
+
+
+def repair_manifest(disk: Disk, directory: str, manifest: CheckpointManifest) -> list[str]:
+    """Durably rewrites each copy of the manifest in `directory` that differs from `manifest`, and returns their paths.
+
+    On a full disk such a copy is deleted instead, so that it can never name a checkpoint that is overwritten later.
+
+    Raises: `OSError`, `SyncFailed`.
+    """
+    content = seal(manifest)
+    wrong = [path for path in manifest_paths(directory) if differs(disk, path, content)]
+    for path in wrong:
+        try:
+            _replace(disk, directory, path, content)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT) or len(wrong) > 1:
+                raise
+            if disk.exists(path):
+                disk.unlink(path)
+            sync_directory(disk, directory)
+    return wrong
+
+
+def sync_directory(disk: Disk, path: str) -> None:
+    """Makes the names in the directory `path` durable. Raises: `SyncFailed`, after which the process must exit."""
+    with fatal_on_error(path):
+        disk.fsync_directory(path)
+
+
+@contextmanager
+def fatal_on_error(path: str) -> Iterator[None]:
+    """Turns an `OSError` of the sync of `path` inside the `with` block into `SyncFailed`, which ends the process."""
+    try:
+        yield
+    except OSError as error:
+        raise SyncFailed(f"{path} could not be synced: {error}") from error
+
+
+def _replace(disk: Disk, directory: str, path: str, content: bytes) -> None:
+    """Replaces the file `path` in `directory` by `content`, atomically and durably. Raises: `OSError`, `SyncFailed`."""
+    with closing(disk.open(f"{path}.tmp", create=True)) as file:
+        file.truncate(0)
+        file.pwrite(content, 0)
+        with fatal_on_error(path):
+            file.fdatasync()
+    disk.rename(f"{path}.tmp", path)
+    sync_directory(disk, directory)

@@ -1,0 +1,85 @@
+"""A database whose file is mostly unused is replaced by a compact copy, without a client noticing."""
+
+import errno
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from raftcache.statemachine.operations import Delete, WriteResult
+from tests.framework.fakes.state import EngineProfile, simulated_state_store
+from tests.framework.nodes import cluster
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
+from tests.framework.nodes.replica_state import KEY, checkpoint, value
+
+
+@pytest.fixture(autouse=True)
+def small_waste(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes the databases of in-process nodes ask for a compaction from 50 kB of unused pages on."""
+    profile = EngineProfile(waste_bytes_min=50_000)
+    monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
+
+
+def fill_and_empty(nodes: InProcessCluster, leader: InProcessNode) -> None:
+    """Writes 100 kB and deletes them again, with a checkpoint of the leader after each."""
+    for number in range(20):
+        nodes.put(leader, b"k%d" % number, bytes(5_000))
+    checkpoint(nodes, leader)
+    for number in range(20):
+        nodes.ask(leader, Delete(b"k%d" % number))
+    checkpoint(nodes, leader)
+
+
+def file_bytes(node: InProcessNode) -> int:
+    """Returns the total size of the database files and snapshots of the node's replica."""
+    directory = node.replica().state.directory
+    paths = [path for path in node.disk._visible if path.startswith(f"{directory}/") and path.endswith("data.mdb")]
+    return sum(node.disk.open(path).size() for path in paths)
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_emptied_database_gives_its_disk_space_back(count: int) -> None:
+    """The file shrinks, every write in between is kept, and a leader transfers its leadership first if it can."""
+    nodes = InProcessCluster(count)
+    node = nodes.lead()
+    fill_and_empty(nodes, node)
+    assert file_bytes(node) > 100_000
+    nodes.until(lambda: bool(node.engine.compactor.indexes_needed(node.replica())), "the copy")
+    assert isinstance(nodes.put(node, KEY, b"after the copy").result, WriteResult)
+    node.engine.checkpointer.begin(node.replica())
+    nodes.run()
+    nodes.until(lambda: "state_compacted" in node.observer.names(), "the switch")
+    assert ("leader_transfer_started" in node.observer.names()) == (count == 3)
+    nodes.until(nodes.caught_up, "the replica to replay its log")
+    assert file_bytes(node) < 20_000
+    node.crash()
+    node.start()
+    assert b"after the copy" == value(nodes, node)
+    assert not {"state_lost", "snapshot_installed"} & set(node.observer.names())
+
+
+def test_copy_is_dropped_when_the_log_after_it_must_go() -> None:
+    """A replica never switches to a copy from which its log no longer continues."""
+    nodes = InProcessCluster(3)
+    node = nodes.lead()
+    fill_and_empty(nodes, node)
+    nodes.until(lambda: bool(node.engine.compactor.indexes_needed(node.replica())), "the copy")
+    nodes.put(node, KEY, b"after the copy")
+    node.engine.checkpointer._settings = replace(node.engine.settings, log_bytes_max=1)
+    node.engine.checkpointer.begin(node.replica())
+    nodes.run()
+    assert [] == node.engine.compactor.indexes_needed(node.replica())
+    assert not [path for path in node.disk._visible if "/snapshot-" in path]
+
+
+def test_copy_that_fails_leaves_the_database_as_it_is() -> None:
+    """A disk that is too full for the copy costs nothing but a warning."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    fill_and_empty(nodes, node)
+    replica = node.replica()
+    node.disk.inject("pwrite", errno.ENOSPC, path_part="snapshot-")
+    nodes.until(lambda: "state_compaction_failed" in node.observer.names(), "the attempt")
+    assert node.replica() is replica
+    assert isinstance(nodes.put(node, KEY).result, WriteResult)
+    assert not [path for path in node.disk._visible if "/snapshot-" in path]
