@@ -1,7 +1,7 @@
 """How long a drain and a decommission take, with and without `jobs.bytes-per-second`: `python -m benchmarks.operations.decommission`.
 
 One of three nodes is drained, then its replicas move to a fourth. Times are the cluster's own, from the submission of a job to its end.
-No client writes meanwhile. The rate counts the checkpoints that the new node has received.
+No client writes meanwhile. The rate counts the states that the new node has received.
 """
 
 import argparse
@@ -54,7 +54,7 @@ def main() -> None:
             drain = job_seconds(cluster, admin_pb2.NODE_ACTION_DRAIN, leaving)
             moved = job_seconds(cluster, admin_pb2.NODE_ACTION_DECOMMISSION, leaving)
             old.stop()
-            size = sum(path.stat().st_size for path in new.data.glob("replicas/*/checkpoints/*/state")) / MB
+            size = sum(path.stat().st_size for path in new.data.glob("replicas/*/state-*/data.mdb")) / MB
             pace = f"at most {options.limit} MB/s" if limit else "no limit"
             say(f"{pace}: drain {drain:.2f} s, decommission {moved:.2f} s, {size:.0f} MB at {size / moved:.1f} MB/s")
 

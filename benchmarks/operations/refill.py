@@ -1,7 +1,7 @@
 """How long a node that lost its disk takes to catch up, compared with copying the bytes: `python -m benchmarks.operations.refill`.
 
     refill   from `node replace` by an empty, running node until it votes in every shard and has applied all that is committed
-    copy     a survivor's live states through one TCP connection into a file, and one fsync; nothing is checked
+    copy     a survivor's states through one TCP connection into a file, and one fsync; nothing is checked
 
 Both begin with a cold page cache, and no client writes meanwhile. They are measured twice: at the pace of a network, which here is
 a limit that both senders keep to, and at the pace of this machine's loopback and disk.
@@ -26,6 +26,8 @@ from tests.framework.processes.cluster import Cluster, running, wait_until
 
 MB = 1_000_000
 BLOCK_BYTES = 1 << 20
+STATE_FILES = "replicas/*/state-*/data.mdb"
+"""The pattern of the replicas' database files within a data directory."""
 QUIET_SECONDS = 2.0
 POLL_SECONDS = 0.05
 """The polling interval. A shorter one would take CPU time from the nodes."""
@@ -88,17 +90,17 @@ def refill_seconds(cluster: Cluster) -> float:
 
 
 def _drop_page_cache(cluster: Cluster) -> None:
-    """Waits until no checkpoint is being written, and drops the nodes' files from the page cache."""
-    quiet_since = time.monotonic()
-    while time.monotonic() - quiet_since < QUIET_SECONDS:
-        time.sleep(POLL_SECONDS)
-        if any(cluster.root.glob("*/data/replicas/*/checkpoints/draft-*")):
-            quiet_since = time.monotonic()
-    for name in ("live/data.mdb", "checkpoints/*/state"):
-        for path in cluster.root.glob(f"*/data/replicas/*/{name}"):
-            with path.open("rb") as file:
-                os.fsync(file.fileno())
-                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    """Waits until no node has written to its states for `QUIET_SECONDS`, and drops their files from the page cache."""
+
+    def is_quiet() -> bool:
+        written = max(path.stat().st_mtime for path in cluster.root.glob(f"*/data/{STATE_FILES}"))
+        return time.time() - written >= QUIET_SECONDS
+
+    wait_until(is_quiet, "the nodes to stop writing their states", poll_seconds=POLL_SECONDS)
+    for path in cluster.root.glob(f"*/data/{STATE_FILES}"):
+        with path.open("rb") as file:
+            os.fsync(file.fileno())
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 def _limit_snapshots(cluster: Cluster, bytes_per_second: int) -> None:
@@ -125,7 +127,7 @@ def main() -> None:
         for pace, bytes_per_second in ((f"{options.link} MB/s", options.link * MB), ("no limit", 0)):
             _limit_snapshots(cluster, bytes_per_second)
             _drop_page_cache(cluster)
-            files = list(cluster.nodes[0].data.glob("replicas/*/live/data.mdb"))
+            files = list(cluster.nodes[0].data.glob(STATE_FILES))
             copy, refill = copy_seconds(files, scratch / "copy", bytes_per_second), refill_seconds(cluster)
             size = sum(path.stat().st_size for path in files)
             say(f"{size / MB:.0f} MB, {pace}: copy {copy:.2f} s, refill {refill:.2f} s, ratio {refill / copy:.2f}")
