@@ -149,7 +149,7 @@ TARGETS = (
         "4.2",
         2.5,
     ),
-    _at_most("bytes of anonymous memory per key", "overwrite", _memory_per_key, "190", 130),
+    _at_most("bytes of anonymous memory per key, with eviction", "overwrite", _memory_per_key, "190", 130),
     _at_least("GET, 1 client, over one Valkey", "get-1", _times(VALKEY), "0.06", 0.15),
     _at_least("GET, 50 clients, over one Valkey", "get-50", _times(VALKEY), "0.24", 0.4),
     _at_least("SET, 50 clients, over replicated Valkey", "set-50", _times(REPLICATED), "0.35", 0.7),

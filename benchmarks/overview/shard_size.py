@@ -23,11 +23,12 @@ from benchmarks.load.loader import Requests, run_unary
 from benchmarks.load.messages import field, framed
 from benchmarks.measure import page_cache, usage
 from benchmarks.measure.measurement import Measurement
-from benchmarks.measure.systems import PUT, SHARD, Raftcache
+from benchmarks.measure.systems import CALL_SECONDS, PUT, SHARD, Raftcache
 from benchmarks.overview.sampler import Sampler, show
 from benchmarks.overview.workloads import BY_NAME, RAFTCACHE, SHARD_MEGABYTES, Workload
 from benchmarks.run import say
 from benchmarks.suite.throughput import SEED, fill, keys_of
+from raftcache.admin.v1 import admin_pb2
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.processes.cluster import running, wait_until
 
@@ -35,6 +36,10 @@ MB = 1_000_000
 OVERWRITE, RESTART = BY_NAME["overwrite"], BY_NAME["restart"]
 VALUE = random.Random(SEED).randbytes(OVERWRITE.value_bytes)
 SMOKE_MEGABYTES = (2, 12)
+CACHE = admin_pb2.NamespaceSettings(bytes_max=1 << 40, eviction=admin_pb2.EVICTION_S3FIFO)
+"""The settings of the shard's namespace. It has an eviction policy, as a cache has, because the policy's index is most
+of a key's memory. The limit is never reached.
+"""
 FILL_OPERATIONS = 500
 CYCLES_MIN = 2
 PUTS_MIN = 120_000
@@ -59,6 +64,8 @@ def measure(sampler: Sampler, workloads: Sequence[Workload]) -> None:
     directory = sampler.scratch / "size"
     try:
         with running(directory, nodes=1, shards=1, settings={"log.level": "debug"}) as cluster:
+            change = admin_pb2.ChangeNamespaceRequest(name="default", settings=CACHE)
+            cluster.admin(cluster.nodes[0]).ChangeNamespace(change, CALL_SECONDS)
             shard = GrowingShard(Raftcache(cluster), smoke=sampler.smoke)
             measurements = []
             for megabytes in SMOKE_MEGABYTES if sampler.smoke else SHARD_MEGABYTES:
