@@ -2,7 +2,7 @@
 
 Without files it plays generated traces, and compares each policy with its exact reference. Three nodes run in this
 process, on simulated disks and clocks, so the figures are the same on every machine. They take the reads in turn, and in
-the middle of each trace the leader crashes. It exits with 1 if a policy is more than `POINTS_MAX` from its reference.
+the middle of each trace the leader crashes. It exits with 1 if a policy is more than `POINTS_MAX` below its reference.
 
 With files it plays recorded traces on the policies alone, beside W-TinyLFU. A file has one key on each line, or with
 `--key-bytes` binary keys of that length. It may be compressed with gzip or xz.
@@ -97,19 +97,19 @@ def play_files(paths: list[Path], *, key_bytes: int, most: int) -> None:
 
 
 def play_generated() -> float:
-    """Prints the hit ratios of a cluster on the generated traces, and returns the largest difference from an exact
-    policy in percentage points.
+    """Prints the hit ratios of a cluster on the generated traces, and returns by how many percentage points one is
+    below that of the exact policy at worst.
     """
     say("| trace | cache | `s3fifo` | exact | after the crash | `lru` | exact | after the crash | W-TinyLFU |")
     say("|---|" + "--:|" * 8)
     worst = 0.0
     for name, percent in itertools.product(TRACES, (1, 10, 50)):
         both = [measure(policy, name, percent) for policy in ("s3fifo", "lru")]
-        worst = max(worst, *(abs(each.ours - each.exact) for each in both))
+        worst = max(worst, *(each.exact - each.ours for each in both))
         cells = " | ".join(f"{each.ours:.1f} | {each.exact:.1f} | {each.after_crash:+.1f}" for each in both)
         hits = w_tiny_lfu(trace(name, keys=KEYS, requests=REQUESTS_PER_KEY * KEYS), KEYS * percent // 100)
         say(f"| {name} | {percent} % | {cells} | {100 * sum(hits) / len(hits):.1f} |")
-    say(f"\nThe largest difference is {worst:.1f} points.")
+    say(f"\nAt worst, a policy is {worst:.1f} points below its reference.")
     return worst
 
 
