@@ -147,10 +147,6 @@ class Reply:
     """For a stale read, the milliseconds since its replica last knew that it had every acknowledged write, or
     `AGE_UNKNOWN_MS`.
     """
-    steps: int = 0
-    """For a read served on this node: how many steps of the entry after `index` were applied already (a costly entry is
-    applied in several steps). Two reads saw the same state only if both `index` and `steps` are equal.
-    """
 
 
 class ReplySink(Protocol):

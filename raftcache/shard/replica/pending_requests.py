@@ -95,7 +95,6 @@ class PendingRequests:
         shard: ShardId = NO_SHARD,
         index: Index = NO_INDEX,
         age_ms: int = 0,
-        steps: int = 0,
     ) -> None:
         """Queues the reply to `request` for the next `flush`. It does nothing if the request has had a reply
         already.
@@ -105,7 +104,7 @@ class PendingRequests:
             return
         request.replied = True
         self.bytes -= request.cost_bytes
-        reply = Reply(request.token, result, shard, index, age_ms, steps)
+        reply = Reply(request.token, result, shard, index, age_ms)
         replies = self._outbox.get(sink)
         if replies is None:
             self._outbox[sink] = [reply]

@@ -275,7 +275,7 @@ class PendingReads:
             if request.response_budget is not None:
                 request.response_budget.bytes_left -= size
             self._count_served(stale=stale)
-            self._pending.reply(request, result, self._shard, machine.applied_index, age_ms, machine.pauses)
+            self._pending.reply(request, result, self._shard, machine.applied_index, age_ms)
         return size
 
     def _count_served(self, *, stale: bool) -> None:
