@@ -218,7 +218,7 @@ class ScriptCommands:
         `code`, and to the scripts directly behind it in its batch. Returns None if that script should get an ordinary
         run.
         """
-        if self._speculator.is_backing_off(code):
+        if not self._speculator.accepts(code):
             return None
         group = ScriptGroup(view.call.deadline_ns)
         scripts: list[list[bytes]] = []
@@ -241,7 +241,7 @@ class ScriptCommands:
             code, keys = _split_shebang(arguments[1])[0], _eval_keys(arguments)
         except CommandError:
             return False
-        if size > SCRIPT_BYTES_MAX or self._speculator.is_backing_off(code):
+        if size > SCRIPT_BYTES_MAX or not self._speculator.accepts(code):
             return False
         for key in keys:
             if key not in group.keys:

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import weakref
+from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -56,11 +57,10 @@ class LuaProcess:
         """
         try:
             if self._unsent:
-                self._poll.register(self._socket, select.POLLOUT)
-                self._poll.poll(1)
-                self._unsent = self._unsent[self._socket.send(self._unsent) :] or memoryview(b"")
-            self._poll.register(self._socket, select.POLLIN)
-            if self._unsent or not self._poll.poll(1):
+                with suppress(BlockingIOError):
+                    self._unsent = self._unsent[self._socket.send(self._unsent) :] or memoryview(b"")
+            self._poll.register(self._socket, select.POLLOUT if self._unsent else select.POLLIN)
+            if not self._poll.poll(1) or self._unsent:
                 return None
             data = self._socket.recv(1 << 16)
         except BlockingIOError:

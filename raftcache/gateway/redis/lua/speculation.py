@@ -42,6 +42,10 @@ SCRIPTS_MAX: Final = 64
 """The most scripts in a group. A message takes no further group once it has this many, which take about 2 ms."""
 MESSAGE_BYTES: Final = 256 << 10
 """A group takes no further script, and a message no further group, once it has this many bytes."""
+WAITING_BYTES_MAX: Final = 4 << 20
+"""While the groups that wait for a message have this many bytes, further scripts get ordinary runs. No other limit
+counts the memory of their values.
+"""
 SCRIPT_BYTES_MAX: Final = 64 << 10
 """The most bytes of source, keys and arguments of a script that runs speculatively."""
 SCRIPT_PARTS_MAX: Final = 32
@@ -110,15 +114,16 @@ class Speculator:
         self._interpreter = interpreter
         self._schedule = schedule
         self._waiting: deque[tuple[ScriptGroup, OnTranscripts]] = deque()
+        self._waiting_bytes = 0
         self._in_flight = False
         self._backoffs: dict[int, int] = {}
         """How many more ordinary runs each script gets before the next speculative one, by the hash of its source."""
 
-    def is_backing_off(self, source: bytes) -> bool:
-        """Returns whether the script `source` should get an ordinary run, because a recent speculative one was given
-        up.
+    def accepts(self, source: bytes) -> bool:
+        """Returns whether the script `source` should get a speculative run. It should not if a recent one was in vain,
+        or if too many groups wait.
         """
-        return bool(self._backoffs) and hash(source) in self._backoffs
+        return self._waiting_bytes < WAITING_BYTES_MAX and not (self._backoffs and hash(source) in self._backoffs)
 
     def back_off(self, source: bytes) -> None:
         """Notes that a speculative run of the script `source` was in vain, so that its next runs are ordinary ones."""
@@ -135,6 +140,7 @@ class Speculator:
     def add(self, group: ScriptGroup, done: OnTranscripts) -> None:
         """Queues a group of scripts for the next message. `done` is called exactly once, in a later step."""
         self._waiting.append((group, done))
+        self._waiting_bytes += group.size
         self._schedule()
 
     def flush(self) -> None:
@@ -151,6 +157,7 @@ class Speculator:
             request += group.parts()
             scripts, size = scripts + len(group.sources), size + group.size
             deadline_ns = min(deadline_ns, group.deadline_ns)
+        self._waiting_bytes -= size
         self._in_flight = True
         self._interpreter.run(ScriptRun(request, _SENDER, deadline_ns, _abort, partial(self._on_response, sent)))
 

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from raftcache.gateway.redis.lua.child_process import LuaProcess
-from raftcache.gateway.redis.lua.speculation import BACKOFF_RUNS, VALUE_BYTES_MAX
+from raftcache.gateway.redis.lua.speculation import BACKOFF_RUNS, VALUE_BYTES_MAX, WAITING_BYTES_MAX, ScriptGroup
 from tests.framework.gateway.redis_servers import COUNT, RedisServers, script
 
 LIMITER = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 60) end return n"
@@ -144,3 +144,14 @@ def test_a_long_value_is_not_sent_ahead(servers: RedisServers, trips: list[bool]
     wire = servers.connect()
     wire.call([b"SET", b"k", bytes(VALUE_BYTES_MAX + 1)])
     assert (VALUE_BYTES_MAX + 1, 0) == (wire.call(script("return #redis.call('get', KEYS[1])", "k")), sum(trips))
+
+
+def test_the_values_that_wait_for_speculative_runs_are_bounded(servers: RedisServers, trips: list[bool]) -> None:
+    """Beyond the limit a script gets an ordinary run, and below it a speculative one again."""
+    speculator, wire = servers.by_node[servers.nodes.lead()]._speculator, servers.connect()
+    group = ScriptGroup(1 << 62)
+    group.add_script([b"return 1", b"2", b"0"], WAITING_BYTES_MAX)
+    speculator.add(group, lambda _: None)
+    assert not speculator.accepts(COUNT.encode())
+    servers.nodes.run()
+    assert (1, [True, True]) == (wire.call(script(COUNT, "n")), trips)
