@@ -9,11 +9,12 @@ learns of the result, the caller must do one of these:
 - Have a read index from before the first read, and find that `LeaderReader.is_snapshot` holds.
 """
 
-from raftcache.errors import Unavailable
+from raftcache.errors import Corruption, Unavailable, UnsupportedVersion
 from raftcache.ids import ShardId, Slot
 from raftcache.node.engine import Engine
 from raftcache.statemachine.model.result_codec import error_of
 from raftcache.statemachine.operations import Failure, Get, GetResult, KeyEntry
+from raftcache.storage.state.engine import StateLost
 
 
 class LeaderReader:
@@ -25,17 +26,12 @@ class LeaderReader:
         """Prepares to read from this node's replica of `shard`. Keys count as expired if they are at the monotonic time
         `now_ns`.
 
-        Raises: `Unavailable` unless the replica leads, has agreed the time with its voters, and has applied all entries
-        of earlier terms.
+        Raises: `Unavailable` unless the replica leads, and has agreed the time with its voters. It has then also applied all
+        entries of earlier terms.
         """
         replica = engine.local(shard)
         machine = None if replica is None else replica.machine
-        if (
-            replica is None
-            or machine is None
-            or not replica.is_clock_synced
-            or machine.applied_term != replica.raft.term
-        ):
+        if replica is None or machine is None or not replica.is_clock_synced:
             raise Unavailable(f"node {engine.registry.node} does not lead shard {shard}, or has only just been elected")
         self._engine = engine
         self._replica = replica
@@ -75,7 +71,7 @@ class LeaderReader:
         machine = self._machine
         try:
             result = machine.read(Get(key, namespace), slot, self._shard_time_ms)
-        except Exception as error:
+        except (Corruption, StateLost, UnsupportedVersion) as error:
             self._engine.lifecycle.on_error(self._replica, error)
             raise Unavailable(f"the state of shard {self._replica.shard} cannot be read on this node") from error
         if isinstance(result, Failure):

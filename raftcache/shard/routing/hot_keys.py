@@ -14,7 +14,7 @@ from typing import Final
 
 from raftcache.shard.request import ReplySink, Request, Submitter
 from raftcache.statemachine.operations import KeyOperation, Operation, PutMany, Transaction
-from raftcache.statemachine.operations.optimistic_commit import OptimisticCommit
+from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, OptimisticCommit
 
 RESOLUTION: Final = 256
 """The inverse of the sampling precision: one sample stands for at most 1/256 of the operations before it in the
@@ -77,6 +77,8 @@ class KeySampler:
             return operation.namespace, operation.key
         if isinstance(operation, PutMany):
             return operation.namespace, operation.keys[self._next_sample - self._operations - 1]
-        if isinstance(operation, (Transaction, OptimisticCommit)) and (accesses := operation.accesses()):
+        if isinstance(operation, (Transaction, OptimisticCommit, CheckUnchanged)) and (
+            accesses := operation.accesses()
+        ):
             return operation.namespace, self._random.choice(accesses).lo
         return None

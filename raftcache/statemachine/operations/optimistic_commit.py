@@ -21,7 +21,7 @@ from raftcache.statemachine.model.limits import KvLimits, check_key, check_names
 from raftcache.statemachine.model.results import KeyEntry, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
-from raftcache.statemachine.operations.fields import EXTENDED, STAMP, STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMP, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import (
     KEY_OVERHEAD_BYTES,
     REQUEST_OVERHEAD_BYTES,
@@ -218,6 +218,10 @@ class CheckUnchanged(Operation):
 
     seen: list[tuple[bytes, bytes]]
     namespace: int = DEFAULT_NAMESPACE
+    next_key: bytes = b""
+    """A key that the caller will read next, or empty. It is not compared, and only counts in the statistics of hot
+    keys.
+    """
 
     @staticmethod
     def writes() -> bool:
@@ -230,12 +234,12 @@ class CheckUnchanged(Operation):
         return False
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one read key range for each key that is compared."""
-        return _reads_of(self.seen)
+        """Returns one read key range for each key that is compared, or for `next_key` if there is one."""
+        return _reads_of([(self.next_key, b"")] if self.next_key else self.seen)
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its keys with their tags, and a fixed overhead."""
-        return REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen)
+        return REQUEST_OVERHEAD_BYTES + _seen_bytes(self.seen) + len(self.next_key)
 
     def read(self, keys: KeyTable) -> WriteResult:
         """Compares the version tags with those of the shard's `keys`, and returns whether all are equal.
@@ -247,13 +251,16 @@ class CheckUnchanged(Operation):
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the keys with their version tags to `writer`, for another node."""
-        writer.write(body=[_COUNT.pack(len(self.seen)), *_encode_seen(self.seen)], namespace=self.namespace)
+        writer.write(
+            self.next_key, body=[_COUNT.pack(len(self.seen)), *_encode_seen(self.seen)], namespace=self.namespace
+        )
 
     @staticmethod
     def decode(reader: FieldReader) -> "CheckUnchanged":
         """Reads an encoded comparison of version tags from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(EXTENDED)
-        return CheckUnchanged(_read_seen(reader, reader.unpack(_COUNT)[0]), reader.namespace)
+        reader.allow(EXTENDED | KEY)
+        seen = _read_seen(reader, reader.unpack(_COUNT)[0])
+        return CheckUnchanged(seen, reader.namespace, reader.key_and_value()[0])
 
 
 def _reads_of(seen: list[tuple[bytes, bytes]]) -> list[KeyAccess]:

@@ -107,7 +107,9 @@ WRITES = (
     | SYSTEM
     | MAINTENANCE
 )
-OPERATIONS: st.SearchStrategy[Operation] = WRITES | GETS | SCANS | PICKS | st.builds(CheckUnchanged, SEEN, NAMESPACES)
+OPERATIONS: st.SearchStrategy[Operation] = (
+    WRITES | GETS | SCANS | PICKS | st.builds(CheckUnchanged, SEEN, NAMESPACES, KEYS)
+)
 COMMANDS = st.builds(Command, WRITES, SLOTS, st.none() | STAMPS)
 
 ENTRIES = st.builds(KeyEntry, KEYS, VALUES, U64, REVISIONS, REVISIONS, RESERVED, RESERVED)

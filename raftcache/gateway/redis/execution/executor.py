@@ -106,8 +106,7 @@ class LeaderExecutor:
         if call.stamp is None:
             batch = CallBatch(call, deque())
             batch.unfinished.append(run)
-            self._request(batch, CheckUnchanged([], call.namespace))
-            self._schedule()
+            self._make_due(batch)
             return
         queue = self._queues.get((call.shard, call.slot, call.namespace))
         if queue is None:
@@ -183,11 +182,16 @@ class LeaderExecutor:
 
     def _run_batch(self, batch: CallBatch) -> None:
         """Runs the unfinished calls of a batch, until one must wait. When all have run or the batch is full, it requests
-        their commit, or responds if they need none.
+        their commit, or responds if they need none. A call that cannot write first requests a read index.
 
         Raises: `RaftCacheError` if this node does not lead the shard, or the commit exceeds a limit.
         """
         view = batch.view
+        if not (batch.writes or batch.has_read_index):
+            arguments = batch.unfinished[0].call.commands[0]
+            keys = self._table.find(arguments).keys(arguments)
+            self._request(batch, CheckUnchanged([], batch.namespace, keys[0] if keys else b""))
+            return
         if view is None:
             if not batch.unfinished:
                 batch.take_calls()

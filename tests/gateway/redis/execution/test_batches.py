@@ -1,5 +1,6 @@
 """The scripts and transactions that wait for a slot commit together, and each still behaves as if it were alone."""
 
+import random
 from dataclasses import replace
 
 import pytest
@@ -8,6 +9,7 @@ from raftcache.gateway.gateway import GatewaySettings
 from raftcache.gateway.redis.execution.batch import BATCH_CALLS_MAX, BATCH_NS
 from raftcache.gateway.redis.execution.leader_call import TOPIC
 from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put, TimeToLive
@@ -220,3 +222,22 @@ def test_damage_that_a_script_reads_starts_a_rebuild(servers: RedisServers) -> N
     damaged.table.records.active[key] = damaged.table.records.active[key].replace(b"41", b"77")
     assert 42 == wire.call(INCR)
     assert leader.replica().machine is not damaged
+
+
+def test_the_hot_keys_count_each_script_of_a_batch_and_calls_that_only_read(servers: RedisServers) -> None:
+    """Neither reaches the node as one request for each key."""
+    executor = servers.by_node[servers.nodes.lead()]._executor
+    sampler = KeySampler(executor._gateway.node, random.Random(1))
+    executor._gateway = replace(executor._gateway, node=sampler)
+    servers.together(*[[INCR]] * 5, *[["STRLEN read"]] * 3)
+    assert {b"n": 5, b"read": 3} == {key: count for (_, key), count in sampler.end_window()[1].items()}
+
+
+def test_a_call_sees_the_default_ttl_of_a_key_that_an_earlier_one_has_created(servers: RedisServers) -> None:
+    """The commit would give the key that TTL only later."""
+    for node in servers.nodes:
+        shares, namespace = node.replica().machine.namespaces.shares, namespace_of(servers)
+        shares[namespace] = replace(
+            shares[namespace], namespace=replace(shares[namespace].namespace, default_ttl_ms=9000)
+        )
+    assert [1, 9] == servers.together([INCR], [script("return redis.call('ttl', KEYS[1])", "n")])
