@@ -54,7 +54,8 @@ SCALED = {
     "STEP_ARGUMENTS": 16,
     "AT_ONCE_MAX": 8,
     "IN_FLIGHT_MAX": 16,
-    "READS_AT_ONCE_MAX": 8,
+    "BATCH_KEYS": 1024 // SCALE,
+    "BATCH_BYTES": (1 << 20) // SCALE,
     "PAGE_KEYS_MAX": 16,
     "EXTEND_KEYS": 16,
 }
