@@ -1,10 +1,10 @@
 """Full verification of a flushed state: it recomputes all checksums, counts and hashes, and compares them with the
 stored ones.
 
-It runs on closed checkpoint files in a separate process, and takes a few microseconds per record. It finds a flipped
-bit in any record, and records that are missing, stale or surplus.
+It runs at every start, so it reads each key's record once and decodes only its head. Its memory does not grow with the
+number of keys. It finds a flipped bit in any record, and records that are missing, stale or surplus.
 
-The scan never stops at the first finding. Whatever it cannot read is reported as a problem, not raised.
+The scan does not stop at a damaged record, but reports it as a problem. Only errors of the store itself are raised.
 """
 
 from dataclasses import dataclass, field
@@ -12,22 +12,24 @@ from dataclasses import dataclass, field
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import (
+    DATA_PREFIX_BYTES,
     TABLE_DATA,
     TABLE_HASHES,
     TABLE_META,
     TABLE_SESSIONS,
-    decode_record,
+    namespace_of,
     unseal,
+    verify_record,
 )
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.tables.meta import (
     META_KEYS,
     AppliedState,
+    NamespaceUsage,
     ShardUsage,
     SlotOwnership,
     StoredConfiguration,
-    count_usage,
 )
 from raftcache.statemachine.tables.sessions import SessionTable
 from raftcache.statemachine.tables.state_hash import StateHash
@@ -75,15 +77,18 @@ def verify(records: Records) -> VerificationReport:
     """
     found = VerificationReport()
     actual = StateHash()
+    usage: dict[int, NamespaceUsage] = {}
+    prefix, used = b"", NamespaceUsage()
     revision_max = 0
     for key, record in records.scan(b"", None):
-        table = key[:1]
         try:
-            if table == TABLE_DATA:
-                entry = decode_record(key, record)
-                actual.touch(slot_of(entry.key)).add(record)
-                revision_max = max(revision_max, entry.mod_revision)
-            elif table in (TABLE_HASHES, TABLE_SESSIONS) or key in META_KEYS:
+            if key.startswith(TABLE_DATA):
+                revision_max = max(revision_max, verify_record(key, record))
+                actual.touch(slot_of(key[DATA_PREFIX_BYTES:])).add(record)
+                if not prefix or not key.startswith(prefix):
+                    prefix, used = key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(key), NamespaceUsage())
+                used.add(key, record)
+            elif key[:1] in (TABLE_HASHES, TABLE_SESSIONS) or key in META_KEYS:
                 unseal(key, record)
             else:
                 found.add(f"the record under {key[:80]!r} belongs to no table ({TABLE_META!r} has fixed names)")
@@ -92,16 +97,16 @@ def verify(records: Records) -> VerificationReport:
     found.record_count = actual.record_count()
     found.state_hash = actual.total()
     try:
-        _compare(records, found, actual, revision_max)
+        _compare(records, found, actual, usage, revision_max)
     except (Corruption, UnsupportedVersion) as error:
         # The remaining checks are impossible. The scan above may already have reported the same record.
         found.add(error.message)
     return found
 
 
-def _compare(records: Records, found: VerificationReport, actual: StateHash, revision_max: int) -> None:
-    """Compares the stored metadata with the hashes and highest revision that the scan found, and adds each mismatch to
-    `found`.
+def _compare(records: Records, found: VerificationReport, actual: StateHash, usage: dict[int, NamespaceUsage], revision_max: int) -> None:
+    """Compares the stored metadata with the hashes, the usage of each namespace and the highest revision that the scan
+    found, and adds each mismatch to `found`.
     """
     state = AppliedState.load(records)
     found.applied_index = state.applied_index
@@ -127,7 +132,7 @@ def _compare(records: Records, found: VerificationReport, actual: StateHash, rev
             f"{state.state_hash:032x} were stored"
         )
     inventory = ShardUsage.load(records)
-    if inventory.usage != (usage := count_usage(records)):
+    if inventory.usage != usage:
         found.add(f"the namespaces hold {usage}, and {inventory.usage} was stored")
     if revision_max > state.revision:
         found.add(f"a record has revision {revision_max}, and the shard's is {state.revision}")

@@ -60,6 +60,7 @@ HAS_LIFETIME: Final = 0x01
 SLIDING: Final = 0x02
 """The record flag which says that a sliding TTL follows the expiry. It is only valid together with `HAS_LIFETIME`."""
 _LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
+_MOD_REVISION: Final = Struct(">10xQ")
 _EXPIRY_AT: Final = RECORD_HEAD.size + 8
 
 HASH_BYTES: Final = 8
@@ -181,6 +182,19 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
     key, value = record_key[DATA_PREFIX_BYTES:], record[RECORD_HEAD.size + form.size : -HASH_BYTES]
     sliding_ms = lifetime[2] if flags & SLIDING else 0
     return KeyEntry(key, value, writes, create_revision, mod_revision, lifetime[0], lifetime[1], sliding_ms)
+
+
+def verify_record(record_key: bytes, record: bytes) -> int:
+    """Checks the stored record of a key as `decode_record` does, but returns only the revision of its last write.
+
+    Raises: `Corruption` if the record is damaged, `UnsupportedVersion` if a newer release wrote it.
+    """
+    if len(record) >= RECORD_BYTES_MIN and record[0] == RECORD_VERSION and is_sealed(record_key, record):
+        flags = record[1]
+        if not flags or (flags in _LIFETIMES and len(record) >= RECORD_BYTES_MIN + _LIFETIMES[flags].size):
+            revision: int = _MOD_REVISION.unpack_from(record)[0]
+            return revision
+    return decode_record(record_key, record).mod_revision
 
 
 def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:

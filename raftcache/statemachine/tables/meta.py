@@ -20,7 +20,6 @@ from raftcache.ids import Index, Revision, ShardId, Slot, Term
 from raftcache.statemachine.model.footprint import record_footprint
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
-    RECORD_BYTES_MIN,
     TABLE_DATA,
     TABLE_META,
     damaged_record_error,
@@ -241,6 +240,13 @@ class NamespaceUsage:
     expiring: int = 0
     """The number of keys with a TTL."""
 
+    def add(self, record_key: bytes, record: bytes) -> None:
+        """Counts one more key, given its verified `record` and the key under which the store holds it."""
+        self.keys += 1
+        self.record_bytes += record_footprint(len(record_key) - DATA_PREFIX_BYTES, record)
+        if expiry_of(record):
+            self.expiring += 1
+
     def keys_within(self, bytes_max: int) -> int:
         """Returns how many keys of this namespace's mean size fit into `bytes_max`, but at least 1."""
         return max(1, bytes_max * self.keys // max(1, self.record_bytes))
@@ -286,16 +292,13 @@ class ShardUsage:
 
 
 def count_usage(records: Records) -> dict[int, NamespaceUsage]:
-    """Computes the usage of every namespace by reading all key records. A million records take half a second."""
+    """Computes the usage of every namespace by reading all key records, which must have been verified."""
     usage: dict[int, NamespaceUsage] = {}
     prefix, used = TABLE_META, NamespaceUsage()
     for record_key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
         if not record_key.startswith(prefix):
             prefix, used = record_key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(record_key), NamespaceUsage())
-        used.keys += 1
-        if len(record) >= RECORD_BYTES_MIN:
-            used.record_bytes += record_footprint(len(record_key) - DATA_PREFIX_BYTES, record)
-            used.expiring += expiry_of(record) > 0
+        used.add(record_key, record)
     return usage
 
 
