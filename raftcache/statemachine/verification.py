@@ -104,7 +104,9 @@ def verify(records: Records) -> VerificationReport:
     return found
 
 
-def _compare(records: Records, found: VerificationReport, actual: StateHash, usage: dict[int, NamespaceUsage], revision_max: int) -> None:
+def _compare(
+    records: Records, found: VerificationReport, actual: StateHash, usage: dict[int, NamespaceUsage], revision_max: int
+) -> None:
     """Compares the stored metadata with the hashes, the usage of each namespace and the highest revision that the scan
     found, and adds each mismatch to `found`.
     """

@@ -3,17 +3,28 @@ into a new cluster.
 """
 
 from contextlib import ExitStack
-from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.output import JSON, Document, note, output_option, table, write_json
+from raftcache.cli.toolkit.output import (
+    JSON,
+    Document,
+    bytes_document,
+    note,
+    output_option,
+    printable,
+    table,
+    write_json,
+)
 from raftcache.clock import SystemClock
 
 if TYPE_CHECKING:
     from raftcache.server.offline.unsafe_recovery import RecoveredShard, UnsafeRecovery
+
+SHOWN_MAX = 20
+"""The most lost keys, key ranges and slot ranges of one shard that the text shows. The JSON document has all."""
 
 
 @click.command()
@@ -27,9 +38,9 @@ def recover(
 ) -> None:
     """Rescue the data of a cluster that has lost a majority for good.
 
-    It also helps if a shard's log is damaged at the same entry on all replicas. Stop all nodes, and copy their data directories to one
-    machine. The command only reads them. It says what may be missing, asks for confirmation, and writes a backup, which you restore
-    into a new cluster. TMPDIR needs space for the largest shard.
+    It also helps if a shard's state, or the same entry of its log, is damaged on all replicas. Stop all nodes, and copy their data
+    directories to one machine. The command only reads them. It says what may be missing, asks for confirmation, and writes a backup,
+    which you restore into a new cluster. TMPDIR needs space for the largest shard.
 
     \b
     raftcache recover ./n1 ./n4 --dry-run
@@ -55,7 +66,7 @@ def recover(
     except OSError as error:
         raise CliError(str(error), hint="the data directories are unchanged; the command may be repeated") from error
     if output == JSON:
-        shards = list(map(_shard_document, findings))
+        shards = [_shard_document(recovery, finding) for finding in findings]
         write_json(
             "recover", {"cluster": str(recovery.cluster), "shards": shards, "notes": recovery.notes, "backup": name}
         )
@@ -77,13 +88,82 @@ def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -
         table(("SHARD", "LAST ENTRY", "SURVIVOR"), held, right=frozenset({0, 1})),
         table(("SHARD", "KEYS", "UP TO ENTRY", "UNCONFIRMED", "MISSING"), saved, right=frozenset(range(4))),
     ]
-    return "\n\n".join(parts)
+    return "\n\n".join([*parts, *filter(None, (_loss_text(recovery, finding) for finding in findings))])
 
 
-def _shard_document(finding: "RecoveredShard") -> Document:
-    """Returns what can be rescued of one shard, and from which data directories, as a JSON document."""
-    survivors = {path: str(index) for path, index in finding.survivors.items()}
-    return asdict(finding) | {"index": str(finding.index), "survivors": survivors}
+def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
+    """Returns the paragraph that names the keys which damage to a shard's state has cost, or "" if there are none."""
+    lost, lines = finding.lost, []
+
+    def name(key: bytes | None, otherwise: str = "") -> str:
+        found = _split_key(recovery, key)
+        return otherwise if found is None else f"'{printable(found[1])}' in {found[0]}"
+
+    if finding.refused:
+        lines += [f"its only usable state was refused by its node, so values may be wrong: {finding.refused}"]
+    if lost.slots:
+        slots = [str(lo) if hi == lo + 1 else f"{lo}-{hi - 1}" for lo, hi in _slot_ranges(lost.slots)]
+        gaps = [f"between {name(after, 'the start')} and {name(before, 'the end')}" for after, before in lost.gaps]
+        lines += [f"keys of its checkpoint that are lost, unless they were written again later: {lost.count}"]
+        lines += [f"  {line}" for line in (*_shortened(gaps), f"in the slots {', '.join(_shortened(slots))}")]
+    if lost.unproven_keys:
+        lines += [f"other keys of these slots, which pass their own checksums and are kept: {lost.unproven_keys}"]
+    if lost.keys:
+        lines += [f"keys that are left out, because their latest value or their expiry is uncertain: {len(lost.keys)}"]
+        lines += [f"  {line}" for line in _shortened([name(key) for key in lost.keys])]
+    return "\n  ".join([f"shard {finding.shard}:", *lines]) if lines else ""
+
+
+def _shortened(items: list[str]) -> list[str]:
+    """Returns the first `SHOWN_MAX` of `items`, followed by a note that counts the others if there are any."""
+    rest = len(items) - SHOWN_MAX
+    return [*items[:SHOWN_MAX], f"and {rest} more (-o json lists all)"] if rest > 0 else items
+
+
+def _slot_ranges(slots: list[int]) -> list[list[int]]:
+    """Returns the ascending `slots` as ranges `[lo, hi)`."""
+    ranges: list[list[int]] = []
+    for slot in slots:
+        if not ranges or ranges[-1][1] != slot:
+            ranges.append([slot, slot])
+        ranges[-1][1] += 1
+    return ranges
+
+
+def _split_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[str, bytes] | None:
+    """Returns the namespace's name and the user's key for a `key` as a state stores it, or None if it is no user's key."""
+    from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, TABLE_DATA, namespace_of
+
+    if key is None or not key.startswith(TABLE_DATA):
+        return None
+    number, namespaces = namespace_of(key), recovery.metadata.namespaces.by_name.values()
+    return next((each.name for each in namespaces if each.number == number), f"#{number}"), key[DATA_PREFIX_BYTES:]
+
+
+def _shard_document(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> Document:
+    """Returns what can be rescued of one shard, from which data directories, and what is lost, as a JSON document."""
+
+    def name(key: bytes | None) -> Document | None:
+        found = _split_key(recovery, key)
+        return None if found is None else {"namespace": found[0], "key": bytes_document(found[1])}
+
+    lost = finding.lost
+    return {
+        "shard": finding.shard,
+        "survivors": {path: str(index) for path, index in finding.survivors.items()},
+        "missing": finding.missing,
+        "index": str(finding.index),
+        "unconfirmed_entries": finding.unconfirmed_entries,
+        "keys": finding.keys,
+        "refused": finding.refused,
+        "lost": {
+            "checkpoint_keys": lost.count,
+            "ranges": [{"after": name(after), "before": name(before)} for after, before in lost.gaps],
+            "slots": _slot_ranges(lost.slots),
+            "unproven_keys": lost.unproven_keys,
+            "uncertain_keys": [name(key) for key in lost.keys],
+        },
+    }
 
 
 def _require_confirmation(cluster: str, typed: str | None) -> None:

@@ -3,19 +3,27 @@
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 from raftcache.catalog.metadata import ClusterMetadata
-from raftcache.errors import Corruption, DataDirectoryInUse, IdentityMismatch, InvalidRequest
+from raftcache.errors import ConfigError, Corruption, DataDirectoryInUse, IdentityMismatch, InvalidRequest
 from raftcache.ids import ReplicaId, ShardId, cluster_id_in_realm
 from raftcache.server.node_files import read_metadata
+from raftcache.statemachine.tables.meta import CONFIGURATION_KEY, STATE_KEY, AppliedState, StoredConfiguration
 from raftcache.storage.boot_ids import read_boot_history
 from raftcache.storage.data_directory import LOCK, LOG, NO_CLUSTER, REPLICAS, read_identity
 from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
-from raftcache.storage.state.manifest import Checkpoint, read_manifest
+from raftcache.storage.lmdb.damaged_file import DamagedFile, TreeRoot
+from raftcache.storage.lmdb.pages import FORMAT
+from raftcache.storage.state.manifest import DATA_FILE, GENERATION_PREFIX, Checkpoint, read_manifest
 from raftcache.storage.wal.inspection import WalInspection, inspect_wal
 from raftcache.storage.wal.replica_log import ReplicaLog
 
 DISK = ReadOnlyDisk()
+SEARCHED_STATES_MAX = 4
+"""How many of the newest commits in a file without a manifest are tried. Later writes may have ruined all but the
+checkpoint, which is the newest complete commit or the one before it.
+"""
 
 
 @dataclass(slots=True, frozen=True)
@@ -24,6 +32,9 @@ class StateFile:
 
     path: str
     checkpoint: Checkpoint
+    root: TreeRoot
+    refused: str = ""
+    """Why the node has stopped using this state although its file may be intact, or "" if it has not."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -105,12 +116,44 @@ class StoppedNode:
                 )
 
     def _state_files(self, replica: ReplicaId) -> list[StateFile]:
-        """Returns the LMDB file from which a replica's state might be recovered, as a list of at most one.
+        """Returns the checkpoint that a replica's manifest names, which is not verified yet.
 
-        Its content is not verified yet.
+        If both copies of the manifest are lost, it searches the replica's LMDB files for complete commits instead.
+
+        Raises: `ConfigError` if another kind of machine wrote the file; `OSError`.
         """
         directory = f"{self.path}/{REPLICAS}/{replica}"
         manifest, _ = read_manifest(DISK, directory)
-        return (
-            [StateFile(manifest.data_path(directory), manifest.checkpoint)] if manifest and not manifest.refused else []
-        )
+        if manifest is None:
+            paths = sorted(Path(directory).glob(f"{GENERATION_PREFIX}*/{DATA_FILE}"))
+            return [state for path in paths for state in search_states(str(path))]
+        checkpoint = manifest.checkpoint
+        if checkpoint.format != FORMAT:
+            raise ConfigError(f"{directory}: recover it on a machine like the one that wrote it ({checkpoint.format})")
+        return [StateFile(manifest.data_path(directory), checkpoint, TreeRoot.of(checkpoint.root), manifest.refused)]
+
+
+def search_states(path: str) -> list[StateFile]:
+    """Returns the newest commits in the LMDB file at `path` that held a complete state, without using its meta pages.
+
+    Those name only the last two commits, which usually mix old and new records.
+    """
+    with closing(DamagedFile(path)) as file:
+        found = [(AppliedState.decode(record), root) for root, record in file.roots_with(STATE_KEY)]
+        # Of the pages on the way to one record, the highest is the root.
+        depths = {state.applied_index: root.depth for state, root in sorted(found, key=lambda each: each[1].depth)}
+        whole = [(state, root) for state, root in found if state.complete and root.depth == depths[state.applied_index]]
+        states = []
+        for state, root in sorted(whole, key=lambda each: -each[0].applied_index)[:SEARCHED_STATES_MAX]:
+            members = file.look_up(root.page, CONFIGURATION_KEY)
+            checkpoint = Checkpoint(
+                format=FORMAT,
+                root=b"",
+                index=state.applied_index,
+                term=state.applied_term,
+                configuration=StoredConfiguration.decode(members[1]).data if members else b"",
+                record_count=state.record_count,
+                state_hash=f"{state.state_hash:032x}",
+            )
+            states.append(StateFile(path, checkpoint, root))
+    return states

@@ -1,9 +1,12 @@
 """Rebuilds the shards of a stopped cluster from its surviving data directories, for `raftcache recover`.
 
-    for each shard:   the newest intact state of any survivor ──► the best sequence of all survivors' entries ──► one state
+    for each shard:   a survivor's checkpoint, salvaged ──► the best sequence of all survivors' entries ──► one state
 
 Rules of this file:
 - The directories are only read. States are rebuilt in a temporary directory, one at a time.
+- A checkpoint that is whole, or can be made whole, is preferred. Otherwise each is tried, and the result that reaches
+  furthest in the log is kept, unless another one has more than twice its keys.
+- A state that its node has refused, because it differed from the other replicas, is the last resort.
 - Entries that are not known to be committed are applied too, because a lost leader may have acknowledged them.
 - A shard ends before the first entry that no survivor has. Later entries may depend on it, so they are left out and
   reported.
@@ -12,31 +15,32 @@ Rules of this file:
 """
 
 import os
-import shutil
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import Corruption, InvalidRequest
-from raftcache.ids import CATALOG_SHARD, ShardId
+from raftcache.ids import CATALOG_SHARD, Index, ShardId
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.log_repair import OPEN_END
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.raft.quorum import VoteResult, joint_vote
-from raftcache.server.offline.stopped_node import DISK, ReplicaRemains, StoppedNode
-from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.limits import KvLimits
+from raftcache.server.offline.partial_replay import replay
+from raftcache.server.offline.salvage import KeyLoss, salvage
+from raftcache.server.offline.stopped_node import DISK, ReplicaRemains, StateFile, StoppedNode
+from raftcache.statemachine.codec import time_of_day_of
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.tables.meta import AppliedState, StoredConfiguration
 from raftcache.storage import quarantine
-from raftcache.storage.lmdb.records import LmdbConfig
-from raftcache.storage.lmdb.state import LmdbEngine
-from raftcache.storage.lmdb.verify_checkpoint import verify
-from raftcache.storage.state.manifest import DATA_FILE
+from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from raftcache.storage.wal.inspection import entries_after
+from raftcache.storage.wal.replica_log import ReplicaLog
 
-UNSTORED_BYTES_MAX = 32 << 20
-"""The most bytes of replayed writes that are held in memory before they are flushed."""
+CLOCK_ENTRIES_MAX = 1000
+"""How many entries before a checkpoint are searched for one that states the wall-clock time."""
 SCRATCH = LmdbConfig(map_bytes_min=1 << 40)
 """The LMDB configuration for rebuilding a shard. Its map fits a shard of any size, and costs only address space."""
 
@@ -55,6 +59,10 @@ class RecoveredShard:
     unconfirmed_entries: int = 0
     """The number of recovered entries that no survivor knows to be committed."""
     keys: int = 0
+    lost: KeyLoss = field(default_factory=KeyLoss)
+    """The keys that are missing because no survivor's state is intact."""
+    refused: str = ""
+    """Why a node had refused the state that was used, whose values may therefore be wrong; usually empty."""
 
 
 class UnsafeRecovery:
@@ -106,7 +114,7 @@ class UnsafeRecovery:
         and what may be missing, for the operator to confirm.
         """
         for shard, replicas in self._shards.items():
-            with _rebuild_shard(shard, replicas) as (finding, _):
+            with _rebuild_shard(shard, replicas, self.metadata) as (finding, _):
                 yield finding
 
     def rebuild_states(self, agreed: Sequence[RecoveredShard]) -> Iterator[Records]:
@@ -115,7 +123,7 @@ class UnsafeRecovery:
         Raises: `Corruption` if a result differs from `agreed`, the trial that the operator has confirmed.
         """
         for expected in agreed:
-            with _rebuild_shard(expected.shard, self._shards[expected.shard]) as (finding, records):
+            with _rebuild_shard(expected.shard, self._shards[expected.shard], self.metadata) as (finding, records):
                 if finding != expected:
                     raise Corruption(
                         f"the files of shard {finding.shard} read differently now: copy them to a sound disk"
@@ -125,67 +133,96 @@ class UnsafeRecovery:
 
 
 @contextmanager
-def _rebuild_shard(shard: ShardId, replicas: list[ReplicaRemains]) -> Iterator[tuple[RecoveredShard, Records | None]]:
-    """Rebuilds one shard in a temporary directory from the newest intact state and the log entries after it. Yields the
-    outcome and the records, which are None if no state is intact.
-    """
-    held = {remains.path: remains.last_index for remains in replicas}
-    with TemporaryDirectory(prefix="raftcache-recover-") as scratch:
-        live = LmdbEngine(SCRATCH)
-        records = _load_newest(live, scratch, replicas)
-        if records is None:
-            yield RecoveredShard(shard, held, "all its keys: no survivor has an intact state"), None
-            return
-        try:
-            machine = StateMachine(records, KvLimits())
-            pieces = [piece for remains in replicas for piece in remains.pieces]
-            committed = max([machine.applied_index, *(piece.committed for piece in pieces)])
-            for entry in entries_after(pieces, machine.applied_index, machine.applied_term):
-                _apply(machine, entry)
-            machine.flush()
-            index = machine.applied_index
-            missing = _describe_missing(machine, replicas)
-            yield RecoveredShard(shard, held, missing, index, max(0, index - committed), machine.record_count), records
-        finally:
-            live.close()
+def _rebuild_shard(
+    shard: ShardId, replicas: list[ReplicaRemains], metadata: ClusterMetadata
+) -> Iterator[tuple[RecoveredShard, Records | None]]:
+    """Rebuilds one shard in a temporary directory, from the checkpoint that saves most and the log entries after it.
 
-
-def _load_newest(live: LmdbEngine, scratch: str, replicas: list[ReplicaRemains]) -> Records | None:
-    """Loads the newest intact state file that any of a shard's surviving replicas has into the LMDB database `live`,
-    and returns its records, or None if there is none. A state holds only committed entries, so the newest contains all
-    others.
+    Yields the outcome and the records, which are None if no survivor has a checkpoint.
     """
     states = [state for remains in replicas for state in remains.states]
-    for state in sorted(states, key=lambda each: -each.checkpoint.index):
-        with suppress(Corruption, FileNotFoundError):
-            copy = shutil.copyfile(state.path, f"{scratch}/{DATA_FILE}")
-            state.checkpoint.check_same_state(verify(copy, state.checkpoint.root))
-            return live.open(scratch, state.checkpoint.root)
+    states.sort(key=lambda state: (bool(state.refused), -state.checkpoint.index))
+    if not states:
+        held = {remains.path: remains.last_index for remains in replicas}
+        yield RecoveredShard(shard, held, "all its keys: no survivor has a state"), None
+        return
+    trials: list[tuple[RecoveredShard, StateFile]] = []
+    for state in states:
+        with _rebuild_from(state, shard, replicas, metadata) as (finding, records):
+            is_whole = finding.lost == KeyLoss() and not state.refused and finding.index >= states[0].checkpoint.index
+            if is_whole or len(states) == 1:
+                yield finding, records
+                return
+        trials.append((finding, state))
+    keys_max = max(finding.keys for finding, _ in trials)
+    _, best = max(
+        trials, key=lambda each: (2 * each[0].keys >= keys_max, not each[0].refused, each[0].index, each[0].keys)
+    )
+    with _rebuild_from(best, shard, replicas, metadata) as result:
+        yield result
+
+
+@contextmanager
+def _rebuild_from(
+    state: StateFile, shard: ShardId, replicas: list[ReplicaRemains], metadata: ClusterMetadata
+) -> Iterator[tuple[RecoveredShard, Records]]:
+    """Rebuilds one shard in a temporary directory, from what is left of the checkpoint `state` and the log entries
+    after it. Yields the outcome and the records.
+    """
+    checkpoint = state.checkpoint
+    pieces = [piece for remains in replicas for piece in remains.pieces]
+    others = [other for remains in replicas for other in remains.states if other is not state]
+    with (
+        TemporaryDirectory(prefix="raftcache-recover-") as scratch,
+        closing(LmdbRecords(Path(scratch), SCRATCH)) as records,
+    ):
+        salvaged = salvage(state, others, records, shard, metadata)
+        clock = None if salvaged.has_metadata else _entry_with_time(pieces, checkpoint.index)
+        replay(records, salvaged, entries_after(pieces, checkpoint.index, checkpoint.term), clock=clock)
+        applied, lost = AppliedState.load(records), salvaged.loss
+        index = applied.applied_index
+        missing = [
+            f"up to {lost.count + len(lost.keys)} keys" if lost.count or lost.keys else "",
+            "certainty: values may be wrong" if state.refused else "",
+            _describe_missing((applied.applied_term, index), StoredConfiguration.load(records).data, replicas),
+        ]
+        finding = RecoveredShard(
+            shard,
+            survivors={remains.path: remains.last_index for remains in replicas},
+            missing="; ".join(filter(None, missing)),
+            index=index,
+            unconfirmed_entries=max(0, index - max([checkpoint.index, *(piece.committed for piece in pieces)])),
+            keys=applied.record_count,
+            lost=lost,
+            refused=state.refused,
+        )
+        yield finding, records
+
+
+def _entry_with_time(pieces: list[ReplicaLog], index: Index) -> LogEntry | None:
+    """Returns a committed entry at or shortly before `index` that states the wall-clock time, or None."""
+    for at in range(index, max(0, index - CLOCK_ENTRIES_MAX), -1):
+        for piece in pieces:
+            if piece.first_index() <= at <= min(piece.committed, piece.last_index()):
+                for entry in piece.entries(Index(at), Index(at + 1), 1):
+                    if entry.kind is EntryKind.COMMANDS and time_of_day_of(entry.data)[1]:
+                        return entry
     return None
 
 
-def _apply(machine: StateMachine, entry: LogEntry) -> None:
-    """Applies one log entry to the state machine, and flushes it if too many writes are held in memory."""
-    if entry.kind is EntryKind.COMMANDS:
-        machine.apply(entry.index, entry.term, entry.data)
-    elif entry.kind is EntryKind.CONFIGURATION:
-        machine.apply_configuration(entry.index, entry.term, entry.data)
-    else:
-        machine.apply_empty(entry.index, entry.term)
-    if machine.unstored_bytes > UNSTORED_BYTES_MAX:
-        machine.flush()
+def _describe_missing(reached: tuple[int, int], configuration: bytes, replicas: list[ReplicaRemains]) -> str:
+    """Returns a description of the writes that a shard may lack after it was recovered from its surviving `replicas`, up
+    to the term and index `reached`.
 
-
-def _describe_missing(machine: StateMachine, replicas: list[ReplicaRemains]) -> str:
-    """Returns a description of the writes that a shard may lack after it was recovered into `machine` from its
-    surviving `replicas`. It is empty if a majority of the voters survived intact and none of them had a longer log.
+    It is empty if a majority of the voters in the encoded `configuration` survived intact and none of them had a longer
+    log. An empty `configuration` means that the voters are unknown.
     """
-    index, members = machine.applied_index, decode_configuration(machine.configuration)
-    reached = (machine.applied_term, index)
+    index = reached[1]
     # Of two copies of one replica, the one that was further speaks for it.
     further = {remains.replica for remains in replicas if remains.end > reached}
     votes = {remains.replica: remains.replica not in further for remains in replicas if remains.trusted}
-    if joint_vote(members.voters, members.voters_outgoing, votes) is VoteResult.WON:
+    members = decode_configuration(configuration) if configuration else None
+    if members is not None and joint_vote(members.voters, members.voters_outgoing, votes) is VoteResult.WON:
         return ""
     ends = [remains.end for remains in replicas if remains.end[1] < OPEN_END]
     ends += [(piece.last_term(), piece.last_index()) for remains in replicas for piece in remains.pieces]

@@ -101,7 +101,15 @@ class AppliedState:
 
         Raises: `Corruption` if the record is missing or damaged, `UnsupportedVersion`.
         """
-        body = load_body(records, STATE_KEY)
+        return AppliedState.decode(_load(records, STATE_KEY))
+
+    @staticmethod
+    def decode(record: bytes) -> "AppliedState":
+        """Decodes the stored record of a state's log position, counts and hashes.
+
+        Raises: `Corruption` if it is damaged, `UnsupportedVersion`.
+        """
+        body = _body_of(STATE_KEY, record)
         try:
             _, complete, index, term, revision, clock_ms, count, digest, number, sessions, session_digest = (
                 _STATE.unpack(body)
@@ -172,7 +180,12 @@ class StoredConfiguration:
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
-        body = load_body(records, CONFIGURATION_KEY)
+        return StoredConfiguration.decode(_load(records, CONFIGURATION_KEY))
+
+    @staticmethod
+    def decode(record: bytes) -> "StoredConfiguration":
+        """Decodes the stored record of a Raft configuration. Raises: `Corruption`, `UnsupportedVersion`."""
+        body = _body_of(CONFIGURATION_KEY, record)
         try:
             _, index, term = _CONFIGURATION.unpack_from(body)
         except struct_error as error:
@@ -307,12 +320,22 @@ def load_body(records: Records, key: bytes) -> bytes:
 
     Raises: `Corruption` if the record is missing or damaged, `UnsupportedVersion` if a newer release wrote it.
     """
+    return _body_of(key, _load(records, key))
+
+
+def _load(records: Records, key: bytes) -> bytes:
+    """Returns the metadata record under `key`, without checking it. Raises: `Corruption` if it is missing."""
     record = records.get(key)
     if record is None:
         raise Corruption(
             f"the live state has no record {key!r}: it is not a shard's state, or lost part of it; discard it and "
             f"rebuild it from checkpoint and log, or from the peers"
         )
+    return record
+
+
+def _body_of(key: bytes, record: bytes) -> bytes:
+    """Verifies the metadata `record` under `key`, and returns its body. Raises: `Corruption`, `UnsupportedVersion`."""
     body = unseal(key, record)
     if body[0] > META_VERSION:
         raise newer_version_error(f"the record {key!r}", found=body[0], known=META_VERSION)

@@ -32,26 +32,26 @@ from raftcache.storage.fs.small_files import RESOURCE_ERRNOS
 FORMAT: Final = f"lmdb 0.9, {sys.byteorder} endian, {struct.calcsize('P') * 8} bit"
 """The name of this host's LMDB file format. The page size is no part of it: LMDB adopts that of an existing file."""
 
-_PAGE_HEADER: Final = struct.Struct("=QHHHH")
+PAGE_HEADER: Final = struct.Struct("=QHHHH")
 _OVERFLOW_HEADER: Final = struct.Struct("=QHHI")
 """The start of a run of pages that holds one large value: its page number, flags, and the number of pages."""
-_NODE: Final = struct.Struct("=IHH")
+NODE: Final = struct.Struct("=IHH")
 _META: Final = struct.Struct("=IIQQ" + 2 * "IHHQQQQQ" + "QQ")
 """The content of a meta page: magic, version, address, map size, the two trees, the last page, and the commit's id."""
-_HEADER_BYTES: Final = 16
-_NODE_BYTES: Final = 8
+HEADER_BYTES: Final = 16
+NODE_BYTES: Final = 8
 _META_PAGES: Final = 2
 _MAGIC: Final = 0xBEEFC0DE
-_BRANCH: Final = 1
-_LEAF: Final = 2
-_OVERFLOW: Final = 4
+BRANCH: Final = 1
+LEAF: Final = 2
+OVERFLOW: Final = 4
 _META_FLAG: Final = 8
-_LARGE_VALUE: Final = 1
+LARGE_VALUE: Final = 1
 """The flag of a leaf's node that holds the number of an overflow page instead of its value."""
 _INTEGER_KEYS: Final = 8
 _NO_SUBDIRECTORY: Final = 0x4000
-_DEPTH_MAX: Final = 32
-_PAGE_SIZES: Final = tuple(1 << shift for shift in range(12, 16))
+DEPTH_MAX: Final = 32
+PAGE_SIZES: Final = tuple(1 << shift for shift in range(12, 16))
 _PAGES_MAX: Final = 1 << 34
 """The most pages that a meta page may claim (64 TiB). More is damage, and would exhaust the memory of the check."""
 
@@ -87,8 +87,8 @@ class MetaPage:
         self.commit: int = fields[21]
         """The id of the LMDB transaction that wrote this meta page. It rises by 1 with each commit."""
         flags_known = fields[5] & ~_NO_SUBDIRECTORY == _INTEGER_KEYS and fields[13] == 0
-        sizes_possible = self.page_bytes in _PAGE_SIZES and _META_PAGES <= self.page_count <= _PAGES_MAX
-        shallow = max(self.free_list.depth, self.records.depth) <= _DEPTH_MAX
+        sizes_possible = self.page_bytes in PAGE_SIZES and _META_PAGES <= self.page_count <= _PAGES_MAX
+        shallow = max(self.free_list.depth, self.records.depth) <= DEPTH_MAX
         if (fields[0], fields[1]) != (_MAGIC, 1) or not (flags_known and sizes_possible and shallow):
             raise Corruption("the meta page is damaged, or not one of LMDB 0.9")
 
@@ -104,8 +104,8 @@ def read_root(descriptor: int) -> bytes:
 
     Raises: `Corruption` if either meta page is damaged; `OSError`.
     """
-    first = MetaPage(os.pread(descriptor, _META.size, _HEADER_BYTES))
-    second = MetaPage(os.pread(descriptor, _META.size, first.page_bytes + _HEADER_BYTES))
+    first = MetaPage(os.pread(descriptor, _META.size, HEADER_BYTES))
+    second = MetaPage(os.pread(descriptor, _META.size, first.page_bytes + HEADER_BYTES))
     return first.root if first.commit >= second.commit else second.root
 
 
@@ -120,7 +120,7 @@ def restore_root(descriptor: int, root: bytes) -> None:
     for commit in (max(0, meta.commit - 1), meta.commit):
         # LMDB uses its two meta pages in turns, and reads only the one with the higher id.
         number = commit % _META_PAGES
-        page = _PAGE_HEADER.pack(number, 0, _META_FLAG, 0, 0) + root[:-8] + commit.to_bytes(8, sys.byteorder)
+        page = PAGE_HEADER.pack(number, 0, _META_FLAG, 0, 0) + root[:-8] + commit.to_bytes(8, sys.byteorder)
         os.pwrite(descriptor, page.ljust(meta.page_bytes, b"\0"), number * meta.page_bytes)
     os.ftruncate(descriptor, meta.page_count * meta.page_bytes)
 
@@ -208,7 +208,9 @@ class CommitReader:
             yield from records
         if tally is not None:
             tally.check_totals(self.meta.records)
-            self._check_free_list(tally)
+            self._read_free_list(tally)
+            if (lost := tally.seen.find(0)) >= 0:
+                raise Corruption(f"page {lost} is neither used nor on the free list")
 
     def pages_freed_after(self, commit: int) -> int:
         """Returns how many pages the commits after the one with the id `commit` have put on the free list.
@@ -218,8 +220,14 @@ class CommitReader:
         leaves = self._leaves(self.meta.free_list, (commit + 1).to_bytes(8, "big"), None, None)
         return sum([len(value) // 8 - 1 for records in leaves for _, value in records])
 
-    def _check_free_list(self, tally: _PageTally) -> None:
-        """Raises `Corruption` unless the free list holds exactly the pages that `tally` has not seen in a tree."""
+    def free_pages(self) -> bytearray:
+        """Returns one byte for each page of this commit, which is 1 if the page does not belong to its records."""
+        tally = _PageTally(self.meta.page_count)
+        self._read_free_list(tally)
+        return tally.seen
+
+    def _read_free_list(self, tally: _PageTally) -> None:
+        """Marks the pages of the free list, and those that it names, in `tally`. Raises: `Corruption`."""
         for records in self._leaves(self.meta.free_list, b"", None, tally):
             for key, value in records:
                 # The value is a count, and then that many page numbers in descending order.
@@ -234,8 +242,6 @@ class CommitReader:
                     tally.mark(number, 1)
                     previous = number
         tally.check_totals(self.meta.free_list)
-        if (lost := tally.seen.find(0)) >= 0:
-            raise Corruption(f"page {lost} is neither used nor on the free list")
 
     def _leaves(
         self, tree: BTree, lo: bytes, hi: bytes | None, tally: _PageTally | None
@@ -262,7 +268,7 @@ class CommitReader:
                 yield [(keys[at], self._value(number, page, offsets[at], tally)) for at in range(start, stop)]
                 continue
             for at in range(stop - 1, max(0, bisect_right(keys, lo) - 1) - 1, -1):
-                low, high, _ = _NODE.unpack_from(page, offsets[at])
+                low, high, _ = NODE.unpack_from(page, offsets[at])
                 child: int = low | high << 32
                 stack.append((child, level - 1, keys[at], keys[at + 1] if at + 1 < len(keys) else end))
                 if tally is not None and child < self.meta.page_count:
@@ -280,20 +286,20 @@ class CommitReader:
         `first`. The keys of the free list, which are numbers, are returned in big-endian order.
         """
         page = self._read(number, 0, self._page_bytes)
-        found, _, flags, lower, upper = _PAGE_HEADER.unpack_from(page)
-        count: int = (lower - _HEADER_BYTES) // 2
+        found, _, flags, lower, upper = PAGE_HEADER.unpack_from(page)
+        count: int = (lower - HEADER_BYTES) // 2
         count_min = 2 if level > 1 and not tree.is_free_list else 1
-        expected = _LEAF if level == 1 else _BRANCH
+        expected = LEAF if level == 1 else BRANCH
         if found != number or flags != expected or lower % 2 or count < count_min or not lower <= upper <= len(page):
             raise Corruption(f"the header of page {number} is damaged")
-        offsets = struct.unpack_from(f"={count}H", page, _HEADER_BYTES)
-        if min(offsets) != upper or max(offsets) + _NODE_BYTES > len(page):
+        offsets = struct.unpack_from(f"={count}H", page, HEADER_BYTES)
+        if min(offsets) != upper or max(offsets) + NODE_BYTES > len(page):
             raise Corruption(f"page {number} has a node outside its bounds")
         reverse = tree.is_free_list and sys.byteorder == "little"
         keys: list[bytes] = []
         for offset in offsets:
-            key_end: int = offset + _NODE_BYTES + _NODE.unpack_from(page, offset)[2]
-            key = page[offset + _NODE_BYTES : key_end]
+            key_end: int = offset + NODE_BYTES + NODE.unpack_from(page, offset)[2]
+            key = page[offset + NODE_BYTES : key_end]
             if reverse:
                 key = key[::-1]
             if level > 1 and not keys:
@@ -310,22 +316,22 @@ class CommitReader:
 
         A large value is read from its overflow pages, which are counted in `tally` if there is one.
         """
-        size, flags, key_bytes = _NODE.unpack_from(page, offset)
-        start: int = offset + _NODE_BYTES + key_bytes
+        size, flags, key_bytes = NODE.unpack_from(page, offset)
+        start: int = offset + NODE_BYTES + key_bytes
         if flags == 0 and start + size <= len(page):
             return page[start : start + size]
-        if flags != _LARGE_VALUE or start + 8 > len(page):
+        if flags != LARGE_VALUE or start + 8 > len(page):
             raise Corruption(f"a node of page {number} is damaged")
         first = int.from_bytes(page[start : start + 8], sys.byteorder)
-        found, _, kind, count = _OVERFLOW_HEADER.unpack(self._read(first, 0, _HEADER_BYTES))
+        found, _, kind, count = _OVERFLOW_HEADER.unpack(self._read(first, 0, HEADER_BYTES))
         # The run may be longer than its value needs, because LMDB lets a value shrink in place.
-        fits = _HEADER_BYTES + size <= count * self._page_bytes and first + count <= self.meta.page_count
-        if found != first or kind != _OVERFLOW or not fits:
+        fits = HEADER_BYTES + size <= count * self._page_bytes and first + count <= self.meta.page_count
+        if found != first or kind != OVERFLOW or not fits:
             raise Corruption(f"the overflow page {first} is damaged, or page {number} wrongly points to it")
         if tally is not None:
             tally.mark(first, count)
             tally.overflow_pages += count
-        return self._read(first, _HEADER_BYTES, size)
+        return self._read(first, HEADER_BYTES, size)
 
     def _read(self, number: int, offset: int, size: int) -> bytes:
         """Returns `size` bytes from `offset` in the page `number` on. They may extend into the following pages."""

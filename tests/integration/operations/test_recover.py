@@ -5,16 +5,19 @@ import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
 import raftcache
 from raftcache.cli.main import main
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.quarantine import quarantine
+from raftcache.storage.state.manifest import read_manifest, write_manifest
 from tests.framework.processes.cluster import running, wait_until
 
 VALUES = [b"<value %d>" % number for number in range(10)]
@@ -94,11 +97,12 @@ def test_logs_that_are_damaged_at_different_entries_fill_each_other(disks: list[
 
 
 def test_entry_that_is_damaged_everywhere_ends_the_shard(disks: list[Path]) -> None:
-    """The loss is reported. A state that has applied the entry bridges it, unless that is damaged too."""
+    """The loss is reported. A state that has applied the entry bridges it, unless that is lost too."""
     for disk in disks:
         damage(disk, "log/*.wal", VALUES[3])
     assert (VALUES, "") == recovered(*disks)
-    damage(disks[2], "replicas/*/state-*/data.mdb", VALUES[0])
+    for path in disks[2].glob("replicas/*/state-*/data.mdb"):
+        path.unlink()
     values, missing = recovered(*disks)
     assert VALUES[:3] == values
     assert "no survivor has the next entry intact; the log went up to entry" in missing
@@ -116,13 +120,41 @@ def test_directory_that_forgot_gives_its_data_but_proves_nothing(disks: list[Pat
         assert (VALUES, True) == (values, bool(missing))
 
 
-def test_state_is_enough_and_a_log_is_not(disks: list[Path]) -> None:
-    """A shard without any state is reported as lost."""
+def test_state_is_enough_and_a_log_only_from_its_first_entry(disks: list[Path]) -> None:
+    """A state needs no log, the empty first state needs no file, and a shard without any state is reported as lost."""
     shutil.rmtree(disks[2] / "log")
     assert VALUES[:EARLY] == recovered(disks[2])[0]
     for path in disks[0].glob("replicas/*/state-*/data.mdb"):
         path.unlink()
+    assert VALUES == recovered(disks[0])[0]
+    shutil.rmtree(disks[0] / "replicas")
     assert "all its keys" in run(disks[0], "--dry-run").stdout
+
+
+def test_only_state_is_damaged_and_the_lost_key_is_named(disks: list[Path]) -> None:
+    """All other keys are saved, also without a manifest, and the report says where the lost key was."""
+    damage(disks[2], "replicas/*/state-*/data.mdb", VALUES[2])
+    for path in disks[2].glob("replicas/*/checkpoint.json*"):
+        path.unlink()
+    # The file still holds the shard's first state, which is whole, and the log after that loses nothing.
+    assert VALUES[:EARLY] == recovered(disks[2])[0]
+    shutil.rmtree(disks[2] / "log")
+    values, missing = recovered(disks[2])
+    assert ([*VALUES[:2], *VALUES[3:EARLY]], "up to 1 keys") == (values, missing.partition(";")[0])
+    report = run(disks[2], "--dry-run").stdout
+    assert "between 'k1' in default and 'k3' in default" in report
+    assert f"in the slots {slot_of(b'k2')}\n" in report
+
+
+def test_refused_state_is_the_last_resort(disks: list[Path]) -> None:
+    """A state that differed from the other replicas is used only if there is no other, and with a warning."""
+    for directory in map(str, disks[2].glob("replicas/*")):
+        manifest, _ = read_manifest(OsDisk(), directory)
+        assert manifest is not None
+        write_manifest(OsDisk(), directory, msgspec.structs.replace(manifest, refused="it differs"))
+    values, missing = recovered(disks[2])
+    assert (VALUES[:EARLY], True) == (values, "values may be wrong" in missing)
+    assert (VALUES, "") == recovered(disks[2], disks[0])
 
 
 def test_nothing_is_written_in_doubt(disks: list[Path], tmp_path: Path) -> None:

@@ -1,0 +1,239 @@
+"""Applies the log to a salvaged state that lacks some of its records, without ever computing a wrong value.
+
+A command that reads a lost key may have another outcome than it had on the replicas. From then on the shard's revision
+and its use of quotas may differ too, and with them every command that depends on those. So only commands whose outcome
+is certain are executed. Every key that another command may have written is deleted, and named as lost.
+
+    certain       a put or delete without conditions; a write of one known key that depends only on its value and TTL
+    uncertain     transactions, scripts, evictions, conditions on versions, revisions or fences, writes with a lease,
+                  writes that a quota may have refused, and writes of a lost session, which may be retries
+
+A key is *known* unless it is named as lost, had a lease, or is absent from a slot that lacks keys. A put without
+conditions makes it known again, though its version starts from 1.
+
+Caveat: a write that the shard refused only because its session had cached too many bytes of replies may be executed.
+"""
+
+from collections.abc import Iterable
+from dataclasses import replace
+
+from raftcache.errors import SessionExpired, SessionWindow
+from raftcache.ids import Index, Term
+from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.server.offline.salvage import SalvagedState
+from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch, time_of_day_of
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import (
+    DATA_PREFIX_BYTES,
+    TABLE_DATA,
+    data_prefix,
+    expiry_of,
+    namespace_of,
+    table_end,
+)
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.operations import (
+    Append,
+    CloseSession,
+    Command,
+    CompareAndSwap,
+    ConditionKind,
+    Delete,
+    Evict,
+    Expire,
+    Failure,
+    Increment,
+    LeaseOperation,
+    Operation,
+    OptimisticCommit,
+    Purge,
+    Put,
+    PutMany,
+    PutManyResult,
+    Renew,
+    Restore,
+    Result,
+    SessionStamp,
+    Touch,
+    TtlKind,
+)
+from raftcache.statemachine.operations.internal.system import SystemOperation
+from raftcache.statemachine.tables.meta import AppliedState
+from raftcache.storage.lmdb.records import LmdbRecords
+
+UNSTORED_BYTES_MAX = 32 << 20
+"""The most bytes of replayed writes that are held in memory before they are flushed."""
+
+_NO_OPERATION = CloseSession(1)
+"""An operation without any effect, because no session ever gets this id."""
+_VALUE_CONDITIONS = (ConditionKind.ABSENT, ConditionKind.EXISTS, ConditionKind.VALUE)
+
+
+def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntry], *, clock: LogEntry | None) -> None:
+    """Applies the log `entries` that follow the salvaged state in `records`, and flushes the result.
+
+    `state` says what the records lack; the keys that had to be left out are added to its `loss`. `clock` is an earlier
+    entry that states the time, for a state that has lost its clock, or None.
+
+    Raises: `Corruption` if an entry cannot be decoded; `UnsupportedVersion`; `StateLost`.
+    """
+    machine = StateMachine(records, KvLimits())
+    partial = None if state.exact else _PartialReplay(machine, state)
+    index, term = machine.applied_index, machine.applied_term
+    if partial is not None and clock is not None and not state.has_metadata:
+        partial.set_clock(clock.data, term)
+    for entry in entries:
+        index, term, following = entry.index, entry.term, Index(machine.applied_index + 1)
+        if entry.kind is EntryKind.CONFIGURATION:
+            machine.apply_configuration(following, term, entry.data)
+        elif entry.kind is not EntryKind.COMMANDS:
+            machine.apply_empty(following, term)
+        elif partial is None:
+            machine.apply(following, term, entry.data)
+        else:
+            partial.apply(entry)
+        if machine.unstored_bytes > UNSTORED_BYTES_MAX:
+            machine.flush()
+            records.flush()
+    machine.flush()
+    if partial is not None:
+        if not state.has_metadata and not machine.time_of_day_ms:
+            # Without the wall-clock time, nobody can tell when a key with a TTL expires.
+            partial.lose([key for key, value in records.scan(TABLE_DATA, table_end(TABLE_DATA)) if expiry_of(value)])
+            machine.flush()
+        state.loss.keys = sorted(partial.lost)
+        replace(AppliedState.load(records), applied_index=index).store(records)
+
+
+class _PartialReplay:
+    """Executes the commands whose outcome is certain on a state that lacks records, and tracks which keys are lost.
+
+    It applies each command as an entry of its own, so the state machine's index runs ahead of the log's.
+    """
+
+    def __init__(self, machine: StateMachine, state: SalvagedState) -> None:
+        self.lost: set[bytes] = set()
+        """The stored keys that were deleted because a command with an uncertain outcome may have written them."""
+        self._machine = machine
+        self._state = state
+        self._incomplete_slots = set(state.loss.slots)
+        self._rewritten: set[bytes] = set()
+        """The stored keys that are known because a put without conditions has written them."""
+        self._lost_sessions: set[int] = set()
+        self._skipped_stamps: set[tuple[int, int]] = set()
+        """The session and sequence number of each command that was not executed. Its retries are uncertain too."""
+        self._exhausted = {number for number, stats in machine.namespaces.stats.items() if stats.exhausted}
+        """The namespaces in which a leader has found nothing to evict, so that they may have refused writes."""
+        self._term = machine.applied_term
+        self._proposed_ms, self._time_of_day = 0, (0, 0)
+
+    def set_clock(self, data: bytes, term: Term) -> None:
+        """Advances the state machine's term to `term`, and its clocks to the times in the log entry `data`."""
+        self._term, self._proposed_ms, self._time_of_day = term, decode_batch(data)[0], time_of_day_of(data)
+        self._execute([])
+
+    def apply(self, entry: LogEntry) -> None:
+        """Executes the commands of `entry` whose outcome is certain, and loses the keys that the others may write."""
+        self.set_clock(entry.data, entry.term)
+        for part in decode_batch(entry.data)[1]:
+            for command in part.commands() if isinstance(part, PutRun) else [part]:
+                self._apply_command(command)
+
+    def lose(self, keys: list[bytes]) -> None:
+        """Deletes the stored `keys`, and names them as lost."""
+        for key in keys:
+            name = key[DATA_PREFIX_BYTES:]
+            self._execute([Command(Delete(name, namespace=namespace_of(key)), slot_of(name))])
+            self._rewritten.discard(key)
+            self.lost.add(key)
+
+    def _apply_command(self, command: Command) -> None:
+        """Executes one command if its outcome is certain, and otherwise loses the keys that it may have written."""
+        operation, stamp = command.operation, command.stamp
+        written = _written_keys(operation)
+        if isinstance(operation, Evict) and not operation.keys:
+            self._exhausted.add(operation.namespace)
+        if not (self._state.has_metadata and self._is_certain(operation, written) and self._is_trusted(stamp)):
+            replies = operation.replies if isinstance(operation, OptimisticCommit) else []
+            for each in [*filter(None, [stamp]), *(each for each, _ in replies)]:
+                # The session must still see the stamp, because it acknowledges earlier sequence numbers.
+                self._execute([Command(_NO_OPERATION, SHARD_WIDE, each)])
+                self._skipped_stamps.add((each.session, each.sequence))
+            self.lose(written)
+            return
+        revision = self._machine.revision
+        (result,) = self._execute([command])
+        if isinstance(result, Failure) or (isinstance(result, PutManyResult) and result.refused):
+            self.lose(written)
+        elif _is_plain_put(operation) and self._machine.revision > revision:
+            self._rewritten.update(written)
+            self.lost.difference_update(written)
+
+    def _is_certain(self, operation: Operation, written: list[bytes]) -> bool:
+        """Returns whether `operation`, which may write the stored keys `written`, does here what it did on the replicas."""
+        if isinstance(operation, (SystemOperation, Expire, Renew, Purge)):
+            return True
+        if isinstance(operation, Delete) and not operation.conditions:
+            return True
+        namespaces = self._machine.namespaces
+        for number in {namespace_of(key) for key in written} & namespaces.limited:
+            if number not in namespaces.evicting or number in self._exhausted:
+                return False
+        return _is_plain_put(operation) or (_depends_only_on_its_key(operation) and self._is_known(written[0]))
+
+    def _is_known(self, key: bytes) -> bool:
+        """Returns whether the state has the true value of the stored `key`, or its true absence."""
+        if key in self._rewritten:
+            return True
+        if key in self.lost or key in self._state.leased_keys:
+            return False
+        name = key[DATA_PREFIX_BYTES:]
+        return slot_of(name) not in self._incomplete_slots or bool(self._machine.table.stored(name, namespace_of(key)))
+
+    def _is_trusted(self, stamp: SessionStamp | None) -> bool:
+        """Returns whether the state can tell if a command with the session `stamp` is a retry."""
+        if stamp is None:
+            return True
+        return stamp.session not in self._lost_sessions and (stamp.session, stamp.sequence) not in self._skipped_stamps
+
+    def _execute(self, commands: list[Command]) -> list[Result]:
+        """Applies `commands` as the state machine's next entry, and returns their results.
+
+        A session that refuses one of them counts as lost from then on.
+        """
+        data = encode_batch(commands, proposed_ms=self._proposed_ms, time_of_day=self._time_of_day)
+        results = self._machine.apply(Index(self._machine.applied_index + 1), self._term, data)
+        for command, result in zip(commands, results, strict=True):
+            refused = isinstance(result, Failure) and result.reason in (SessionExpired.reason, SessionWindow.reason)
+            if refused and command.stamp is not None:
+                self._lost_sessions.add(command.stamp.session)
+        return results
+
+
+def _written_keys(operation: Operation) -> list[bytes]:
+    """Returns the stored keys that `operation` may change, except for leases, leased keys and keys that have expired."""
+    if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge)):
+        return []
+    prefix = data_prefix(getattr(operation, "namespace"))  # noqa: B009 - only the subclasses declare it
+    if isinstance(operation, Restore):
+        return [prefix + saved.key for saved in operation.keys]
+    writes = [access for access in operation.accesses() if access.writes]
+    assert all(access.hi == access.lo + b"\0" for access in writes), f"{type(operation).__name__} writes a range"
+    return [prefix + access.lo for access in writes]
+
+
+def _is_plain_put(operation: Operation) -> bool:
+    """Returns whether `operation` gives its keys values and TTLs that do not depend on what was stored before."""
+    if isinstance(operation, Put):
+        return not operation.conditions and not operation.lease and operation.ttl_kind is not TtlKind.KEEP
+    return isinstance(operation, PutMany)
+
+
+def _depends_only_on_its_key(operation: Operation) -> bool:
+    """Returns whether `operation` writes one key, and its outcome depends only on that key's value and TTL."""
+    if isinstance(operation, (Put, CompareAndSwap)) and operation.lease:
+        return False
+    if isinstance(operation, (Put, Delete)):
+        return all(condition.kind in _VALUE_CONDITIONS for condition in operation.conditions)
+    return isinstance(operation, (CompareAndSwap, Increment, Append, Touch))

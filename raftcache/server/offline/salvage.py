@@ -1,0 +1,360 @@
+"""Copies what can be trusted of a checkpoint into a new database, and says which keys are lost.
+
+A state stores the number of keys and the sum of their checksums for each slot, and its manifest has the totals. These
+sums show where keys are missing, and prove that a record from another place is the missing one:
+
+    1. Copy the intact records that belong to the checkpoint's tree.
+    2. If the sums show that some of them are outdated, delete all keys of the slots that do not add up.
+    3. Search free pages, damaged pages and the other replicas' files for records that make a slot add up again.
+    4. Write new counts, hashes and metadata for what is there.
+
+Rules of this file:
+- A record from outside the tree is used only if the sum proves it. So no deleted or overwritten value comes back.
+- In a slot that does not add up, the absence of a key means nothing.
+
+Caveat: in such a slot, a page that the disk has silently kept at an older version may go unnoticed beside the damage.
+`KeyLoss.unproven_keys` counts the keys for which that cannot be ruled out.
+"""
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
+from dataclasses import dataclass, field, replace
+from itertools import combinations, islice
+
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.ids import Revision, ShardId, Slot
+from raftcache.server.offline.stopped_node import StateFile
+from raftcache.shard.raft_groups.bootstrap import FIRST_INDEX
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import (
+    DATA_PREFIX_BYTES,
+    TABLE_DATA,
+    TABLE_HASHES,
+    TABLE_META,
+    TABLE_SESSIONS,
+    hash_of,
+    lease_of,
+    namespace_of,
+    table_end,
+)
+from raftcache.statemachine.model.lease_records import LEASES, LOCKS, MEMBERS
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.tables.meta import (
+    NAMESPACES_KEY,
+    OWNERSHIP_KEY,
+    SESSIONS_KEY,
+    STATE_KEY,
+    USAGE_KEY,
+    AppliedState,
+    SessionLimits,
+    ShardUsage,
+    SlotOwnership,
+)
+from raftcache.statemachine.tables.namespaces import NamespaceTable, QuotaAllocation, QuotaShare
+from raftcache.statemachine.tables.state_hash import HASH_MASK, PAGE_SLOTS, StateHash, page_key
+from raftcache.storage.lmdb.damaged_file import DamagedFile, Record
+from raftcache.storage.lmdb.records import LmdbRecords
+
+COMMIT_EVERY_BYTES = 32 << 20
+"""The most bytes of salvaged records that are held in memory before they are committed to the new database."""
+COMBINATIONS_MAX = 20_000
+"""The most sets of records that are tried for one slot. That takes 10 ms, and one matches by chance once in 10^15."""
+UNLISTED_SLOTS = -1
+"""The name of the group of all slots whose stored sums are lost. Only the shard's total says what they hold together."""
+
+KeyGap = tuple[bytes, bytes | None]
+"""The stored keys of the two intact records between which others may be missing. b"" and None mean no bound."""
+
+
+@dataclass(slots=True)
+class KeyLoss:
+    """The keys that a salvaged state lacks, as far as they are known."""
+
+    count: int = 0
+    """The number of the checkpoint's keys that could not be saved. Later log entries may have written them again."""
+    slots: list[int] = field(default_factory=list)
+    """The slots that lack keys of the checkpoint, ascending."""
+    gaps: list[KeyGap] = field(default_factory=list)
+    """The ranges in which those keys lie."""
+    unproven_keys: int = 0
+    """The number of saved keys in those slots. They pass their own checksums, but no sum confirms them."""
+    keys: list[bytes] = field(default_factory=list)
+    """The stored keys that were left out because their latest value or their expiry cannot be known, ascending."""
+
+
+@dataclass(slots=True)
+class SalvagedState:
+    """What is missing from a checkpoint that was copied into a new database, which decides how its log is applied."""
+
+    loss: KeyLoss
+    exact: bool = True
+    """Whether nothing is missing, so that applying the log gives what it gave on the replicas."""
+    has_metadata: bool = True
+    """Whether the shard's clock, slots and namespaces are those of the checkpoint, and not substitutes."""
+    leased_keys: set[bytes] = field(default_factory=set)
+    """The stored keys that were left out because they had a lease. No restore keeps those."""
+
+
+def salvage(
+    state: StateFile, others: Sequence[StateFile], records: LmdbRecords, shard: ShardId, metadata: ClusterMetadata
+) -> SalvagedState:
+    """Writes all that can be trusted of the checkpoint `state` into the empty `records`, as a loadable state of `shard`.
+
+    `others` are further files of that shard, which are searched for missing keys. The cluster's `metadata` stands in
+    for the shard's own if that is lost.
+
+    Raises: `StateLost` if `records` cannot be written; `UnsupportedVersion`; `OSError`.
+    """
+    with ExitStack() as stack:
+        files = [stack.enter_context(closing(DamagedFile(each.path, each.root))) for each in (state, *others)]
+        copy = _CheckpointCopy(state, records)
+        copy.read_tree(files[0])
+        copy.delete_outdated_slots()
+        if copy.deficits():
+            trees = [_records_of(file, each) for file, each in zip(files[1:], others, strict=True)]
+            copy.fill_slots([*trees, *(file.all_records for file in files)])
+        return copy.finish(shard, metadata)
+
+
+def _records_of(file: DamagedFile, state: StateFile) -> Callable[[], Iterable[Record]]:
+    """Returns a function that yields the intact records of the checkpoint `state`, whose open file is `file`."""
+    return lambda: filter(None, file.walk(state.root))
+
+
+class _CheckpointCopy:
+    """A copy of a possibly damaged checkpoint that is being made, with the sums that it should have and has so far."""
+
+    def __init__(self, state: StateFile, records: LmdbRecords) -> None:
+        self._root, self._checkpoint = state.root, state.checkpoint
+        self._records = records
+        self._uncommitted_bytes = 0
+        self._gaps: list[KeyGap] = []
+        self._lacks_namespaces = False
+        """Whether the record of the shard's namespaces may be lost. An intact state need not have one."""
+        self._found = StateHash()
+        """The count and sum of the copied keys in each slot."""
+        self._expected: dict[int, tuple[int, int]] = {}
+        """The count and sum that the checkpoint states for each slot, and for `UNLISTED_SLOTS` together."""
+
+    def read_tree(self, file: DamagedFile) -> None:
+        """Copies the intact records that belong to the checkpoint in `file`, and notes where others may be missing."""
+        last, missing = b"", False
+        for record in file.walk(self._root):
+            if record is not None:
+                if missing:
+                    self._gaps.append((last, record[0]))
+                last = record[0]
+                self._add(*record)
+            missing = record is None
+        if missing:
+            self._gaps.append((last, None))
+        self._lacks_namespaces, missing = self._is_missing(NAMESPACES_KEY), True
+        for record in file.unreached_records(self._root) if self._gaps else ():
+            if record is not None and self._is_missing(record[0]):
+                self._add(*record)
+                if record[0] == NAMESPACES_KEY or (not missing and last < NAMESPACES_KEY < record[0]):
+                    self._lacks_namespaces = False
+            last, missing = (last, True) if record is None else (record[0], False)
+        self._read_sums()
+
+    def _read_sums(self) -> None:
+        """Finds out from the copied records and the manifest which count and sum each slot should have."""
+        stored, checkpoint = StateHash.load(self._records), self._checkpoint
+        lost_pages = {page for page in range(SLOT_COUNT // PAGE_SLOTS) if self._is_missing(page_key(page))}
+        totals = checkpoint.record_count, int(checkpoint.state_hash, 16)
+        rest = _difference(totals, (stored.record_count(), stored.total()))
+        if rest != (0, 0) and not (lost_pages and _is_possible(rest)):
+            self._expected = {UNLISTED_SLOTS: totals}  # Some of the stored sums are outdated.
+            return
+        listed = [slot for slot in range(SLOT_COUNT) if slot // PAGE_SLOTS not in lost_pages]
+        self._expected = {slot: stored.of(Slot(slot)) for slot in listed} | {UNLISTED_SLOTS: rest}
+
+    def deficits(self) -> dict[int, tuple[int, int]]:
+        """Returns the count and sum that the copy lacks, for each slot or group of slots that does not add up."""
+        lacking = dict(self._expected)
+        for slot in self._found.counts():
+            lacking[self._group(slot)] = _difference(lacking[self._group(slot)], self._found.of(Slot(slot)))
+        return {group: deficit for group, deficit in lacking.items() if deficit != (0, 0)}
+
+    def delete_outdated_slots(self) -> None:
+        """Deletes all keys of the slots that do not add up, unless missing records alone can explain all of them."""
+        deficits = self.deficits()
+        if not deficits or (self._key_gaps() and all(map(_is_possible, deficits.values()))):
+            return
+        # The deleted keys may lie anywhere, so one gap replaces all those among the keys.
+        among_keys = self._key_gaps()
+        before = among_keys[-1][1] if among_keys else b""
+        self._gaps[: len(among_keys)] = [(b"", None if before is None else max(before, table_end(TABLE_DATA)))]
+        self._delete_where(lambda key, _: self._group(_slot(key)) in deficits)
+
+    def fill_slots(self, sources: list[Callable[[], Iterable[Record]]]) -> None:
+        """Adds the records that make a slot add up, as far as `sources` have them. Each source is read twice."""
+        deficits = self.deficits()
+
+        def candidates(source: Callable[[], Iterable[Record]]) -> Iterator[tuple[int, bytes, bytes]]:
+            for key, value in source():
+                group = self._group(_slot(key))
+                if key.startswith(TABLE_DATA) and group in deficits and self._is_missing(key):
+                    yield group, key, value
+
+        offers: dict[int, list[set[int]]] = defaultdict(lambda: [set() for _ in sources])
+        for number, source in enumerate(sources):
+            for group, _, value in candidates(source):
+                offers[group][number].add(hash_of(value))
+        proven: set[int] = set()
+        for group, pools in offers.items():
+            choices = (_subset_with_sum(pool, *deficits[group]) for pool in (*pools, set().union(*pools)))
+            proven |= next(filter(None, choices), set())
+        for source in sources if proven else ():
+            for _, key, value in candidates(source):
+                if hash_of(value) in proven:
+                    self._add(key, value)
+
+    def finish(self, shard: ShardId, metadata: ClusterMetadata) -> SalvagedState:
+        """Writes the counts, hashes and metadata that make the copy a state of `shard`, and says what it lacks.
+
+        The cluster's `metadata` stands in for lost records of the shard.
+        """
+        records, checkpoint, deficits = self._records, self._checkpoint, self.deficits()
+        slots = [slot for slot in range(SLOT_COUNT) if self._group(slot) in deficits]
+        unproven = sum(self._found.of(Slot(slot))[0] for slot in slots)
+        loss = KeyLoss(sum(count for count, _ in deficits.values()), slots, self._key_gaps() if slots else [], unproven)
+        stored = self._applied_state()
+        has_sessions = stored is not None and self._has_sessions(stored)
+        # A shard's first state follows from the cluster's metadata.
+        is_first = checkpoint.index == FIRST_INDEX and shard in metadata.shards
+        result = SalvagedState(loss, not slots and (has_sessions or is_first), stored is not None or is_first)
+        if not has_sessions:
+            self._delete_where(lambda *_: True, TABLE_SESSIONS)
+        if not result.exact:
+            result.leased_keys = self._delete_leases()
+        if stored is None:
+            self._delete_where(lambda *_: True, TABLE_META)
+            _store_substitutes(records, shard, metadata, is_first=is_first)
+        ownership, limits, usage = SlotOwnership.load(records), SessionLimits.load(records), ShardUsage.load(records)
+        self._delete_where(lambda *_: True, TABLE_HASHES)
+        StateMachine.create(
+            records,
+            shard=shard,
+            ranges=ownership.ranges,
+            epoch=ownership.epoch,
+            index=checkpoint.index,
+            term=checkpoint.term,
+            configuration=checkpoint.configuration,
+            revision=Revision(0) if stored is None else stored.revision,
+        )
+        limits.store(records)
+        ShardUsage(usage.time_of_day_ms, ShardUsage.load(records).usage).store(records)
+        if stored is not None:
+            counted = AppliedState.load(records)
+            kept = stored if has_sessions else replace(stored, session_count=0, session_hash=0)
+            replace(kept, record_count=counted.record_count, state_hash=counted.state_hash).store(records)
+        return result
+
+    def _applied_state(self) -> AppliedState | None:
+        """Returns the checkpoint's record of its position, clock and totals, or None if any metadata record is lost."""
+        records = self._records
+        if any(records.get(key) is None for key in (STATE_KEY, USAGE_KEY, OWNERSHIP_KEY, SESSIONS_KEY)):
+            return None
+        state = AppliedState.load(records)
+        is_current = state.complete and state.applied_index == self._checkpoint.index
+        return state if is_current and not self._lacks_namespaces else None
+
+    def _has_sessions(self, state: AppliedState) -> bool:
+        """Returns whether the copy has exactly the client sessions that the checkpoint's `state` has counted."""
+        hashes = [hash_of(value) for _, value in self._records.scan(TABLE_SESSIONS, table_end(TABLE_SESSIONS))]
+        return (len(hashes), sum(hashes) & HASH_MASK) == (state.session_count, state.session_hash)
+
+    def _delete_leases(self) -> set[bytes]:
+        """Deletes all leases, locks and leased keys, whose records may not fit together any more. Returns their keys."""
+        leased: set[bytes] = set()
+
+        def is_leased(key: bytes, value: bytes) -> bool:
+            if namespace_of(key) in (LEASES, MEMBERS, LOCKS) or lease_of(value):
+                leased.add(key)
+            return key in leased
+
+        self._delete_where(is_leased)
+        return leased
+
+    def _group(self, slot: int) -> int:
+        """Returns `slot` if its stored sum has survived, and otherwise `UNLISTED_SLOTS`."""
+        return slot if slot in self._expected else UNLISTED_SLOTS
+
+    def _key_gaps(self) -> list[KeyGap]:
+        """Returns those of the ranges with possibly missing records that could hold keys rather than metadata."""
+        return [gap for gap in self._gaps if gap[0] < table_end(TABLE_DATA)]
+
+    def _is_missing(self, key: bytes) -> bool:
+        """Returns whether the copy has no record under `key`, although damage may have hidden one there."""
+        at = bisect_left(self._gaps, key, key=lambda gap: gap[0]) - 1
+        before = self._gaps[at][1] if at >= 0 else b""
+        return (before is None or key < before) and self._records.get(key) is None
+
+    def _add(self, key: bytes, value: bytes) -> None:
+        """Writes an intact record to the copy, and counts it for its slot if it is a key's."""
+        self._records.put(key, value)
+        if key.startswith(TABLE_DATA):
+            self._found.touch(_slot(key)).add(value)
+        self._uncommitted_bytes += len(key) + len(value)
+        if self._uncommitted_bytes > COMMIT_EVERY_BYTES:
+            self._records.flush()
+            self._uncommitted_bytes = 0
+
+    def _delete_where(self, matches: Callable[[bytes, bytes], bool], table: bytes = TABLE_DATA) -> None:
+        """Deletes the copied records of `table` for whose key and value `matches` returns true."""
+        records, after = self._records, table
+        while keys := records.keys(after, table_end(table), 1024):
+            for key in keys:
+                value = records.get(key) or b""
+                if matches(key, value):
+                    records.delete(key)
+                    if table == TABLE_DATA:
+                        self._found.touch(_slot(key)).subtract(value)
+            records.flush()
+            after = keys[-1] + b"\0"
+
+
+def _store_substitutes(records: LmdbRecords, shard: ShardId, metadata: ClusterMetadata, *, is_first: bool) -> None:
+    """Writes the slots, session limits and namespaces that the cluster's `metadata` gives `shard` to `records`.
+
+    A shard's first state (`is_first`) has no namespaces yet. The wall-clock time is marked as unknown.
+    """
+    listed, namespaces = metadata.shards.get(shard), metadata.namespaces
+    SlotOwnership(shard, 0, listed.ranges if listed else ((Slot(0), Slot(SLOT_COUNT)),)).store(records)
+    SessionLimits.of(KvLimits(**metadata.session_limits)).store(records)
+    ShardUsage(0, {}).store(records)
+    if not is_first:
+        table, shares = NamespaceTable({}), tuple(map(QuotaShare, namespaces.by_name.values()))
+        table.adopt(QuotaAllocation((0, 0), namespaces.epoch, namespaces.next_number, shares))
+        table.store(records)
+
+
+def _slot(key: bytes) -> int:
+    """Returns the slot of a key as the store holds it, which is behind a table byte and a namespace."""
+    return slot_of(key[DATA_PREFIX_BYTES:])
+
+
+def _difference(whole: tuple[int, int], part: tuple[int, int]) -> tuple[int, int]:
+    """Subtracts one pair of a count of records and the sum of their checksums from another."""
+    return whole[0] - part[0], (whole[1] - part[1]) & HASH_MASK
+
+
+def _is_possible(deficit: tuple[int, int]) -> bool:
+    """Returns whether some records with 64-bit checksums can have the count and the sum in `deficit`."""
+    return 0 <= deficit[1] < deficit[0] << 64
+
+
+def _subset_with_sum(checksums: set[int], count: int, total: int) -> set[int]:
+    """Returns `count` of the `checksums` that add up to `total`, or none if `COMBINATIONS_MAX` attempts find none."""
+    surplus, ordered = len(checksums) - count, sorted(checksums)
+    if surplus < 0:
+        return set()
+    size, wanted = (surplus, sum(ordered) - total) if surplus < count else (count, total)
+    for chosen in islice(combinations(ordered, size), COMBINATIONS_MAX):
+        if sum(chosen) == wanted:
+            return checksums - set(chosen) if surplus < count else set(chosen)
+    return set()

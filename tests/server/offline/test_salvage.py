@@ -1,0 +1,358 @@
+"""Salvaging a damaged LMDB file and replaying its log saves what can be read, names the rest, and invents nothing."""
+
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.ids import ClusterId, Index, ShardId
+from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.server.offline.partial_replay import replay
+from raftcache.server.offline.salvage import KeyLoss, salvage
+from raftcache.server.offline.stopped_node import StateFile, search_states
+from raftcache.statemachine.codec import encode_batch
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.layout import DEFAULT_PREFIX, data_prefix, decode_record
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.operations import (
+    Append,
+    Command,
+    CompareAndSwap,
+    Condition,
+    ConditionKind,
+    Delete,
+    GrantLease,
+    Increment,
+    OpenSession,
+    Operation,
+    Put,
+    PutMany,
+    RevokeLease,
+    SessionStamp,
+    SetNamespaces,
+    Transaction,
+    TtlKind,
+)
+from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, Namespace, QuotaShare
+from raftcache.statemachine.verification import verify
+from raftcache.storage.lmdb.damaged_file import TreeRoot
+from raftcache.storage.lmdb.pages import FORMAT, HEADER_BYTES, MetaPage
+from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
+from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
+from tests.framework.statemachine.shard import ALL_SLOTS, TERM, slot_for
+
+CONFIG = LmdbConfig(map_bytes_min=1 << 26)
+SHARD = ShardId(1)
+SESSION = 1 << 16 | SHARD
+"""The id of the first session that the shard opens."""
+KEYS = [b"{%d}%03d" % (number // 40, number) for number in range(200)]
+"""Five slots, each with several pages of keys."""
+NOW_MS = 1_800_000_000_000
+Values = dict[bytes, tuple[bytes, int]]
+
+
+def value(key: bytes, version: str = "first") -> bytes:
+    return (b"<%s %s>" % (key, version.encode())).ljust(9000 if key == KEYS[77] else 200, b".")
+
+
+class Replica:
+    """A state machine on LMDB that keeps its log, and can leave a copy of its file behind."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.records = LmdbRecords(directory, CONFIG)
+        StateMachine.create(
+            self.records, shard=SHARD, ranges=ALL_SLOTS, epoch=1, index=Index(1), term=TERM, configuration=b""
+        )
+        self.machine = StateMachine(self.records, KvLimits())
+        self.log: list[LogEntry] = []
+        self.run(OpenSession(), *(Put(key, value(key)) for key in KEYS))
+
+    def run(self, *operations: Operation, sequence: int = 0) -> None:
+        """Applies the operations as one entry, in the first session if there is a `sequence` number."""
+        stamp = SessionStamp(SESSION, sequence, 1) if sequence else None
+        index = Index(self.machine.applied_index + 1)
+        commands = [Command(operation, slot_for(operation), stamp) for operation in operations]
+        data = encode_batch(commands, proposed_ms=index, time_of_day=(NOW_MS + index, NOW_MS + index))
+        self.machine.apply(index, TERM, data)
+        self.log.append(LogEntry(TERM, index, EntryKind.COMMANDS, data))
+
+    def checkpoint(self) -> StateFile:
+        """Pins the present state for good, and returns it in a copy of the file."""
+        self.machine.flush()
+        self.records.flush()
+        root = self.records.pin().root
+        return StateFile(self.copy(), Checkpoint.of(self.records, format=FORMAT, root=root), TreeRoot.of(root))
+
+    def copy(self) -> str:
+        return shutil.copy(self.directory / DATA_FILE, tempfile.mkdtemp(dir=self.directory))
+
+    def recover(self, state: StateFile, *others: StateFile, knows_time: bool = True) -> tuple[Values, KeyLoss]:
+        """Salvages `state` and replays the log. Asserts that each saved key is right and each missing one is named."""
+        index = state.checkpoint.index
+        with closing(LmdbRecords(Path(tempfile.mkdtemp(dir=self.directory)), CONFIG)) as records:
+            salvaged = salvage(state, others, records, SHARD, ClusterMetadata(ClusterId(1), 0))
+            clock = self.log[0] if knows_time else None
+            replay(records, salvaged, [entry for entry in self.log if entry.index > index], clock=clock)
+            report, saved, loss = verify(records), values_in(records), salvaged.loss
+        assert ([], self.machine.applied_index) == (report.problems, report.applied_index)
+        self.machine.flush()
+        true = values_in(self.records)
+        assert {key: true.get(key) for key in saved} == saved
+        unnamed = true.keys() - saved.keys() - set(loss.keys)
+        assert len(unnamed) <= loss.count
+        for key in unnamed:
+            assert slot_of(key[5:]) in loss.slots
+            assert any(after < key and (before is None or key < before) for after, before in loss.gaps)
+        return {key[5:]: each for key, each in saved.items()}, loss
+
+
+def values_in(records: Records) -> Values:
+    """Returns the value and expiry of each user's key that a restore would keep."""
+    items = [*records.scan(DEFAULT_PREFIX, data_prefix(1)), *records.scan(data_prefix(16), b"E")]
+    entries = {key: decode_record(key, record) for key, record in items}
+    return {key: (entry.value, entry.expiry_ms) for key, entry in entries.items() if not entry.lease}
+
+
+@pytest.fixture
+def replica(tmp_path: Path) -> Iterator[Replica]:
+    replica = Replica(tmp_path)
+    with closing(replica.records):
+        yield replica
+
+
+def page_bytes(state: StateFile) -> int:
+    return MetaPage(state.checkpoint.root).page_bytes
+
+
+def overwrite(state: StateFile, offset: int, data: bytes) -> None:
+    with open(state.path, "r+b") as file:
+        file.seek(offset)
+        file.write(data)
+
+
+def page_with(state: StateFile, data: bytes) -> int:
+    """Returns the offset of the last page that holds `data`, which is the newest because no page is ever reused."""
+    return Path(state.path).read_bytes().rindex(data) // page_bytes(state) * page_bytes(state)
+
+
+def zero_page(state: StateFile, data: bytes) -> None:
+    overwrite(state, page_with(state, data), bytes(page_bytes(state)))
+
+
+def flip_in(state: StateFile, data: bytes) -> None:
+    overwrite(state, Path(state.path).read_bytes().rindex(data) + 1, bytes([data[1] ^ 1]))
+
+
+def stored(*keys: bytes) -> list[bytes]:
+    return [DEFAULT_PREFIX + key for key in keys]
+
+
+@pytest.mark.parametrize("number", [50, 77])
+def test_flipped_bit_costs_one_key_and_says_where_it_was(replica: Replica, number: int) -> None:
+    """The other keys of its page are saved, and the report has its slot and its two neighbours."""
+    state = replica.checkpoint()
+    flip_in(state, value(KEYS[number])[:20])
+    saved, loss = replica.recover(state)
+    assert {KEYS[number]} == set(KEYS) - saved.keys()
+    after, before = stored(KEYS[number - 1], KEYS[number + 1])
+    assert KeyLoss(1, [slot_of(KEYS[number])], [(after, before)], 39) == loss
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda state: overwrite(state, state.root.page * page_bytes(state), bytes(page_bytes(state))),
+        lambda state: overwrite(state, 0, bytes(2 * page_bytes(state))),
+        lambda state: overwrite(state, page_with(state, value(KEYS[50])), bytes(HEADER_BYTES + 20)),
+        lambda state: flip_in(state, b"H" + (slot_of(KEYS[0]) // 64).to_bytes(2) + b"\1"),
+    ],
+    ids=["root", "meta pages", "header of a leaf", "sums of slots"],
+)
+def test_damage_that_hits_no_record_costs_nothing(replica: Replica, damage: Callable[[StateFile], None]) -> None:
+    """Every key is found and proven, so even a transaction in the log is applied."""
+    state = replica.checkpoint()
+    replica.run(Transaction((), (Put(KEYS[50], b"later"),)))
+    damage(state)
+    saved, loss = replica.recover(state)
+    assert (len(KEYS), KeyLoss()) == (len(saved), loss)
+
+
+def test_older_copy_of_a_lost_page_brings_no_deleted_or_old_key_back(replica: Replica) -> None:
+    """A free page fills a slot only if that then adds up, which it does after a delete and not after an overwrite."""
+    replica.checkpoint()
+    replica.run(Delete(KEYS[50]), Put(KEYS[130], value(KEYS[130], "second")))
+    state = replica.checkpoint()
+    zero_page(state, value(KEYS[51]))
+    zero_page(state, value(KEYS[130], "second"))
+    saved, loss = replica.recover(state)
+    assert [slot_of(KEYS[130])] == loss.slots
+    assert (True, False, False) == (KEYS[51] in saved, KEYS[50] in saved, KEYS[130] in saved)
+
+
+def test_replicas_that_are_damaged_at_different_places_fill_each_other(replica: Replica) -> None:
+    """The other replica's checkpoint may be older, as long as it has the same versions of the missing keys."""
+    older = replica.checkpoint()
+    replica.run(Put(KEYS[0], b"second"))
+    state = replica.checkpoint()
+    zero_page(state, value(KEYS[100]))
+    zero_page(older, value(KEYS[150]))
+    assert 1 < replica.recover(state)[1].count
+    assert KeyLoss() == replica.recover(state, older)[1]
+
+
+def test_page_that_the_disk_has_kept_at_an_older_version_is_not_believed(replica: Replica) -> None:
+    """Its records pass their checksums, but their slot does not add up, and is given up."""
+    replica.checkpoint()
+    replica.run(Put(KEYS[50], value(KEYS[50], "second")))
+    state = replica.checkpoint()
+    old, new = page_with(state, value(KEYS[50])), page_with(state, value(KEYS[50], "second"))
+    overwrite(state, new + 8, Path(state.path).read_bytes()[old + 8 : old + page_bytes(state)])
+    saved, loss = replica.recover(state)
+    assert (set(KEYS[40:80]), 40) == (set(KEYS) - saved.keys(), loss.count)
+
+
+def test_commands_that_read_a_lost_key_lose_what_they_write(replica: Replica) -> None:
+    """Puts are applied, and so are commands on known keys. A put makes a lost key known again, but its retry does not."""
+    lost, known, absent = KEYS[50], KEYS[51], b"{1}new"
+    replica.run(Put(lost, b"7"), Put(known, b"7"), Put(b"{1}twice", b"<lost too>"))
+    replica.run(Put(b"{1}twice", b"<lost too>"), sequence=1)
+    state = replica.checkpoint()
+    flip_in(state, DEFAULT_PREFIX + lost)
+    flip_in(state, b"<lost too>")
+    replica.run(Put(b"{1}twice", b"<lost too>"), sequence=1)
+    replica.run(Increment(lost), Increment(known), Increment(absent), Increment(b"{0}new"), Append(b"{1}twice", b"!"))
+    replica.run(Transaction((Condition(lost, ConditionKind.EXISTS),), (Delete(KEYS[52]),)), Put(b"{1}put", b"1"))
+    replica.run(Increment(b"{1}put"))
+    saved, loss = replica.recover(state)
+    assert stored(lost, KEYS[52], absent, b"{1}twice") == loss.keys
+    assert [b"8", b"1", b"2"] == [saved[key][0] for key in (known, b"{0}new", b"{1}put")]
+
+
+def test_writes_of_a_lost_session_are_not_repeated(replica: Replica) -> None:
+    """Without its session, a retry cannot be told from a new write, so the key is named as lost."""
+    replica.run(Increment(b"count"), sequence=1)
+    state = replica.checkpoint()
+    flip_in(state, b"S" + SESSION.to_bytes(8))
+    replica.run(Increment(b"count"), sequence=1)
+    replica.run(Put(b"plain", b"1"))
+    saved, loss = replica.recover(state)
+    assert (stored(b"count"), len(KEYS) + 1) == (loss.keys, len(saved))
+
+
+def test_write_that_a_quota_refused_does_not_appear(replica: Replica) -> None:
+    """A lost key leaves room in its namespace that the replicas did not have."""
+    share = QuotaShare(Namespace(16, "small", keys_max=1), keys_max=1)
+    shares = (*FIRST_ALLOCATION.shares, share)
+    replica.run(SetNamespaces(replace(FIRST_ALLOCATION, stamp=(1, 1), next_number=17, shares=shares)))
+    replica.run(Put(b"only", b"<fills it>", namespace=16))
+    state = replica.checkpoint()
+    flip_in(state, b"<fills it>")
+    replica.run(Put(b"refused", b"1", namespace=16))
+    assert [data_prefix(16) + b"refused"] == replica.recover(state)[1].keys
+
+
+def test_lost_metadata_costs_only_later_writes_and_unknown_expiries(replica: Replica) -> None:
+    """The keys of the checkpoint are saved, and those with a TTL too if a log entry states the time."""
+    replica.run(Put(b"expiring", b"1", ttl_ms=60_000))
+    state = replica.checkpoint()
+    flip_in(state, b"Mstate")
+    assert KeyLoss() == replica.recover(state)[1]
+    assert KeyLoss(keys=stored(b"expiring")) == replica.recover(state, knows_time=False)[1]
+    replica.run(Put(KEYS[0], b"later"))
+    assert KeyLoss(keys=stored(KEYS[0])) == replica.recover(state)[1]
+
+
+def test_checkpoint_is_found_without_manifest_and_meta_pages(replica: Replica) -> None:
+    """The file's newer commits mix old and new records, and are passed over."""
+    checkpoint = replica.checkpoint().checkpoint
+    for key in KEYS[::50]:
+        replica.run(Append(key, b"later"))
+        replica.machine.begin_storing()
+        replica.machine.store_some()
+        replica.records.flush()
+    path = Path(replica.copy())
+    path.write_bytes(bytes(8192) + path.read_bytes()[8192:])
+    (found,) = search_states(str(path))
+    assert (checkpoint.index, KeyLoss()) == (found.checkpoint.index, replica.recover(found)[1])
+
+
+@dataclass
+class Workload:
+    """Draws random writes of all kinds, whose outcomes depend on each other, and retries some."""
+
+    replica: Replica
+    random: Random
+    sequence: int = 0
+
+    def run(self, count: int) -> None:
+        sent: list[tuple[Operation, int]] = []
+        for _ in range(count):
+            self.sequence += 1
+            sent.append((self._operation(), self.sequence))
+            for operation, sequence in (sent[-1], self.random.choice(sent)):
+                self.replica.run(operation, sequence=sequence)
+
+    def _operation(self) -> Operation:
+        random, machine = self.random, self.replica.machine
+        first = random.randrange(0, len(KEYS), 40)
+        key, other = random.sample(KEYS[first : first + 40 : 6], 2)
+        entry, new = machine.table.get(other), b"%d" % random.randrange(3)
+        unchanged = Condition(other, ConditionKind.MOD_REVISION, number=entry.mod_revision if entry else 0)
+        lease = next(
+            (int.from_bytes(name[-8:]) for name in machine.first_keys(2, 9) if slot_of(name) == slot_of(key)), 0
+        )
+        return random.choice(
+            [
+                Put(key, new, ttl_ms=random.choice([0, 10**6])),
+                Put(key, new, ttl_kind=TtlKind.KEEP),
+                Put(key, new, (Condition(key, ConditionKind.ABSENT),)),
+                Put(other, new, (unchanged,)),
+                Put(key, new, lease=lease),
+                PutMany([key, other], [new, new]),
+                Delete(key),
+                Increment(key),
+                Append(key, new),
+                CompareAndSwap(key, b"1", new),
+                Transaction((unchanged,), (Put(key, new),), (Delete(key),)),
+                RevokeLease(lease) if lease and random.random() < 0.5 else GrantLease(key, 10**6),
+            ]
+        )
+
+
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 300), marks=pytest.mark.long)], ids=["few", "many"])
+def test_random_damage_never_gives_a_wrong_value(tmp_path: Path, seeds: range) -> None:
+    """Whatever is flipped, zeroed, swapped or cut off, each saved key has its true value and each other one is named."""
+    for seed in seeds:
+        print("seed", seed)
+        random, replica = Random(seed), Replica(Path(tempfile.mkdtemp(dir=tmp_path)))
+        with closing(replica.records):
+            workload = Workload(replica, random)
+            workload.run(40)
+            replica.checkpoint()
+            workload.run(20)
+            state = replica.checkpoint()
+            workload.run(60)
+            content, size = bytearray(Path(state.path).read_bytes()), page_bytes(state)
+            for _ in range(random.choice([1, 4, 12])):
+                page, other = (random.randrange(0, len(content), size) for _ in range(2))
+                match random.randrange(4):
+                    case 0:
+                        content[page + random.randrange(size)] ^= 1 << random.randrange(8)
+                    case 1:
+                        content[page + random.randrange(HEADER_BYTES + 30)] ^= 1 << random.randrange(8)
+                    case 2:
+                        content[page : page + size] = bytes(size)
+                    case _:
+                        content[page : page + size] = content[other : other + size]
+            Path(state.path).write_bytes(content[: random.choice([None] * 9 + [random.randrange(len(content))])])
+            replica.recover(state)
+        shutil.rmtree(replica.directory)
