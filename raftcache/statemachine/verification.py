@@ -36,6 +36,8 @@ from raftcache.statemachine.tables.state_hash import StateHash
 
 PROBLEMS_MAX = 100
 """The most problems in one verification report. More would not help, because the first already causes a rebuild."""
+PROBLEMS_SHOWN = 3
+"""How many problems a verification error lists. The first few show the kind of damage."""
 
 
 @dataclass(slots=True)
@@ -67,6 +69,14 @@ class VerificationReport:
         """Adds a problem to the report, unless it already has `PROBLEMS_MAX`."""
         if len(self.problems) < PROBLEMS_MAX:
             self.problems.append(problem)
+
+
+def require_intact(records: Records) -> None:
+    """Checks every record of a flushed state as `verify` does. Raises: `Corruption`, which lists the first problems."""
+    problems = verify(records).problems
+    if problems:
+        rest = len(problems) - PROBLEMS_SHOWN
+        raise Corruption("; ".join(problems[:PROBLEMS_SHOWN]) + (f"; and {rest} more" if rest > 0 else ""))
 
 
 def verify(records: Records) -> VerificationReport:

@@ -1,6 +1,7 @@
 """The scrub finds what is damaged, missing, stale or too many, and names the slot."""
 
 import random
+from collections.abc import Iterator
 
 import pytest
 from xxhash import xxh3_64_intdigest
@@ -170,3 +171,18 @@ def test_slot_hashes_add_up_to_the_shards(shard: Shard) -> None:
     slots = [shard.machine._keys.hashes.of(Slot(slot)) for slot in range(16384)]
     assert shard.machine.record_count == sum(count for count, _ in slots)
     assert shard.machine.state_hash == sum(total for _, total in slots) % 2**128
+
+
+def test_each_key_is_read_once(shard: Shard, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every start verifies its states, so `verify` makes one pass over the keys."""
+    records, read = shard.records, list[bytes]()
+    keys, scan = records.keys(TABLE_DATA, table_end(TABLE_DATA), 99), records.scan
+
+    def counted(lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+        for key, record in scan(lo, hi):
+            read.append(key)
+            yield key, record
+
+    monkeypatch.setattr(records, "scan", counted)
+    assert verify(records).ok
+    assert keys == [key for key in read if key.startswith(TABLE_DATA)]

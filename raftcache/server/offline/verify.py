@@ -34,8 +34,8 @@ from raftcache.storage.data_directory import (
 from raftcache.storage.fs.disk import read_file
 from raftcache.storage.fs.mirrored import MIRROR, read_mirrored
 from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
-from raftcache.storage.lmdb.pages import FORMAT
-from raftcache.storage.lmdb.verify_checkpoint import verify
+from raftcache.storage.lmdb.pages import FORMAT, CommitReader
+from raftcache.storage.state.engine import verify_records
 from raftcache.storage.state.manifest import MANIFEST_FILE, Checkpoint, CheckpointManifest, read_manifest
 from raftcache.storage.wal.format import SEGMENT_HEADER_BYTES, owner_of_segment
 from raftcache.storage.wal.inspection import WalInspection, inspect_wal
@@ -193,7 +193,8 @@ class DataDirectoryCheck:
                 raise Corruption(f"the node has refused this state: {manifest.refused}")
             with closing(DISK.open(path)) as file:
                 file.drop_cache()
-            checkpoint.check_same_state(verify(path, checkpoint.root))
+            with closing(CommitReader(path, checkpoint.root)) as reader:
+                checkpoint.check_same_state(verify_records(reader, format=FORMAT, root=checkpoint.root))
             return checkpoint
         return None
 

@@ -246,9 +246,9 @@ class CommitReader:
     def _leaves(
         self, tree: BTree, lo: bytes, hi: bytes | None, tally: _PageTally | None
     ) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Yields the records of `tree` with keys in `[lo, hi)` as one list for each leaf page, ascending.
+        """Yields the records of `tree` with keys in `[lo, hi)` in lists, ascending.
 
-        Each page is counted in `tally`, if there is one.
+        A list ends with its leaf page or with a large value, so that memory stays bounded. Each page is counted in `tally`, if there is one.
         """
         # Each item is a page, its level (1 is a leaf), and the range of keys that the pages above allow for it.
         stack: list[tuple[int, int, bytes, bytes | None]] = (
@@ -264,18 +264,34 @@ class CommitReader:
                 tally.entries += len(keys) if level == 1 else 0
             stop = len(keys) if hi is None else bisect_left(keys, hi)
             if level == 1:
-                start = bisect_left(keys, lo) if lo else 0
-                yield [(keys[at], self._value(number, page, offsets[at], tally)) for at in range(start, stop)]
+                records: list[tuple[bytes, bytes]] = []
+                for at in range(bisect_left(keys, lo) if lo else 0, stop):
+                    value = self._value(number, page, offsets[at], tally)
+                    records.append((keys[at], value))
+                    if len(value) > self._page_bytes:
+                        yield records
+                        records = []
+                yield records
                 continue
+            waiting = len(stack)
             for at in range(stop - 1, max(0, bisect_right(keys, lo) - 1) - 1, -1):
                 low, high, _ = NODE.unpack_from(page, offsets[at])
-                child: int = low | high << 32
-                stack.append((child, level - 1, keys[at], keys[at + 1] if at + 1 < len(keys) else end))
-                if tally is not None and child < self.meta.page_count:
-                    # After a power cut nothing is cached. Let the disk read all children at once.
-                    os.posix_fadvise(
-                        self._descriptor, child * self._page_bytes, self._page_bytes, os.POSIX_FADV_WILLNEED
-                    )
+                stack.append((low | high << 32, level - 1, keys[at], keys[at + 1] if at + 1 < len(keys) else end))
+            if tally is not None:
+                self._prefetch(sorted([child[0] for child in stack[waiting:]]))
+
+    def _prefetch(self, numbers: list[int]) -> None:
+        """Lets the disk read the pages with the ascending `numbers` at once, because after a power cut none is cached.
+
+        Adjacent pages take one request.
+        """
+        first = 0
+        for at in range(1, len(numbers) + 1):
+            if at == len(numbers) or numbers[at] != numbers[at - 1] + 1:
+                if numbers[first] < self.meta.page_count:
+                    size = (at - first) * self._page_bytes
+                    os.posix_fadvise(self._descriptor, numbers[first] * self._page_bytes, size, os.POSIX_FADV_WILLNEED)
+                first = at
 
     def _read_nodes(
         self, tree: BTree, number: int, level: int, first: bytes, end: bytes | None

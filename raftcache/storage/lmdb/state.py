@@ -10,15 +10,13 @@ import sys
 from contextlib import closing
 from pathlib import Path
 
-import msgspec
-
 from raftcache.errors import Corruption, Unavailable
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.background import BackgroundTask, Post, TaskCancelled, ThreadRunner
 from raftcache.storage.fs.disk import Disk, OsDisk
 from raftcache.storage.lmdb.pages import FORMAT, CommitReader, MetaPage, restore_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbPin, LmdbRecords
-from raftcache.storage.lmdb.verify_checkpoint import verify
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
 from raftcache.storage.state.store import StateConfig, StateStore
 
@@ -151,13 +149,17 @@ class SubprocessVerifier:
         try:
             with closing(CommitReader(path, root)) as reader:
                 root = reader.meta.root
-            return verify(path, root) if self.is_quick(root) else _verify_in_child(path, root, task)
+                if self.is_quick(root):
+                    require_intact(reader)
+                else:
+                    _verify_in_child(path, root, task)
+                return Checkpoint.of(reader, format=FORMAT, root=root)
         except OSError as error:
             raise Unavailable(f"{path} could not be verified: {error}") from error
 
 
-def _verify_in_child(path: str, root: bytes, task: BackgroundTask) -> Checkpoint:
-    """Runs `verify_checkpoint` on the commit `root` of the file at `path` until it exits, and returns its result.
+def _verify_in_child(path: str, root: bytes, task: BackgroundTask) -> None:
+    """Runs `verify_checkpoint` on the commit `root` of the file at `path`, and waits until it exits.
 
     Raises: `Corruption` if the commit is damaged; `Unavailable` if the child failed; `OSError`; `TaskCancelled`.
     """
@@ -178,7 +180,5 @@ def _verify_in_child(path: str, root: bytes, task: BackgroundTask) -> Checkpoint
                     raise
     if child.returncode != 0:
         raise Unavailable(f"verifying {path} ended with status {child.returncode}: {errors[-500:]}")
-    outcome: Checkpoint | str = msgspec.json.decode(output, type=Checkpoint | str)
-    if isinstance(outcome, str):
-        raise Corruption(outcome)
-    return outcome
+    if output:
+        raise Corruption(output)

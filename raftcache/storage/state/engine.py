@@ -10,14 +10,11 @@ disk.
 from collections.abc import Callable
 from typing import ClassVar, Protocol
 
-from raftcache.errors import Corruption, RaftCacheError
+from raftcache.errors import RaftCacheError
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.verification import verify
+from raftcache.statemachine.verification import require_intact
 from raftcache.storage.fs.background import BackgroundTask
 from raftcache.storage.state.manifest import Checkpoint
-
-PROBLEMS_SHOWN = 3
-"""How many problems a verification error lists. The first few show the kind of damage."""
 
 
 class StateLost(RaftCacheError):
@@ -140,8 +137,5 @@ def verify_records(records: Records, *, format: str, root: bytes) -> Checkpoint:
 
     Raises: `Corruption` if they are inconsistent.
     """
-    problems = verify(records).problems
-    if problems:
-        rest = len(problems) - PROBLEMS_SHOWN
-        raise Corruption("; ".join(problems[:PROBLEMS_SHOWN]) + (f"; and {rest} more" if rest > 0 else ""))
+    require_intact(records)
     return Checkpoint.of(records, format=format, root=root)
