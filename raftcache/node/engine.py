@@ -201,6 +201,7 @@ class Engine:
         serve(rpcs.SLOT_HASHES, self.consistency_check.slot_diff.saved_hashes)
         serve(rpcs.LOG_SPANS, self.log_refill.on_spans_request)
         serve(rpcs.LOG_ENTRIES, self.log_refill.on_entries_request)
+        serve(rpcs.OFFER_LOG, self.log_refill.on_offer)
         serve(rpcs.MAKE_BACKUP_COPY, self.backups.on_copy)
         serve(rpcs.READ_BACKUP_COPY, self.backups.on_read)
         serve(rpcs.RELEASE_BACKUP_COPY, self.backups.on_release)

@@ -32,8 +32,8 @@ Caveats:
   whose log ends in an *uncommitted* removal of itself may still campaign, because it may be the only one that can win.
 - A removed replica is sent nothing more, so it may never learn of its removal. Pre-vote and the vote embargo keep it
   harmless.
-- A replica that lost its state machine does not campaign, and refuses candidates with shorter logs. If the only other
-  live voters have shorter logs, the group waits until that state, or another voter, is back.
+- A replica that lost its state machine does not campaign, and refuses candidates with shorter logs. So the shell must
+  copy its entries to a replica that has a state (`repair_log`). If they are compacted, the group waits for another voter.
 - A leader learns that a follower lost acknowledged entries only when it probes it: after `report_unreachable`, or with
   the next entry. The shell therefore reports every lost connection.
 """
@@ -245,7 +245,8 @@ class Raft:
         entry. Until the log is refilled, this replica does not campaign, and votes only for logs that reach the floor.
 
         `state_unverified` says that the caller is still checking the stored state machine, and will then replace this
-        replica by a new one. It behaves as if its state were lost, but does not ask for a snapshot.
+        replica by a new one. It behaves as if its state were lost, but does not ask for a snapshot. Its responses to
+        heartbeats tell the leader that it cannot take over.
         """
         self.config = config
         self.id: ReplicaId = config.replica
@@ -671,14 +672,15 @@ class Raft:
         return progress is not None and (progress.state_lost or progress.state is ProgressState.SNAPSHOT)
 
     def is_transfer_candidate(self, peer: ReplicaId) -> bool:
-        """Returns whether `peer` is a good target for a leader transfer: another voter that is responsive and needs no
-        snapshot. Only a leader may call it.
+        """Returns whether `peer` is a good target for a leader transfer: another voter that is responsive, needs no
+        snapshot, and is not verifying its state. Only a leader may call it.
         """
         return (
             peer != self.id
             and peer in self.configuration.voters
             and self.progress[peer].responsive
             and not self.needs_snapshot(peer)
+            and not self.progress[peer].state_unverified
         )
 
     def request_snapshot(self, min_index: Index = Index(0)) -> None:
@@ -743,21 +745,25 @@ class Raft:
         if self.vote_floor is not None and end[0] >= self.vote_floor[0]:
             self.vote_floor = min(self.vote_floor, end)
 
-    def repair_log(self, previous_term: Term, entries: list[LogEntry]) -> None:
-        """Appends entries that were fetched from any replica to a damaged log, while the group has no leader.
+    def repair_log(self, previous_term: Term, entries: list[LogEntry], target: LogEnd | None = None) -> None:
+        """Appends entries that were fetched from any replica to this log, while the group has no leader.
 
-        The entries are ignored unless they follow an entry of this log that has `previous_term`. The module
-        `log_repair` explains why this is safe.
+        The entries are ignored unless they follow an entry of this log that has `previous_term`. `target` is the term
+        and index of the last entry of a log that contains them. They replace entries of an intact log only if that
+        other log is more up to date. The module `log_repair` explains why this is safe.
         """
-        log, previous = self.log, Index(entries[0].index - 1)
+        log, previous, term = self.log, Index(entries[0].index - 1), self.term
         if not self.may_repair_log() or previous < log.commit or log.term(previous) != previous_term:
             return
-        # Entries may be replaced only while a vote floor stands in for them.
+        # The entries that an incomplete log loses here are still represented by its vote floor.
         if previous < log.last_index and not self.log_incomplete:
-            return
+            if target is None or target <= (log.last_term, log.last_index):
+                return
+            # The leader of this term may count on the replaced entries, and would commit what takes their place.
+            term = Term(term + 1)
         # Raft §5.1: the current term is never below the log's. A running campaign ends, because its requests describe
         # the old log.
-        self._become_follower(max(self.term, entries[-1].term), NO_REPLICA)
+        self._become_follower(max(term, entries[-1].term), NO_REPLICA)
         if unknown := self._skip_known_entries(entries):
             self._append_received(unknown)
 
@@ -791,7 +797,8 @@ class Raft:
         for peer, progress in self.progress.items():
             if peer != self.id and progress.responsive:
                 caught_up = progress.state is ProgressState.REPLICATE and progress.match == self.log.last_index
-                if not caught_up or progress.state_lost or progress.read_position < since_ns:
+                has_state = not progress.state_lost and not progress.state_unverified
+                if not caught_up or not has_state or progress.read_position < since_ns:
                     return False
         return self._quorum_position() >= since_ns and not self.has_ready()
 
@@ -1057,7 +1064,7 @@ class Raft:
         if self._election_elapsed >= self.randomized_timeout_ticks and self.promotable():
             self.campaign(self._now_ns)
         elif (
-            self.log_incomplete
+            (self.log_incomplete or self.log.state_lost)
             and self.leader != NO_REPLICA
             and self._election_elapsed >= self.randomized_timeout_ticks
         ):
@@ -1201,7 +1208,10 @@ class Raft:
             commit = self.log.last_index
         self._commit_to(commit)
         # This response says nothing about entries, so it need not wait for the disk.
-        self._output.messages.append(HeartbeatReply(message.from_, self.id, self.term, message.read_position))
+        unverified = self._state_unverified and self.log.state_lost
+        self._output.messages.append(
+            HeartbeatReply(message.from_, self.id, self.term, message.read_position, unverified)
+        )
 
     def _may_commit_by_heartbeat(self, commit: Index) -> bool:
         """Returns whether a follower may trust the commit index in a heartbeat.
@@ -1225,7 +1235,10 @@ class Raft:
         elif progress.match < self.log.last_index:
             progress.probe_due = True
             self._replicate_due = True
-        if message.from_ == self.lead_transferee:
+        progress.state_unverified = message.state_unverified
+        if message.from_ == self.lead_transferee and message.state_unverified:
+            self._abort_transfer()
+        elif message.from_ == self.lead_transferee:
             # The target is still a follower: the TimeoutNow was lost, or came while it could not campaign.
             self._maybe_send_timeout_now()
         if message.read_position > progress.read_position:
@@ -1662,7 +1675,7 @@ class Raft:
 
     def _on_timeout_now(self, message: TimeoutNow) -> None:
         """Starts an election at once, without a pre-vote, because the leader is transferring its leadership to this
-        replica (thesis §3.10). A replica that has lost its state machine asks for a snapshot instead, which ends the
+        replica (thesis §3.10). A replica without a state machine tells the leader so instead, which ends the
         transfer.
         """
         self._follow(message.from_)
@@ -1673,6 +1686,8 @@ class Raft:
             # Tell the leader that this replica cannot lead, so that it ends the transfer now and not after a timeout.
             self._snapshot_request_pause = 0
             self._maybe_request_snapshot()
+            if self._state_unverified:
+                self._output.messages.append(HeartbeatReply(message.from_, self.id, self.term, 0, True))
 
     # --- snapshots --------------------------------------------------------------------------------------------------
 

@@ -10,7 +10,12 @@ hold, as `TermSpan`s. Each follows the path to the most up-to-date entry that al
 
 Why that is safe: elections need a candidate's log to be such a path, and a voter to refuse logs that end before what it
 acknowledged (Raft §5.4.1). If damage has shortened a log, its *vote floor* records where it really ended. Repair builds
-only paths, acknowledges nothing, and never lowers the larger of floor and last entry.
+only paths, acknowledges nothing, and never lowers the larger of floor and last entry, except as follows.
+
+A replica without a state machine cannot lead, yet refuses its vote to a shorter log. So a replica that has a state
+adopts that more up-to-date log, although its own is intact. Where the two diverge, its own entries are replaced. None of
+them is committed in its own term, or the other log, which ends in a later term, would have it (Raft §5.4.3). The replica
+also moves to a new term, because a leader to which it has acknowledged them would otherwise still count on them.
 
 Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). Its "have it" is a span
 here. Its "never had it" and "damaged" are votes: granted to a log without the entry, or refused because of the floor.
@@ -50,6 +55,8 @@ class RepairFetch:
 
     holder: ReplicaId
     span: TermSpan
+    target: LogEnd | None = None
+    """The term and index of the entry to which this step and the following ones lead. `next_fetch` sets it."""
 
 
 @dataclass(slots=True)
@@ -101,8 +108,8 @@ def next_fetch(
     more up to date.
 
     `own` is the local log after its last committed entry `committed`, and `offers` is what each replica holds. `floor`
-    is where the local log ended before the damage. A fetch replaces local entries only on a path that reaches the
-    floor, because they may be the last copy.
+    is the position that the local log must reach: where it ended before the damage, or where the log of a replica
+    without a state ends. A fetch replaces local entries only on a path that reaches it, because they may be the last copy.
     """
     reached = {committed[0]: _Reachable(committed[1], committed[1], None)}
     for span in own:
@@ -120,8 +127,8 @@ def next_fetch(
             reached[span.term] = _Reachable(span.first, span.last, parent.towards(Index(span.first - 1)) or offer)
     best = _most_up_to_date(reached)
     fetch = reached[best[0]].fetch
-    if fetch is None or fetch.span.first > end[1] or (floor is not None and end < floor <= best):
-        return fetch
+    if fetch is not None and (fetch.span.first > end[1] or (floor is not None and end < floor <= best)):
+        return RepairFetch(fetch.holder, fetch.span, best)
     return None
 
 

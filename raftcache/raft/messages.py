@@ -152,6 +152,8 @@ class HeartbeatReply:
     from_: ReplicaId
     term: Term
     read_position: int = 0
+    state_unverified: bool = False
+    """Whether the follower is still checking its stored state machine for damage, and so cannot become leader."""
 
 
 @dataclass(slots=True)

@@ -103,6 +103,7 @@ class Progress:
         "snapshot_requested",
         "state",
         "state_lost",
+        "state_unverified",
         "timeouts_without_request",
     )
 
@@ -134,6 +135,10 @@ class Progress:
         self.state_lost = False
         """Whether the follower reported its state machine lost and has not received a snapshot yet. It still votes, but
         cannot lead.
+        """
+        self.state_unverified = False
+        """Whether the follower's last response to a heartbeat said that it is still checking its stored state machine.
+        It needs no snapshot, but cannot lead.
         """
         self.timeouts_without_request = 0
         """While `state_lost` is set, the number of election timeouts in which the follower was responsive but did not

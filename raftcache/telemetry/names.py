@@ -98,6 +98,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         "A file of the log is damaged or missing. The node repairs it; check the disk.",
     ),
     "log_repaired": (EventLevel.INFO, "The damaged segments of the log have been removed."),
+    "log_offered": (
+        EventLevel.INFO,
+        "A shard has no leader, and a replica without a state has a longer log. This replica fetches it, so that it can lead.",
+    ),
     "log_incomplete": (
         EventLevel.WARNING,
         "A replica has lost entries to damage. Until it has them again it does not lead, and votes only for logs that have them.",

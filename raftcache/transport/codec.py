@@ -52,8 +52,8 @@ SECTION_HEAD_BYTES: Final = _HEAD.size
 
 _HEARTBEAT: Final = struct.Struct("<IQQQQQB")
 """A heartbeat record: shard, to, from, term, commit, read position, caught-up flag."""
-_HEARTBEAT_REPLY: Final = struct.Struct("<IQQQQ")
-"""A heartbeat reply record: shard, to, from, term, read position."""
+_HEARTBEAT_REPLY: Final = struct.Struct("<IQQQQB")
+"""A heartbeat reply record: shard, to, from, term, read position, unverified-state flag."""
 HEARTBEAT_BYTES: Final = _HEARTBEAT.size
 HEARTBEAT_REPLY_BYTES: Final = _HEARTBEAT_REPLY.size
 
@@ -104,7 +104,7 @@ def encode_heartbeat_reply(shard: ShardId, m: HeartbeatReply) -> bytes:
     """Returns the fixed-size wire encoding of a follower's reply to a heartbeat of `shard`, to be put into a RAFT
     frame.
     """
-    return _HEARTBEAT_REPLY.pack(shard, m.to, m.from_, m.term, m.read_position)
+    return _HEARTBEAT_REPLY.pack(shard, m.to, m.from_, m.term, m.read_position, m.state_unverified)
 
 
 def encode_message(shard: ShardId, message: Message, out: list[bytes]) -> int:
@@ -208,8 +208,8 @@ def decode_section(payload: Payload) -> list[tuple[ShardId, Message]]:
         if replies:
             end = position + replies * _HEARTBEAT_REPLY.size
             _check_end(end, payload)
-            for shard, to, from_, term, read in _HEARTBEAT_REPLY.iter_unpack(payload[position:end]):
-                messages.append((shard, HeartbeatReply(to, from_, term, read)))
+            for shard, to, from_, term, read, unverified in _HEARTBEAT_REPLY.iter_unpack(payload[position:end]):
+                messages.append((shard, HeartbeatReply(to, from_, term, read, _flags(unverified, 1) == 1)))
             position = end
         for _ in range(count):
             shard, message, position = _decode_message(payload, position)

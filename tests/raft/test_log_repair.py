@@ -7,7 +7,7 @@ import pytest
 from raftcache.ids import Index, ReplicaId, Term
 from raftcache.raft.log_repair import OPEN_END, TermSpan, next_fetch, spans_of
 from tests.framework.raft.memory_storage import entry
-from tests.framework.raft.single_replica import TIMEOUT, Solo, heartbeat, lost_tail
+from tests.framework.raft.single_replica import TICK_NS, TIMEOUT, Solo, append, heartbeat, lost_tail
 
 
 def spans(terms: str, after: int = 0) -> list[TermSpan]:
@@ -85,3 +85,34 @@ def test_repair_replaces_no_entry_of_a_log_that_reaches_its_floor() -> None:
     solo.raft.repair_log(Term(2), [entry(6, 4)])
     solo.raft.repair_log(Term(2), [entry(6, 3)])
     assert 4 == solo.raft.log.last_term
+
+
+@pytest.mark.parametrize(
+    ("target", "term", "last"),
+    [
+        pytest.param((4, 9), 6, (2, 3), id="a more up-to-date log"),
+        pytest.param((3, 4), 5, (3, 4), id="not an equal one"),
+        pytest.param((2, 9), 5, (3, 4), id="not a longer one of an older term"),
+        pytest.param(None, 5, (3, 4), id="not an unknown one"),
+    ],
+)
+def test_intact_entries_give_way_only_to_a_better_log_and_in_a_new_term(
+    target: tuple[Term, Index] | None, term: int, last: tuple[int, int]
+) -> None:
+    """An intact log is cut only on the way to a more up-to-date one, and the replica then leaves its term."""
+    solo = Solo(entries=[entry(2, 1), entry(3, 3), entry(4, 3)], term=5)
+    solo.tick()
+    solo.raft.repair_log(Term(1), [entry(3, 2)], target)
+    assert (term, last) == (solo.raft.term, (solo.raft.log.last_term, solo.raft.last_index))
+
+
+def test_old_leader_cannot_commit_what_took_the_place_of_acknowledged_entries() -> None:
+    """A late heartbeat from the leader to which the replaced entries were acknowledged commits nothing."""
+    solo = Solo(entries=[entry(2, 2)], term=2)
+    solo.step(append(4, (2, 2)))
+    solo.turn()
+    solo.now_ns += TIMEOUT * TICK_NS
+    solo.tick()
+    solo.raft.repair_log(Term(1), [entry(2, 3)], (Term(3), Index(2)))
+    solo.step(heartbeat(4, commit=2))
+    assert (3, 1) == (solo.raft.log.last_term, solo.raft.commit)

@@ -8,6 +8,7 @@ a named test of its own.
 """
 
 import random
+from itertools import product
 from typing import Any
 
 import pytest
@@ -16,7 +17,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId
 from raftcache.raft.configuration import ConfigurationChange, members_of
 from raftcache.raft.messages import InstallSnapshot, Role
-from tests.framework.raft.cluster import Cluster, ids
+from tests.framework.raft.cluster import Cluster, Shell, ids
 
 SEEDS = 40
 STEPS = 2_000
@@ -71,6 +72,7 @@ class Schedule:
             self.transfer,
             self.campaign,
             self.lose_state,
+            *[self.fetch] * 6,
             self.unreachable,
         ]
         for _ in range(STEPS):
@@ -147,8 +149,23 @@ class Schedule:
 
     def restart(self) -> None:
         down = [shell for shell in self.cluster.shells if not shell.running]
+        verifying = [shell for shell in self.cluster.running if shell.verifying]
         if down:
-            self.random.choice(down).restart()
+            self.random.choice(down).restart(verifying=self.random.random() < 0.4)
+        elif verifying:
+            self.end_verification(self.random.choice(verifying))
+
+    def end_verification(self, shell: Shell) -> None:
+        """Opens a replica again whose state was found intact. As in a node, it forgets what it has not written."""
+        shell.crash(reached_the_disk=len(shell.pending))
+        shell.restart(promised=True)
+
+    def fetch(self) -> None:
+        """Lets one replica take an entry from the log of another. That must be safe whether or not it is needed."""
+        shell, other = self.some(), self.some()
+        if shell is not None and shell is not other and not shell.pending and not shell.raft.snapshot_wanted:
+            shell.fetch_from(other)
+            self.cluster.post(shell.run())
 
     def stall(self) -> None:
         shell = self.some()
@@ -222,6 +239,21 @@ class Schedule:
 
     # --- Liveness ---------------------------------------------------------------------------------------------------
 
+    def offer_logs(self) -> None:
+        """Copies the log of each replica without a state to those that have one, as nodes do without a leader."""
+        stateless = [shell for shell in self.cluster.running if shell.raft.snapshot_wanted]
+        for lost, shell in product(stateless, self.cluster.running):
+            if shell in stateless or not shell.raft.may_repair_log():
+                continue
+            while shell.fetch_from(lost):
+                self.cluster.post(shell.run())
+            behind = (shell.raft.log.last_term, shell.raft.last_index) < (lost.raft.log.last_term, lost.raft.last_index)
+            if behind and lost.raft.snapshot_wanted:
+                # The entries in between are compacted. Only an operator can help, by bringing that state back.
+                assert shell.raft.log.term(lost.image.start.index) != lost.image.start.term
+                lost.crash()
+                lost.restart()
+
     def converge(self) -> None:
         """Everything works again: soon there is a leader, and every member has the same log and state."""
         cluster = self.cluster
@@ -229,19 +261,14 @@ class Schedule:
         for shell in cluster.shells:
             if not shell.running:
                 shell.restart()
-        configurations = [shell.raft.configuration for shell in cluster.shells]
-        smallest = min(len(half) for c in configurations for half in (c.voters, c.voters_outgoing) if half)
-        for shell in cluster.shells:
-            if shell.raft.snapshot_wanted and smallest < 3:
-                # Of two voters, one without its state but with the longer log: neither can win (it must not campaign, the
-                # other has too little). The operator's way out is to bring the state back.
-                shell.crash()
-                shell.restart()
+            elif shell.verifying:
+                self.end_verification(shell)
         cluster.unstall(*[shell.id for shell in cluster.running])
 
         def converged() -> bool:
             leaders = cluster.leaders()
             if not leaders:
+                self.offer_logs()
                 return False
             leader = leaders[-1]
             for shell in cluster.running:

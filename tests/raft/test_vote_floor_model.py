@@ -38,6 +38,7 @@ def test_damage_at_different_places_ends_in_an_election(entries_by_term: tuple[i
         ("incomplete_log_campaigns", "leader completeness"),
         ("incomplete_log_trusts_heartbeat", "state machine safety"),
         ("sound_log_refilled", "state machine safety"),
+        ("log_adopted_in_the_same_term", "state machine safety"),
         ("floor_lowered_by_anybody", "leader completeness"),
         ("floor_forgotten_early", "state machine safety"),
     ],

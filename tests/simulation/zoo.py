@@ -337,6 +337,16 @@ def sound_log_refilled(patch: Patches) -> None:
     patch.set(Raft, "repair_log", _with_floor((Term(log_repair.OPEN_END), log_repair.OPEN_END), Raft.repair_log))
 
 
+@_bug("a replica adopts another log without moving to a new term", "its old leader counts on its entries", "model")
+def log_adopted_in_the_same_term(patch: Patches) -> None:
+    def repair_log(self: Raft, previous_term: Term, entries: list[Any], target: Any = None) -> None:
+        term = max(self.term, entries[-1].term)
+        original(self, previous_term, entries, target)
+        self.term = min(self.term, term)
+
+    original = patch.set(Raft, "repair_log", repair_log)
+
+
 def _with_floor(floor: log_repair.LogEnd | None, method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
     def deceived(self: Raft, *arguments: Any) -> Any:

@@ -2,7 +2,8 @@
 
 - `scrub`: rereads all stored data at a bounded rate, to find damage early.
 - `log_repair`: copies what is still needed out of damaged segments of the write-ahead log, and deletes them.
-- `log_refill`: fetches the entries that a damaged log has lost from the other replicas, even without a leader.
+- `log_refill`: fetches the entries that a damaged log has lost from the other replicas, even without a leader. It
+  also copies the log of a replica without a state to one that can lead.
 - `consistency_check`: compares the state hashes of a shard's replicas, and rebuilds a replica that differs.
 - `state_check`: verifies all pages and records of a running replica, for the scrub and the consistency check.
 - `slot_diff`: finds out in which slots replicas differ, for diagnosis.

@@ -6,12 +6,18 @@ below that floor. A *span* is a run of consecutive entries of one term.
 
     LOG_SPANS     the spans that the peer holds, in its log or behind a gap; a leader adds where its own log ends
     LOG_ENTRIES   a page of the entries of one span
+    OFFER_LOG     where the log of a replica ends that has neither a state nor a leader
+
+A replica without a state cannot lead, and refuses its vote to a shorter log. So it offers its log to its peers. One that
+has a state fetches the entries in the same way, is elected, and sends it a snapshot. A replica that is still verifying
+its state offers its log too, so that the shard need not wait for it.
 
 `raft.log_repair` has the rule for choosing what to fetch, and why it is safe.
 
 Rules of this file:
 - a replica queries its peers while it has a vote floor. So does an intact replica without a leader that has been
-  queried by an incomplete one, because its checkpoint may be the only way past a gap. A healthy group sends nothing;
+  queried by an incomplete one, because its checkpoint may be the only way past a gap, or that has been offered a more
+  up-to-date log. A healthy group sends nothing;
 - a response counts only for the replica object that sent the request: the end of a leader's log bounds only what was
   acknowledged *before* the request;
 - one query per peer and one page of entries are in flight. The next page waits until the last one is durable;
@@ -24,7 +30,7 @@ from functools import partial
 from raftcache.errors import RaftCacheError
 from raftcache.ids import Index, ReplicaId, ShardId, Term
 from raftcache.raft.configuration import members_of
-from raftcache.raft.log_repair import OPEN_END, RepairFetch, TermSpan, next_fetch, spans_of
+from raftcache.raft.log_repair import OPEN_END, LogEnd, RepairFetch, TermSpan, next_fetch, spans_of
 from raftcache.raft.messages import EntryKind, LogEntry
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
@@ -32,7 +38,10 @@ from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.ready_queue import ReadyQueue
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
+from raftcache.shard.rpc.endpoint import ignore_response
 from raftcache.shard.rpc.messages import (
+    OFFER_LOG,
+    LogOffer,
     LOG_ENTRIES,
     LOG_SPANS,
     LogEntriesRequest,
@@ -44,7 +53,11 @@ from raftcache.storage.wal.replica_log import ReplicaLog, read_span, spans_in
 
 QUERY_EVERY_TICKS = 3
 HELP_TICKS = 10 * QUERY_EVERY_TICKS
-"""For how many ticks an intact replica joins in the refill after one with an incomplete log has queried it."""
+"""For how many ticks an intact replica joins in the refill after one with an incomplete log has queried it, or one
+without a state has offered its log.
+"""
+OFFER_EVERY_TICKS = 5
+"""The ticks between two offers of its log by a replica that has neither a state nor a leader."""
 SPANS_MAX = 10_000
 """The most spans in one response, some 300 kB. A log has one span for each term since its last compaction."""
 
@@ -60,13 +73,16 @@ class _Refill:
     """The peers to which a query is in flight."""
     fetching: bool = False
     helps_until_tick: int = 0
+    stateless_ends: dict[ReplicaId, LogEnd] = field(default_factory=dict)
+    """The term and index at which the log ends, for each peer without a state that has offered its log."""
     log_incomplete: bool = False
     """Whether the replica lacked entries at the last step. A change is reported as an event."""
 
 
 class LogRefill:
     """Fetches the log entries that this node's replicas have lost to disk damage from the other replicas, even if the
-    shard has no leader. It also serves such requests from other nodes.
+    shard has no leader. It does the same for a replica that needs the entries of a peer without a state in order to be
+    elected, and serves such requests from other nodes.
     """
 
     def __init__(
@@ -84,14 +100,17 @@ class LogRefill:
     def tick(self) -> None:
         """Takes the next step in fetching the log entries that replicas here have lost to disk damage. It also saves a
         replica's vote floor (the log position that it had reached before the damage, and must regain) when that has
-        changed.
+        changed, and offers the logs of replicas that have neither a state nor a leader.
         """
+        offer_due = self._timers.is_due(OFFER_EVERY_TICKS)
         for replica in self._registry.to_visit():
             replica_id = replica.replica_id
             if replica.raft.vote_floor != self._wal.floor(replica_id):
                 self._log.between_syncs(f"floor {replica_id}", partial(self._save_floor, replica))
             if replica.raft.vote_floor is not None:
                 self._refill_of(replica)
+            if offer_due and replica.raft.snapshot_wanted and replica.raft.may_repair_log() and not replica.stopped:
+                self._offer_log(replica)
         for replica_id, refill in list(self._refills.items()):
             if not self._is_running(refill.replica) or not self._step(refill):
                 del self._refills[replica_id]
@@ -113,6 +132,16 @@ class LogRefill:
             return f"{lacks}. Bring replica {' and '.join(silent)} back, or see `raftcache recover --help`"
         return f"{lacks}. If the shard stays without a leader, see `raftcache recover --help`"
 
+    def unreachable_logs(self, replica: Replica) -> list[ReplicaId]:
+        """Returns the peers without a state whose vote the replica cannot get, because no reachable log still has the
+        entries between the end of its own log and the start of theirs.
+        """
+        refill = self._refills.get(replica.replica_id)
+        if refill is None or refill.replica is not replica or replica.stopped or not replica.raft.may_repair_log():
+            return []
+        ahead = [peer for peer in _stateless_ahead(refill) if peer in refill.offers]
+        return ahead if ahead and self._next_fetch(refill) is None else []
+
     # --- Fetching -----------------------------------------------------------------------------------------------------
 
     def _step(self, refill: _Refill) -> bool:
@@ -128,7 +157,7 @@ class LogRefill:
         if raft.vote_floor is None and not (self._timers.now < refill.helps_until_tick and raft.may_repair_log()):
             return False
         if self._timers.is_due(QUERY_EVERY_TICKS, offset_ticks=1):
-            for peer in self._peers(replica):
+            for peer in sorted({*self._peers(replica), *refill.stateless_ends}):
                 if peer not in refill.queried:
                     self._query(refill, peer)
         if raft.may_repair_log() and not refill.fetching and raft.log.durable == raft.last_index:
@@ -169,7 +198,8 @@ class LogRefill:
         assert term is not None, f"the committed entry {raft.commit} is not in the log"
         own = spans_of(raft.log.term, after=raft.commit, last=raft.last_index)
         offers = {raft.id: spans_in(self._wal.remnants(raft.id))} | refill.offers
-        return next_fetch((term, raft.commit), own, offers, raft.vote_floor)
+        floor = raft.vote_floor if raft.log_incomplete else min(_stateless_ahead(refill).values(), default=None)
+        return next_fetch((term, raft.commit), own, offers, floor)
 
     def _fetch(self, refill: _Refill) -> None:
         """Gets the next entries that a damaged log lacks, if some replica is known to hold them. They are requested
@@ -179,7 +209,7 @@ class LogRefill:
         if fetch is None:
             return
         if fetch.holder == replica.replica_id:
-            self._append_fetched(replica, fetch.span, self._read(self._wal.remnants(fetch.holder), fetch.span))
+            self._append_fetched(replica, fetch, self._read(self._wal.remnants(fetch.holder), fetch.span))
         elif (node := self._registry.node_of(fetch.holder)) is None:
             refill.offers.pop(fetch.holder, None)
         else:
@@ -199,15 +229,15 @@ class LogRefill:
             return
         first = fetch.span.first
         entries = [LogEntry(term, Index(first + at), kind, data) for at, (term, kind, data) in enumerate(page)]
-        self._append_fetched(refill.replica, fetch.span, entries)
+        self._append_fetched(refill.replica, fetch, entries)
 
-    def _append_fetched(self, replica: Replica, span: TermSpan, entries: list[LogEntry]) -> None:
+    def _append_fetched(self, replica: Replica, fetch: RepairFetch, entries: list[LogEntry]) -> None:
         """Passes entries that were fetched to repair a damaged log to the replica's Raft core, which appends them if
         they continue its log.
         """
         if entries and self._is_running(replica):
             try:
-                replica.raft.repair_log(span.previous_term, entries)
+                replica.raft.repair_log(fetch.span.previous_term, entries, fetch.target)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
                 self._lifecycle.on_error(replica, error)
             self._ready_queue.add(replica)
@@ -223,6 +253,30 @@ class LogRefill:
         return sorted(peers - {replica.replica_id})
 
     # --- Serving other nodes ------------------------------------------------------------------------------------------
+
+    def _offer_log(self, replica: Replica) -> None:
+        """Tells the peers of a replica without a state where its log ends, so that one of them can catch up and lead."""
+        log_end = replica.raft.log.last_term, replica.raft.last_index
+        for peer in self._peers(replica):
+            if (node := self._registry.node_of(peer)) is not None:
+                offer = LogOffer(replica.shard, peer, replica.replica_id, log_end)
+                self._env.rpc.call(node, OFFER_LOG, offer, ignore_response)
+
+    def on_offer(self, offer: LogOffer) -> None:
+        """Makes a replica here fetch the entries of a peer without a state, if it has a state, no leader, and a less
+        up-to-date log. It serves the RPC `OFFER_LOG`.
+        """
+        replica = self._registry.replicas.get(offer.to)
+        if replica is None or replica.shard != offer.shard or replica.stopped or replica.machine is None:
+            return
+        raft = replica.raft
+        if raft.snapshot_wanted or not raft.may_repair_log() or offer.log_end <= (raft.log.last_term, raft.last_index):
+            return
+        refill = self._refill_of(replica)
+        if offer.sender not in refill.stateless_ends:
+            self._env.observer.event("log_offered", shard=replica.shard, replica=offer.sender, index=offer.log_end[1])
+        refill.stateless_ends[offer.sender] = offer.log_end
+        refill.helps_until_tick = self._timers.now + HELP_TICKS
 
     def on_spans_request(self, request: LogSpansRequest) -> LogSpans:
         """Tells a replica that is repairing a damaged log which runs of entries a replica here holds after the sender's
@@ -287,6 +341,12 @@ class LogRefill:
         replaced.
         """
         return not replica.stopped and self._registry.replicas.get(replica.replica_id) is replica
+
+
+def _stateless_ahead(refill: _Refill) -> dict[ReplicaId, LogEnd]:
+    """Returns the peers without a state whose logs are more up to date than the refilled one, with where they end."""
+    own = refill.replica.raft.log.last_term, refill.replica.raft.last_index
+    return {peer: end for peer, end in refill.stateless_ends.items() if end > own}
 
 
 def _fields_of(span: TermSpan) -> SpanFields:

@@ -345,6 +345,20 @@ class LogEntriesRequest(Struct):
 LOG_ENTRIES: Final = Rpc(35, LogEntriesRequest, list[tuple[Term, EntryKind, bytes]], timeout_ms=2000)
 """Returns the term, kind and data of a page of entries from the start of the span; empty if they are gone."""
 
+
+class LogOffer(Struct):
+    """Tells the replica `to` where the log of the replica `sender` ends, which has no state machine and no leader."""
+
+    shard: ShardId
+    to: ReplicaId
+    sender: ReplicaId
+    log_end: tuple[Term, Index]
+    """The term and index of the sender's last entry. The sender votes only for a log that reaches it."""
+
+
+OFFER_LOG: Final = Rpc(36, LogOffer, None, timeout_ms=2000)
+"""Makes a replica that has a state machine fetch the sender's entries if it lacks them, so that it can be elected."""
+
 # --- Backups ----------------------------------------------------------------------------------------------------------
 
 

@@ -27,6 +27,7 @@ from typing import Any, Protocol
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
 from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.core import Raft, RaftConfig
+from raftcache.raft.log_repair import next_fetch, spans_of
 from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -231,12 +232,13 @@ class Shell:
 
     # --- Restarts and disk --------------------------------------------------------------------------------------------
 
-    def restart(self, *, promised: bool = False) -> None:
+    def restart(self, *, promised: bool = False, verifying: bool = False) -> None:
         """Restarts from the checkpoint, log and hard state on disk. Unless `promised` is set, its vote embargo has
-        already ended.
+        already ended. With `verifying` it does not use its state until the next restart or snapshot.
         """
         assert not self.running, f"{self.id} is running"
         self.boots += 1
+        self.verifying = verifying
         self.running, self.pending, self.outbox, self.held = True, deque[Ready](), list[Message](), list[Ready]()
         self.written = self.image.copy()
         self.log = MemoryLog(self.written)
@@ -263,7 +265,8 @@ class Shell:
             hard_state=self.image.hard_state,
             configuration=checkpoint.meta.configuration,
             configurations=in_log,
-            applied=checkpoint.meta.index,
+            applied=Index(0) if verifying else checkpoint.meta.index,
+            state_unverified=verifying,
             random=random.Random(self.seed * 1_000_003 + self.id * 1_009 + self.boots),
             now_ns=self.now_ns - (0 if promised else ELECTION_TICKS * TICK_NS),
         )
@@ -282,6 +285,22 @@ class Shell:
         self.crash()
         self.image.checkpoint = Checkpoint(SnapshotMeta(Index(0), Term(0), Configuration()))
         self.restart()
+
+    def fetch_from(self, other: "Shell") -> bool:
+        """Takes one step towards the log of `other`, as a node does if that replica has no state and offers its log.
+        Returns whether there was anything to fetch.
+        """
+        raft, theirs = self.raft, other.image
+        own = spans_of(raft.log.term, after=raft.commit, last=raft.last_index)
+        offered = spans_of(theirs.term_at, after=theirs.start.index, last=theirs.last_index())
+        committed, end = raft.log.term(raft.commit), theirs.term_at(theirs.last_index())
+        assert committed is not None
+        assert end is not None
+        fetch = next_fetch((committed, raft.commit), own, {other.id: offered}, (end, theirs.last_index()))
+        if fetch is not None:
+            first = theirs.entries[fetch.span.first - theirs.start.index - 1]
+            self.call("repair_log", fetch.span.previous_term, [first], fetch.target)
+        return fetch is not None
 
     def checkpoint(self) -> None:
         """Saves the present state machine as the checkpoint for restarts and snapshots."""

@@ -45,6 +45,7 @@ class Solo:
         applied: int | None = None,
         vote_floor: tuple[int, int] | None = None,
         settings: RaftConfig | None = None,
+        state_unverified: bool = False,
     ) -> None:
         self.now_ns = 0
         self.storage = Storage(start[0], start[1], list(entries or []))
@@ -57,6 +58,7 @@ class Solo:
             configuration=configuration,
             configurations=[],
             applied=Index(start[0] if applied is None else applied),
+            state_unverified=state_unverified,
             random=random.Random(1),
             # The vote embargo after a start has already ended.
             now_ns=-TIMEOUT * TICK_NS,

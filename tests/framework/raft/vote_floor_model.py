@@ -7,7 +7,7 @@ candidates whose logs reach that position.
 **Safety** (`explore`) tries all orders of elections, appends, heartbeats, repairs and damage. A leader is only a log
 here: its messages arrive at any later time, any number of times, and an acknowledgement counts for ever. Damage strikes
 any replica any number of times, and leaves *any* log that it could have had, so truncated entries come back. Repair
-offers any entry, however stale.
+offers any entry, however stale, also as a step towards the log of any leader, as a replica without a state does.
 
 Replicas affect each other only by votes and acknowledgements. So a `Group` holds for each replica the *set* of states
 in which it may be after those, and stands for every combination of them. That keeps the search small, and leaves
@@ -51,6 +51,8 @@ CONFIG = RaftConfig(ME, check_quorum=False)
 """The core's settings. There is no vote embargo, because any time may pass between two steps."""
 VOTERS = Configuration(voters=(ME, PEER, ReplicaId(3)))
 RANDOM = Random(0)
+TERM_MAX = 3
+"""The last term in which any search has a leader."""
 
 
 class Violation(Exception):
@@ -101,8 +103,8 @@ def _vote(raft: Raft, term: Term, log: Log) -> None:
     raft.step(RequestVote(ME, PEER, term, Index(len(log)), _end(log)[0]), 0)
 
 
-def _repair(raft: Raft, log: Log) -> None:
-    raft.repair_log(_end(log[:-1])[0], _entries(log)[-1:])
+def _repair(raft: Raft, log: Log, target: LogEnd | None = None) -> None:
+    raft.repair_log(_end(log[:-1])[0], _entries(log)[-1:], target)
 
 
 def _lower_floor(raft: Raft, log: Log) -> None:
@@ -210,7 +212,7 @@ def _elections(group: Group, entries_by_term: tuple[int, ...]) -> Iterator[_Move
     members = [Member((*each.acknowledged, 0), each.states) for each in group.members]
     for place, candidate in enumerate(members):
         others = members[:place] + members[place + 1 :]
-        able = [state._replace(term=term) for state in candidate.states if _campaigns(state)]
+        able = [state._replace(term=term) for state in candidate.states if state.term < term and _campaigns(state)]
         for log in sorted({state.log for state in able}):
             winner = candidate._replace(states=frozenset(state for state in able if state.log == log))
             logs = [*(leader.log for leader in group.leaders), log + (term,) * entries_by_term[term - 1]]
@@ -297,6 +299,9 @@ def _unnoticed(state: State, leader: Leader, acknowledged: int) -> frozenset[Sta
     steps = [step for step in _appends(state, term, leader) if step[1] <= acknowledged]
     steps += [_step(state, _heartbeat, term, commit) for commit in range(min(acknowledged, leader.commit) + 1)]
     steps += [_step(state, _repair, log) for log in own]
+    # Each adoption of another log raises the term. Beyond the last leader's, all terms are alike.
+    if state.term <= TERM_MAX:
+        steps += [_step(state, _repair, log, _end(leader.log)) for log in _prefixes([leader.log])]
     steps += [_step(state, _lower_floor, log) for log in own if len(log) >= acknowledged]
     return frozenset(after for after, _ in steps)
 
