@@ -96,6 +96,13 @@ ALERTS = (
         minutes=5,
         severity="critical",
     ),
+    Alert(
+        "ReplicaWithoutState",
+        "A replica is still verifying its state, or still waits for a snapshot.",
+        "corruption.md#a-replica-has-no-state",
+        f"{names.NODE_VERIFYING.name} + {names.NODE_STATE_LOST.name} > 0",
+        minutes=30,
+    ),
     Alert("NodeDown", "Prometheus cannot reach the node.", "node-lost.md", 'up{job=~".*raftcache.*"} == 0', minutes=3),
     Alert(
         "PeerUnreachable",

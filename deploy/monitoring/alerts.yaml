@@ -60,6 +60,15 @@ groups:
         annotations:
           summary: "A replica has stopped, or still lacks log entries that damage destroyed."
           runbook_url: docs/operating/corruption.md
+      - alert: RaftcacheReplicaWithoutState
+        expr: >-
+          raftcache_node_replicas_verifying + raftcache_node_replicas_state_lost > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A replica is still verifying its state, or still waits for a snapshot."
+          runbook_url: docs/operating/corruption.md#a-replica-has-no-state
       - alert: RaftcacheNodeDown
         expr: >-
           up{job=~".*raftcache.*"} == 0

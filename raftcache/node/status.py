@@ -64,6 +64,12 @@ class ReplicaStatus(Struct, kw_only=True):
     """A message if the replica has lost log entries to damage and is fetching them again; otherwise ""."""
     replaying: bool
     """Whether the replica is still applying the log that it found at its start."""
+    verifying: bool
+    """Whether the replica cannot use its state yet, because its checkpoint is being checked for damage."""
+    state_lost: bool
+    """Whether the replica's state is damaged, missing or wrong, so that it waits for a snapshot."""
+    unreachable_logs: list[ReplicaId]
+    """The replicas without a state that refuse this one their vote, because it lacks entries that they have compacted."""
     as_leader: LeaderStatus | None
     """What the replica knows as the shard's leader, or None if it does not lead."""
 
@@ -187,7 +193,10 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         state_bytes=replica.space.state_bytes,
         stopped=replica.stopped,
         log_incomplete=log_incomplete,
-        replaying=not log_incomplete and (replica.is_verifying or (replica.is_replaying and raft.promotable())),
+        replaying=replica.is_replaying and raft.promotable(),
+        verifying=replica.is_verifying and not replica.stopped,
+        state_lost=replica.has_lost_state,
+        unreachable_logs=engine.log_refill.unreachable_logs(replica),
         as_leader=_leader_status(engine, replica) if raft.role is Role.LEADER and not replica.stopped else None,
     )
 

@@ -7,6 +7,7 @@ from raftcache.node.node import Node
 from raftcache.node.status import ROLE_NAMES
 from raftcache.shard.replica.replica import Replica
 from raftcache.statemachine.model.lease_records import LEASES, LOCKS
+from raftcache.storage.state.store import StateLost
 from raftcache.telemetry.samples import NamespaceSample, NodeSample, PeerSample, ShardSample
 from raftcache.transport.network import PeerNetwork
 from raftcache.transport.outbound import LinkState
@@ -63,11 +64,18 @@ def _sample_replica(replica: Replica) -> ShardSample:
     role = ROLE_NAMES[raft.role]
     if replica.replica_id in raft.configuration.learners:
         role = "learner"
+    try:
+        pinned_bytes = replica.state.pinned_bytes()
+    except StateLost:
+        pinned_bytes = 0  # The replica meets the same error at its next tick, and is rebuilt.
     return ShardSample(
         shard=replica.shard,
         role="stopped" if replica.stopped else role,
         has_leader=raft.leader != NO_REPLICA and not replica.stopped,
         log_incomplete=raft.log_incomplete,
+        verifying=replica.is_verifying and not replica.stopped,
+        state_lost=replica.has_lost_state,
+        pinned_bytes=pinned_bytes,
         term=raft.term,
         commit_index=raft.commit,
         applied_index=raft.applied,

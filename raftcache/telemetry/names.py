@@ -114,6 +114,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "replica_opened": (EventLevel.INFO, "A replica was recovered or created."),
     "replica_removed": (EventLevel.INFO, "A replica was removed from this node."),
     "replica_stopped": (EventLevel.ERROR, "A replica has stopped serving; `reason` says why."),
+    "state_verifying": (EventLevel.INFO, "A large checkpoint is checked for damage before its replica may use it."),
     "state_verified": (EventLevel.INFO, "A large checkpoint was found intact after a start; its replica serves again."),
     "state_verification_failed": (EventLevel.WARNING, "A checkpoint could not be verified; that is tried again."),
     "state_compacted": (EventLevel.INFO, "A replica's mostly unused database file was replaced by a compact copy."),
@@ -121,12 +122,15 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "A compact copy of a database could not be made; the old one stays.",
     ),
-    "state_lost": (EventLevel.WARNING, "A replica's state was damaged or lost; it is rebuilt from checkpoint and log."),
+    "state_lost": (
+        EventLevel.WARNING,
+        "A replica's state was damaged or lost. It is rebuilt from checkpoint and log, or else from its leader's snapshot.",
+    ),
     "replicas_agree": (EventLevel.DEBUG, "All members of a shard have the same state at the same index."),
     "replicas_differ": (
         EventLevel.ERROR,
         "Members of a shard have different states at the same index: the minority fetches the leader's; without a majority "
-        "(`certain` is false) each recounts its own. `parts` says what differs.",
+        "(`certain` is false) each verifies its own. `parts` says what differs.",
     ),
     "slots_differ": (
         EventLevel.WARNING,
@@ -335,6 +339,15 @@ NODE_STOPPED = _gauge(
 )
 NODE_LOG_INCOMPLETE = _gauge(
     "raftcache_node_replicas_log_incomplete", "Replicas on this node that have lost log entries to damage."
+)
+NODE_VERIFYING = _gauge(
+    "raftcache_node_replicas_verifying", "Replicas on this node whose checkpoint is checked before they may use it."
+)
+NODE_STATE_LOST = _gauge(
+    "raftcache_node_replicas_state_lost", "Replicas on this node that have lost their state and wait for a snapshot."
+)
+NODE_PINNED_BYTES = _gauge(
+    "raftcache_node_pinned_bytes", "Bytes of old pages that the replicas cannot reuse until their next checkpoints."
 )
 NODE_FULL = _gauge(
     "raftcache_node_replicas_full", "Replicas whose state nears storage.shard_bytes_max; their leaders refuse writes."

@@ -32,6 +32,12 @@ class ShardSample:
     full: bool = False
     """Whether the replica's state is near its size limit, `storage.shard_bytes_max`."""
     log_incomplete: bool = False
+    verifying: bool = False
+    """Whether the replica's checkpoint is being checked for damage, so that it cannot use its state yet."""
+    state_lost: bool = False
+    """Whether the replica's state is damaged, missing or wrong, so that it waits for a snapshot."""
+    pinned_bytes: int = 0
+    """The bytes of old pages that the replica's database cannot reuse until its next checkpoint."""
 
 
 @dataclass(slots=True)

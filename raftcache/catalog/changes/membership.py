@@ -332,6 +332,8 @@ def learner_lag(raft: Raft, learner: ReplicaId, lag_entries_max: int) -> str:
         return f"learner {learner} to receive its first snapshot"
     if not progress.responsive:
         return f"learner {learner} to respond"
+    if progress.state_unverified or progress.state_lost:
+        return f"learner {learner} to {'verify its state' if progress.state_unverified else 'receive a snapshot'}"
     lag = raft.last_index - progress.match
     if lag > lag_entries_max:
         return f"learner {learner} to catch up: {lag} entries behind"

@@ -90,8 +90,11 @@ def _check_status(cluster: Cluster) -> Iterator[CheckResult]:
     """
     if cluster.problems:
         first, *more = cluster.problems
+        # A verification is a normal part of every start, and ends by itself.
+        passing = {finding.text for finding in cluster.findings if finding.code == "replica_verifying"}
+        verdict = WARNING if passing.issuperset(cluster.problems) else FAILURE
         yield CheckResult(
-            "cluster", FAILURE, first + (f" (and {len(more)} more)" if more else ""), "see `raftcache status`"
+            "cluster", verdict, first + (f" (and {len(more)} more)" if more else ""), "see `raftcache status`"
         )
     elif cluster.failure_tolerance < 1:
         yield CheckResult(

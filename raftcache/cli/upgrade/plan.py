@@ -134,9 +134,12 @@ def _unstable_nodes(cluster: Cluster, *, before: Cluster) -> Iterator[str]:
 
 
 def _lagging_shards(cluster: Cluster, *, before: Cluster, stopping: set[int]) -> Iterator[str]:
-    """Yields a reason to wait for each shard without a leader, and for each voter outside `stopping` that lacks what
-    was committed at the poll `before`.
+    """Yields a reason to wait for each shard without a leader, and for each voter outside `stopping` that has no
+    usable state or lacks what was committed at the poll `before`.
     """
+    for finding in cluster.findings:
+        if finding.code in ("replica_verifying", "state_lost") and finding.node not in stopping:
+            yield finding.text
     committed = {shard.shard: shard.commit_index for shard in before.shards}
     for shard in cluster.shards:
         if not shard.leader:

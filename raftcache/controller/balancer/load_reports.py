@@ -33,7 +33,7 @@ class ShardLoad(NamedTuple):
     requests: int
     """The number of requests that the leader's replica has received so far."""
     live_voters: list[NodeId]
-    """The nodes whose voters respond to the leader, with the leader's own node first."""
+    """The nodes whose voters respond to the leader and have a state, with the leader's own node first."""
 
 
 @dataclass(slots=True, frozen=True)

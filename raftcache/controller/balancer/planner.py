@@ -207,7 +207,9 @@ class _Planner:
             if not self._settings.heal:
                 obstacles[lost] = "healing is off: `raftcache cluster set heal on`"
             elif 2 * len(shard.live_voters) <= len(shard.voters):
-                obstacles[lost] = "their shards have no leader or no majority: bring their other nodes back"
+                obstacles[lost] = (
+                    "their shards have no leader or no majority with a state: bring their other nodes back"
+                )
             elif (target := self._healing_target(shard, lost, accepting)) is None:
                 links = [waits_for for node, waits_for in sorted(shard.blocked.items()) if node not in shard.voters]
                 obstacles[lost] = (

@@ -105,6 +105,8 @@ def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
     up = {each.replica for each in own if not each.stopped and each.replica not in behind}
     # A replica without its log or its state votes, but cannot lead.
     able = {replica for replica in up if reports[replica].can_lead}
+    # One that is verifying its state will be able to. It is no spare, but with it the shard is not lost.
+    verifying = {replica for replica in up if reports[replica].verifying}
     info = ShardInfo(
         shard=shard.shard,
         ranges=[(lo, hi) for lo, hi in shard.ranges],
@@ -114,7 +116,8 @@ def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
         commit_index=best.commit_index if best else Index(0),
         applied_index=best.applied_index if best else Index(0),
         failure_tolerance=min(
-            min(failure_tolerance(half, up), len(half & able) - 1) for half in (voters, outgoing or voters)
+            min(failure_tolerance(half, up), max(len(half & able), bool(half & verifying)) - 1)
+            for half in (voters, outgoing or voters)
         ),
         state_bytes=best.state_bytes if best else 0,
         keys=best.keys if best else -1,

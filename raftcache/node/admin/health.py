@@ -37,7 +37,7 @@ def find_problems(
     for shard in info.shards:
         # Nothing depends on a shard without slots.
         if shard.ranges or shard.shard == CATALOG_SHARD:
-            found.extend(_shard_findings(shard, statuses, reports))
+            found.extend(_shard_findings(metadata, shard, statuses, reports))
     for node, status in statuses.items():
         found.extend(_node_findings(node, metadata.display_name(node), status))
     found.extend(_slow_disk_findings(metadata, statuses))
@@ -154,12 +154,19 @@ def _slow_disk_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> It
             yield Finding("disk_slow", text, node, since_ms=_earliest_onset([statuses[node]], "disk_slow"))
 
 
-def _shard_findings(shard: ShardInfo, statuses: NodeStatuses, reports: ReplicaStatuses) -> Iterator[Finding]:
+def _shard_findings(
+    metadata: ClusterMetadata, shard: ShardInfo, statuses: NodeStatuses, reports: ReplicaStatuses
+) -> Iterator[Finding]:
     """Yields the problems of one shard, such as a lost quorum, no leader, or replicas that are stopped, behind or
     inconsistent.
     """
     number = shard.shard
-    if shard.failure_tolerance < 0:
+    if shard.leader == NO_REPLICA and (why := _why_no_state_is_usable(metadata, shard, reports)):
+        since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"no_leader/{number}")
+        yield Finding(
+            "no_usable_state", f"shard {number} cannot elect a leader: {why}", shard=number, since_ms=since_ms
+        )
+    elif shard.failure_tolerance < 0:
         # If no replica is left to report it, the quorum has been lost at least since the last one went down.
         since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"no_leader/{number}") or max(
             [_earliest_onset(list(statuses.values()), f"node_down/{each.node}") for each in shard.replicas], default=0
@@ -174,6 +181,8 @@ def _shard_findings(shard: ShardInfo, statuses: NodeStatuses, reports: ReplicaSt
         for why, code, state in (
             (report.stopped, "replica_stopped", "stopped"),
             (report.log_incomplete, "log_incomplete", "has an incomplete log"),
+            ("it cannot lead or serve yet" if report.verifying else "", "replica_verifying", "is verifying its state"),
+            ("it waits for a snapshot" if report.state_lost else "", "state_lost", "has lost its state"),
             ("it is applying its log" if report.replaying else "", "replica_behind", "is behind"),
         ):
             if why:
@@ -183,10 +192,33 @@ def _shard_findings(shard: ShardInfo, statuses: NodeStatuses, reports: ReplicaSt
                 text = f"replica {replica.replica} of shard {number} {state}: {why}"
                 yield Finding(code, text, replica.node, number, since_ms)
     if shard.leader in reports and (leader := reports[shard.leader].as_leader):
-        yield from _leader_findings(shard, leader, statuses)
+        yield from _leader_findings(shard, leader, statuses, reports)
 
 
-def _leader_findings(shard: ShardInfo, leader: LeaderStatus, statuses: NodeStatuses) -> Iterator[Finding]:
+def _why_no_state_is_usable(metadata: ClusterMetadata, shard: ShardInfo, reports: ReplicaStatuses) -> str:
+    """Returns why a shard stays without a leader because replicas have lost their states, and what an operator can do.
+
+    It returns "" if a running replica may still be elected, or if the shard lacks a leader for another reason.
+    """
+    running = [reports[each.replica] for each in shard.replicas if each.replica in reports]
+    lost = {report.replica for report in running if report.state_lost}
+    # A replica that is verifying or being rebuilt may yet turn out to have a state.
+    others = [each for each in running if not each.state_lost and (each.keys >= 0 or each.verifying or each.stopped)]
+    if not lost or not all(lost.intersection(report.unreachable_logs) for report in others):
+        return ""
+    why = "no running replica has a state"
+    if others:
+        why = f"replica {others[0].replica} has a state, but lacks entries that no running replica has in its log"
+    if down := [metadata.display_name(each.node) for each in shard.replicas if each.replica not in reports]:
+        return (
+            f"{why}. Start node {' or '.join(down)}, or see `raftcache recover --help` for what can be saved without it"
+        )
+    return f"{why}. See `raftcache recover --help`: it saves all that can be read"
+
+
+def _leader_findings(
+    shard: ShardInfo, leader: LeaderStatus, statuses: NodeStatuses, reports: ReplicaStatuses
+) -> Iterator[Finding]:
     """Yields the problems of a shard that only its leader knows: refused writes, and wrong, diverged or lagging members."""
     number = shard.shard
     if full := leader.write_refusal:
@@ -205,6 +237,8 @@ def _leader_findings(shard: ShardInfo, leader: LeaderStatus, statuses: NodeStatu
         since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"replicas_differ/{number}")
         yield Finding("replicas_differ", text, shard=number, since_ms=since_ms)
     for behind in leader.needs_snapshot:
+        if behind in reports and reports[behind].state_lost:
+            continue  # It has reported that itself.
         text = f"replica {behind} of shard {number} is behind and waits for a snapshot: it cannot lead yet"
         yield Finding("replica_behind", text, shard=number)
 

@@ -8,7 +8,7 @@ from raftcache.telemetry.events import redact_keys
 
 def readiness_checks(node: Node, *, draining: bool) -> list[ReadinessCheck]:
     """Returns the readiness checks of a node. It is ready when it belongs to a cluster and is not draining, and every
-    local replica works, knows a leader and has caught up.
+    local replica works, has a state, knows a leader and has caught up.
     """
     engine, outside = node.engine, node.not_member_reason()
     found = [
@@ -24,6 +24,8 @@ def readiness_checks(node: Node, *, draining: bool) -> list[ReadinessCheck]:
     # Orchestrators stop the next node as soon as this one is ready.
     behind = ", ".join(map(str, engine.lifecycle.catching_up()))
     found.append(ReadinessCheck("caught_up", not behind, f"catching up: {behind}" if behind else ""))
+    if stateless := [f"shard {shard}: {doing}" for shard, doing in engine.lifecycle.without_state()]:
+        found.append(ReadinessCheck("states", False, "; ".join(stateless)))
     if is_replacing_in_place(engine.metadata, node.node):
         found.append(
             ReadinessCheck("refilled", False, "its lost replicas are being rebuilt: see `raftcache jobs list`")

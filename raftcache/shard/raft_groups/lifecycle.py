@@ -142,6 +142,17 @@ class ReplicaLifecycle:
         stopped = [(replica.shard, replica.stopped) for replica in self._registry.replicas.values() if replica.stopped]
         return stopped + [(absent.shard, absent.reason) for absent in self.absent.values()]
 
+    def without_state(self) -> list[tuple[ShardId, str]]:
+        """Returns the shards whose replica on this node is verifying its state or has lost it, each with which of the
+        two. Replicas that are leaving their group do not count.
+        """
+        return [
+            (replica.shard, "verifying its state" if replica.is_verifying else "waiting for a snapshot")
+            for replica in self._registry.replicas.values()
+            if (replica.is_verifying or replica.has_lost_state)
+            and replica.replica_id not in self._replica_gc.unconfirmed
+        ]
+
     def leaderless(self) -> list[ShardId]:
         """Returns the shards whose replica on this node knows no leader. Replicas that are joining or leaving their
         group do not count.

@@ -38,6 +38,7 @@ class VerificationQueue:
 
     def add(self, replica: Replica) -> None:
         """Queues the verification of the replica's checkpoint, and starts it if few others are running."""
+        self._env.observer.event("state_verifying", shard=replica.shard)
         self._waiting.append(replica)
         self._start_next()
 

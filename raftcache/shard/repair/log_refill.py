@@ -40,11 +40,11 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import ignore_response
 from raftcache.shard.rpc.messages import (
-    OFFER_LOG,
-    LogOffer,
     LOG_ENTRIES,
     LOG_SPANS,
+    OFFER_LOG,
     LogEntriesRequest,
+    LogOffer,
     LogSpans,
     LogSpansRequest,
     SpanFields,

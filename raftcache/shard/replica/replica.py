@@ -148,6 +148,13 @@ class Replica:
         return self.machine is None and self.state.needs_verification
 
     @property
+    def has_lost_state(self) -> bool:
+        """Whether the replica's checkpoint was found damaged, missing or wrong, so that it waits for a snapshot from a
+        leader. It votes and acknowledges entries meanwhile.
+        """
+        return self.raft.snapshot_wanted and not self.is_verifying and not self.stopped
+
+    @property
     def is_leader(self) -> bool:
         """Whether this replica is its group's leader and has not been stopped."""
         return self.raft.role is Role.LEADER and not self.stopped

@@ -1,9 +1,14 @@
-"""Reads the state of one replica in an in-process cluster, and takes its checkpoints."""
+"""Reads the state of one replica in an in-process cluster, and takes and damages its checkpoints."""
 
 from __future__ import annotations
 
+import errno
+from contextlib import closing
+
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import GetResult
+from raftcache.storage.state.manifest import read_manifest
+from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, extents_of
 from tests.framework.nodes.cluster import TIMEOUT_NS, InProcessCluster, InProcessNode
 
 KEY = b"k"
@@ -27,3 +32,32 @@ def value(nodes: InProcessCluster, node: InProcessNode) -> bytes:
     assert isinstance(asked.result, GetResult), asked.result
     assert asked.result.entry is not None
     return asked.result.entry.value
+
+
+def damage_checkpoint(node: InProcessNode) -> str:
+    """Flips a bit on the disk in a page that the running node's checkpoint uses, and returns the path of its file."""
+    state = node.replica().state
+    manifest, _ = read_manifest(node.disk, state.directory)
+    assert manifest is not None
+    with closing(node.disk.open(state.data_path)) as file:
+        first_page = extents_of(file, manifest.checkpoint.root)[1][0]
+    node.disk.flip_bit(state.data_path, first_page * PAGE_BYTES + 7, 3)
+    return state.data_path
+
+
+def restart_without_state(node: InProcessNode) -> None:
+    """Crashes the node, and starts it with a damaged checkpoint."""
+    damage_checkpoint(node)
+    node.crash()
+    node.start()
+    assert node.replica().has_lost_state
+
+
+def restart_verifying(node: InProcessNode) -> None:
+    """Crashes the node, and starts it so that the verification of its state lasts until `node.disk.clear_faults()`."""
+    path = node.replica().state.data_path
+    node.crash()
+    node.profile = EngineProfile(verifies_quickly=False)
+    node.disk.inject("pread", errno.EMFILE, path_part=path, times=1 << 30)
+    node.start()
+    assert node.replica().is_verifying

@@ -191,6 +191,24 @@ def test_without_a_majority_nobody_is_replaced_until_there_is_one(monkeypatch: p
     assert "snapshot_installed" in followers[1].observer.names()
 
 
+@pytest.mark.parametrize("power_cut", [False, True])
+def test_state_that_differed_does_not_come_back_after_a_restart(power_cut: bool) -> None:
+    """A replica whose intact checkpoint differs from the majority's state refuses it for good, from the verdict on."""
+    nodes, leader, (wrong, _) = written()
+    alter(machine_of(wrong))
+    checkpoint(nodes, wrong)
+    replica = wrong.replica()
+    verdict = DivergenceVerdict(SHARD, replica.replica_id, replica.raft.applied, certain=True)
+    wrong.engine.consistency_check.on_verdict(leader.node, verdict, lambda _: None)
+    (wrong.crash if power_cut else wrong.kill)()
+    wrong.start()
+    assert wrong.replica().has_lost_state
+    nodes.until(nodes.caught_up, "a snapshot")
+    wrong.crash()
+    wrong.start()
+    assert b"v" == value(nodes, nodes.make_leader(wrong))
+
+
 def test_verdict_of_a_former_leader_is_ignored() -> None:
     """A late verdict from a former leader is ignored, because a second verdict would stop an already repaired
     replica.

@@ -10,10 +10,9 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.scrub import STEP_BYTES
 from raftcache.storage.fs.disk import read_file, write_file_atomically
-from raftcache.storage.state.manifest import manifest_paths, read_manifest
-from tests.framework.fakes.state import PAGE_BYTES, extents_of
+from raftcache.storage.state.manifest import manifest_paths
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer
-from tests.framework.nodes.replica_state import KEY, checkpoint, machine_of, value
+from tests.framework.nodes.replica_state import KEY, checkpoint, damage_checkpoint, machine_of, value
 from tests.framework.statemachine.shard import Shard
 from tests.simulation.zoo import broken
 
@@ -46,17 +45,6 @@ def path_of(node: InProcessNode, file: str) -> str:
     state = node.replica().state
     manifest, mirror = manifest_paths(state.directory)
     return {"manifest": manifest, "mirror": mirror}.get(file, f"data/{file}")
-
-
-def damage_checkpoint(node: InProcessNode) -> str:
-    """Flips a bit on the disk in a page that the checkpoint uses, and returns the path of its file."""
-    state = node.replica().state
-    manifest, _ = read_manifest(node.disk, state.directory)
-    assert manifest is not None
-    with closing(node.disk.open(state.data_path)) as file:
-        first_page = extents_of(file, manifest.checkpoint.root)[1][0]
-    node.disk.flip_bit(state.data_path, first_page * PAGE_BYTES + 7, 3)
-    return state.data_path
 
 
 def findings(node: InProcessNode) -> list[str]:
