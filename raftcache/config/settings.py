@@ -282,8 +282,15 @@ class StorageSection:
         2 * MIB,
         0,
         GIB,
-        description="The rate at which the node rereads its records, checkpoints and log to find corruption. 0 turns "
-        "that off. A record counts as at least 1.5 KiB, and a whole pass as at least 64 MiB.",
+        description="The lowest rate at which the node rereads its records, checkpoints and log to find corruption. 0 "
+        "turns that off. A record counts as at least 1.5 KiB, and a whole pass as at least 64 MiB.",
+    )
+    scrub_pass_ms: int = _duration_ms(
+        2 * 3_600_000,
+        60_000,
+        30 * 24 * 3_600_000,
+        description="The time within which the node rereads all its data. With much data it exceeds "
+        "scrub_bytes_per_second for that, but never takes more than 5 % of its event loop's time.",
     )
     trailing_log_bytes: int = _size(
         16 * MIB,

@@ -65,6 +65,7 @@ from raftcache.shard.repair.consistency_check import ConsistencyCheck
 from raftcache.shard.repair.log_refill import LogRefill
 from raftcache.shard.repair.log_repair import LogRepair
 from raftcache.shard.repair.scrub import Scrubber
+from raftcache.shard.repair.state_repair import StateRepair
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import READ_BYTES_PER_TURN
 from raftcache.shard.replica.replica import Replica
@@ -150,8 +151,9 @@ class Engine:
         self.checkpointer = Checkpointer(
             env, self.registry, self.log, self.lifecycle, self.snapshots, self.compactor, self.flusher
         )
-        self.consistency_check = ConsistencyCheck(env, self.registry, self.lifecycle, self.flusher)
-        self.scrub = Scrubber(env, self.registry, self.log, self.lifecycle, self.log_repair, files)
+        state_repair = StateRepair(self.lifecycle, self.flusher, self.checkpointer, self.compactor)
+        self.consistency_check = ConsistencyCheck(env, self.registry, self.lifecycle, state_repair)
+        self.scrub = Scrubber(env, self.registry, self.log, self.lifecycle, self.log_repair, state_repair, files)
         self.metadata_cache = MetadataCache(env, self.registry, self.lifecycle, save_metadata)
         self.replicated_metadata = ReplicatedDocument(
             METADATA_DOCUMENT, self.metadata_cache, env, self.registry, self.router.submit

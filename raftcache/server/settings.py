@@ -81,6 +81,7 @@ def engine_settings(config: Config) -> EngineSettings:
         trailing_log_bytes=storage.trailing_log_bytes,
         log_bytes_max=storage.log_bytes_max,
         scrub_bytes_per_second=storage.scrub_bytes_per_second,
+        scrub_pass_ns=storage.scrub_pass_ms * NS_PER_MS,
         learner_lag_entries_max=raft.learner_lag_entries_max,
         snapshots_out_max=raft.snapshots_out_max,
         sync_inline_below_ns=storage.sync_inline_below_us * 1000,

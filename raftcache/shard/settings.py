@@ -83,7 +83,9 @@ class EngineSettings:
     checkpoint. See `checkpoints`.
     """
     scrub_bytes_per_second: int = 2 << 20
-    """The rate at which the node rereads its files to find damage. 0 turns the scrub off. See `scrub`."""
+    """The lowest rate at which the node rereads its files to find damage. 0 turns the scrub off. See `scrub`."""
+    scrub_pass_ns: int = 2 * 3_600_000 * MS
+    """The time within which the scrub is to reread all data. Its rate rises with the amount of data to achieve that."""
     learner_lag_entries_max: int = 64
     """A learner that lags at most this many entries behind its leader counts as caught up, and may become a voter
     (Thesis §4.2.1).

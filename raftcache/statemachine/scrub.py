@@ -7,8 +7,8 @@
 The sum needs no snapshot, which would pin LMDB's pages for a long time: `KeyTable` corrects it for each write behind
 the cursor.
 
-Caveat: ascending keys may arrive faster than the pass reads. The pass then ends without checking the sum. Such a busy
-shard soon takes a checkpoint, which verifies the same.
+Caveat: ascending keys may arrive faster than the pass reads. The pass then ends without checking the sum, and says so
+(`is_complete`). Its caller must then verify a pinned commit instead.
 """
 
 from collections.abc import Callable
@@ -42,6 +42,8 @@ class LiveStateCheck:
 
     def __init__(self, table: KeyTable) -> None:
         self.done = False
+        self.is_complete = False
+        """Whether the pass has reached the last record and checked the sum. If it is `done` without that, it gave up."""
         self._table = table
         self._keys_left = 2 * table.hashes.record_count() + STEP_RECORDS
         table.scrub_cursor, table.scrub_sum = TABLE_DATA, 0
@@ -79,6 +81,7 @@ class LiveStateCheck:
         table.fingerprints.check_range(begin, end or KEYS_END, keys)
         if not end:
             self._check_totals()
+            self.is_complete = True
         self._keys_left -= len(keys)
         self.done = not end or self._keys_left < 0
         table.scrub_cursor = b"" if self.done else end

@@ -981,6 +981,8 @@ def scrub_skips_records(patch: Patches) -> None:
 def scrub_reads_the_cache(patch: Patches) -> None:
     patch.set(SimulatedFile, "drop_cache", lambda self, end=0: None)
     patch.set(OsFile, "drop_cache", lambda self, end=0: None)
+    patch.set(SimulatedFile, "pread_uncached", SimulatedFile.pread)
+    patch.set(OsFile, "pread_uncached", OsFile.pread)
 
 
 # --- Identity ---------------------------------------------------------------------------------------------------------

@@ -27,7 +27,7 @@ from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.raft_groups.space_guard import is_disk_starved
 from raftcache.shard.repair.slot_diff import SlotDiff
-from raftcache.shard.repair.state_check import verify_live_state
+from raftcache.shard.repair.state_repair import StateRepair
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.endpoint import OnResponse, ignore_response
 from raftcache.shard.rpc.messages import (
@@ -37,7 +37,6 @@ from raftcache.shard.rpc.messages import (
     StateSummary,
     StateSummaryRequest,
 )
-from raftcache.shard.state.flusher import Flusher
 from raftcache.statemachine.machine import StateMachine
 
 COMPARE_EVERY_TICKS = 50
@@ -57,12 +56,14 @@ class ConsistencyCheck:
     from the majority is told to rebuild its state.
     """
 
-    def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, flusher: Flusher) -> None:
+    def __init__(
+        self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle, state_repair: StateRepair
+    ) -> None:
         self._env = env
         self._observer = env.observer
         self._registry = registry
         self._lifecycle = lifecycle
-        self._flusher = flusher
+        self._state_repair = state_repair
         self._timers = env.timers
         self.slot_diff = SlotDiff(env, registry)
         self.undecided: dict[ShardId, list[ReplicaId]] = {}
@@ -227,7 +228,7 @@ class ConsistencyCheck:
             # If the state cannot be verified now, the leader's next check repeats the verdict.
             if replica_id not in self._verified_at and not self._verifying and not is_disk_starved(self._env):
                 self._verifying = True
-                verify_live_state(replica, self._flusher, self._lifecycle, partial(self._on_verified, verdict))
+                self._state_repair.verify(replica, partial(self._on_verified, verdict))
         elif replica_id in self._rebuilt_at:
             self._lifecycle.stop(
                 replica,

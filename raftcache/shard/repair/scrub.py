@@ -1,22 +1,27 @@
 """The scrub: a node rereads everything that it stores, again and again, so that damage is repaired while the other
 nodes are healthy.
 
-    what                       how damage is repaired
-    hard state, small files    from memory
-    checkpoints                by a new checkpoint of the live state
-    segments of the log        by `LogRepair`
-    live records               from checkpoint and log, which is why those are checked first
+    what                                          how damage is repaired
+    hard state, small files, manifests            from memory
+    segments of the log                           by `LogRepair`
+    a database's file on the disk                 by `StateRepair`
+    the pages and the free list of a checkpoint   by `StateRepair`
+    live records                                  from checkpoint and log, which is why those are checked first
 
 Rules of this file:
-- a pass is a generator that yields how to schedule its next step. Files are read in a thread, and live records on the
-  event loop;
-- each tick grants its part of `scrub_bytes_per_second`. Unused credit lapses, so there are no bursts;
+- a pass is a generator that yields how to schedule its next step. Files are read in a thread, checkpoints in a child
+  process, and live records on the event loop;
+- the rate is `scrub_bytes_per_second`, or as much more as it takes to end a pass within `scrub_pass_ns`. Each tick
+  grants its part. Unused credit lapses, so there are no bursts;
+- live records take at most `LOOP_PERCENT_MAX` of the event loop's time, even if the pass then ends late;
 - a pass covers only what existed when it began, so it ends under any load;
 - damage counts only if the node still relies on the file, because other files may be deleted while they are read;
 - the position is not saved across a restart, because a start verifies everything that it uses.
 
-Caveat: live records are read as clients read them. Damage on the disk below a cached page shows only when the kernel
-drops that page.
+Caveats:
+- a checkpoint is verified in one go, and the rate limit pauses the scrub afterwards. A slow check would outlast it;
+- that check pins nothing, so it has no result if the replica takes its next checkpoint first. Such a busy replica
+  rewrites its free list all the time, and its records are still checked one by one.
 """
 
 from collections.abc import Callable, Iterator
@@ -24,16 +29,19 @@ from functools import partial
 from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.errors import Corruption
+from raftcache.errors import Corruption, RaftCacheError
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.log_writer import LogWriter
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.repair.log_repair import LogRepair
+from raftcache.shard.repair.state_repair import StateRepair
 from raftcache.shard.replica.replica import Replica
+from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.storage.fs.small_files import SmallFiles
-from raftcache.storage.state.store import StateLost
+from raftcache.storage.state.file_check import FileCheck
+from raftcache.storage.state.store import OnDone, StateLost
 from raftcache.storage.wal.segment_check import SegmentCheck
 
 PIECE_BYTES: Final = 128 << 10
@@ -46,16 +54,24 @@ the default rate, that is 0.7 % of a core.
 """
 FILE_BYTES: Final = 256 << 10
 """What opening a checkpoint or a state counts against the rate limit; it takes about a millisecond. At the default
-rate, 1,000 empty shards take four minutes.
+rate, 1,000 empty shards take about ten minutes.
 """
 STEP_NS: Final = 2 * NS_PER_MS
 """The longest time for which one step reads live records. The event loop waits for the disk at each page that is not
 cached.
 """
-NS_PER_BYTE: Final = 20
-"""The event-loop time that counts as one byte against the rate limit. At the default rate, the scrub takes at most 4 %
-of the loop's time.
+LOOP_PERCENT_MAX: Final = 5
+"""The largest share of the event loop's time that reading live records may take, in percent. That is enough for about
+10,000 cached records a second.
 """
+VERIFIER_BYTES: Final = 32 << 20
+"""What starting a verifying process counts against the rate limit. That takes 170 ms, or 1 % of a core at the default
+rate. A state below 1 MiB needs no process, and counts in proportion to its size.
+"""
+PLANNED_PERCENT: Final = 75
+"""A pass is planned to take this share of `scrub_pass_ns`, in percent. The rest is for waiting and for data that grows."""
+PLAN_EVERY_TICKS: Final = 100
+"""The ticks (10 s) between two adjustments of the rate to the amount of data."""
 PASS_BYTES_MIN: Final = 64 << 20
 """The least that one pass counts against the rate limit. At the default rate, a node with little data begins a pass
 every 32 s.
@@ -81,16 +97,22 @@ class Scrubber:
         log: LogWriter,
         lifecycle: ReplicaLifecycle,
         log_repair: LogRepair,
+        state_repair: StateRepair,
         files: SmallFiles,
     ) -> None:
-        settings = env.settings
+        self._env = env
         self._clock, self._scheduler, self._observer = env.clock, env.scheduler, env.observer
         self._replicas = registry.replicas
         self._log = log
         self._lifecycle = lifecycle
         self._log_repair = log_repair
         self._files = files
-        self._bytes_per_tick = -(-settings.scrub_bytes_per_second * settings.tick_ns // NS_PER_SECOND)
+        self._state_repair = state_repair
+        self._bytes_per_tick = -(-env.settings.scrub_bytes_per_second * env.settings.tick_ns // NS_PER_SECOND)
+        self._credit_ns = 0
+        """The time on the event loop that the scrub may still take. It pauses while this is not positive."""
+        self._previous_pass_bytes = 0
+        """The bytes that the previous pass has counted against the rate limit."""
         self._credit_bytes = -PASS_BYTES_MIN
         """The bytes that the rate limit still allows. The scrub pauses while this is not positive."""
         self._read_bytes = self._counted_bytes = 0
@@ -99,6 +121,8 @@ class Scrubber:
         """
         self._piece_bytes = 0
         """The number of bytes that the last read in the thread returned."""
+        self._outcome: RaftCacheError | None = None
+        """The error with which the last verification in the background has ended, or None if it found no damage."""
         self._findings = self._found_ns = 0
         self._running = self._closed = False
         self._steps = self._passes()
@@ -107,7 +131,10 @@ class Scrubber:
         """Grants the scrub (the background rereading of all stored data) this tick's bytes of its rate limit, and
         continues it if it was waiting for them.
         """
+        if self._env.timers.is_due(PLAN_EVERY_TICKS):
+            self._adjust_rate()
         self._credit_bytes = min(0, self._credit_bytes) + self._bytes_per_tick
+        self._credit_ns = min(0, self._credit_ns) + self._env.settings.tick_ns * LOOP_PERCENT_MAX // 100
         if not self._running:
             self._continue()
 
@@ -129,13 +156,13 @@ class Scrubber:
         """Runs the next step of the background verification of stored data, and schedules the one after. It pauses
         until the next tick if the rate limit is used up, and stops after `close`.
         """
-        self._running = self._credit_bytes > 0 and not self._closed
+        self._running = self._credit_bytes > 0 and self._credit_ns > 0 and not self._closed
         if self._running:
             pause = next(self._steps)
             pause(self._continue)
 
     def _passes(self) -> Iterator[ScheduleStep]:
-        """Verifies all data of this node again and again: its small files, stored snapshots, log segments and records.
+        """Verifies all data of this node again and again: its small files, log segments, checkpoints and records.
         After each step it yields the function that schedules the next one, and after each pass it emits
         `scrub_finished`.
         """
@@ -143,14 +170,14 @@ class Scrubber:
             began_ns, findings = self._clock.monotonic_ns(), self._findings
             self._read_bytes = self._counted_bytes = 0
             yield from self._check_small_files()
-            for replica_id in list(self._replicas):
-                if replica_id in self._replicas:
-                    yield from self._check_checkpoint(self._replicas[replica_id])
             for check in self._log.wal.segment_checks():
                 yield from self._check_segment(check)
             for replica_id in list(self._replicas):
                 if replica_id in self._replicas:
+                    yield from self._check_database(self._replicas[replica_id])
+                if replica_id in self._replicas:
                     yield from self._check_live_records(self._replicas[replica_id])
+            self._previous_pass_bytes = self._counted_bytes
             seconds = round((self._clock.monotonic_ns() - began_ns) / NS_PER_SECOND, 1)
             self._observer.event(
                 "scrub_finished", bytes=self._read_bytes, seconds=seconds, damaged=self._findings - findings
@@ -179,13 +206,30 @@ class Scrubber:
         for path in repaired:
             self._report(path, "its content has changed on disk; it was rewritten from memory")
 
-    def _check_checkpoint(self, replica: Replica) -> Iterator[ScheduleStep]:
-        """Rereads the manifest of the replica's checkpoint, and rewrites a damaged copy of it. It yields the function
-        that schedules the next step.
+    def _check_database(self, replica: Replica) -> Iterator[ScheduleStep]:
+        """Checks what the replica would need after a power cut: its manifest, its file on the disk, and the pages of its
+        checkpoint. It reports damage, starts the repair, and yields the function that schedules each next step.
         """
-        if replica.machine is not None and not replica.stopped:
-            self._charge(FILE_BYTES)
-            yield lambda then: replica.state.begin_manifest_repair(lambda error: then())
+        machine, state = replica.machine, replica.state
+        if not self._still_uses(replica, machine):
+            return
+        self._charge(FILE_BYTES)
+        yield lambda then: state.begin_manifest_repair(lambda error: then())
+        check = state.file_check()
+        while not check.done and self._still_uses(replica, machine):
+            yield self._read_piece(check)
+            self._account_read(records=1, size=self._piece_bytes)
+        if not self._still_uses(replica, machine):
+            return
+        if check.damage:
+            self._report(check.path, check.damage)
+            self._state_repair.replace_file(replica)
+            return
+        self._charge(_verification_bytes(replica))
+        yield from self._wait_for(state.begin_verification)
+        if isinstance(self._outcome, Corruption) and self._still_uses(replica, machine):
+            self._report(check.path, self._outcome.message)
+            yield from self._wait_for(partial(self._state_repair.replace_checkpoint, replica))
 
     def _check_segment(self, check: SegmentCheck) -> Iterator[ScheduleStep]:
         """Rereads and verifies one segment file of the write-ahead log, piece by piece, and starts its repair if it is
@@ -207,7 +251,7 @@ class Scrubber:
             return
         self._charge(FILE_BYTES)
         audit = LiveStateCheck(machine.table)
-        while not audit.done and self._is_running(replica) and replica.machine is machine:
+        while not audit.done and self._still_uses(replica, machine):
             try:
                 self._check_some_records(audit)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
@@ -215,6 +259,25 @@ class Scrubber:
                     self._report(replica.state.data_path, error.message)
                 self._lifecycle.on_error(replica, error)
             yield self._scheduler.call_soon
+        if not audit.is_complete and self._still_uses(replica, machine):
+            # New keys arrived faster than they were read, so only a pinned commit can be added up.
+            path = replica.state.data_path
+            self._charge(_verification_bytes(replica))
+            yield from self._wait_for(partial(self._state_repair.verify, replica))
+            if isinstance(self._outcome, Corruption):
+                self._report(path, self._outcome.message)
+
+    def _wait_for(self, begin: Callable[[OnDone], None]) -> Iterator[ScheduleStep]:
+        """Starts background work by calling `begin`, and pauses the pass until it has ended. `_outcome` is its result."""
+
+        def step(then: Callable[[], None]) -> None:
+            def done(error: RaftCacheError | None) -> None:
+                self._outcome = error
+                self._scheduler.call_soon(then)
+
+            begin(done)
+
+        yield step
 
     def _check_some_records(self, audit: LiveStateCheck) -> None:
         """Verifies the next records of a state machine for about `STEP_NS` on the event loop, and counts that work
@@ -223,9 +286,10 @@ class Scrubber:
         now_ns = self._clock.monotonic_ns
         began_ns = now_ns()
         records, size = audit.step(lambda: now_ns() - began_ns >= STEP_NS)
-        self._account_read(records=records, size=size, took_ns=now_ns() - began_ns)
+        self._account_read(records=records, size=size)
+        self._credit_ns -= now_ns() - began_ns
 
-    def _read_piece(self, check: SegmentCheck) -> ScheduleStep:
+    def _read_piece(self, check: SegmentCheck | FileCheck) -> ScheduleStep:
         """Returns a function that reads and verifies the next `PIECE_BYTES` of the file under `check` in a thread, and
         then calls its argument on the event loop.
         """
@@ -235,20 +299,29 @@ class Scrubber:
 
         return partial(self._scheduler.run_blocking, work)
 
-    def _is_running(self, replica: Replica) -> bool:
-        """Returns whether this `Replica` object still runs on this node: it has not been stopped, removed or
-        replaced.
-        """
-        return not replica.stopped and self._replicas.get(replica.replica_id) is replica
+    def _still_uses(self, replica: Replica, machine: StateMachine | None) -> bool:
+        """Returns whether `replica` still runs on this node, with `machine` as its state machine and an open database."""
+        running = not replica.stopped and self._replicas.get(replica.replica_id) is replica
+        return running and machine is not None and replica.machine is machine and replica.state.is_open
 
     # --- Rate limit and findings --------------------------------------------------------------------------------------
 
-    def _account_read(self, *, records: int, size: int, took_ns: int = 0) -> None:
-        """Counts a read against the rate limit, by the highest of its size, its number of records and its time on the
-        event loop.
-        """
+    def _adjust_rate(self) -> None:
+        """Sets the rate to the configured one, or to what a pass over all present data needs in order to end in time."""
+        settings = self._env.settings
+        if not settings.scrub_bytes_per_second:
+            return
+        expected = self._log.wal.log_bytes + sum(map(_pass_bytes, self._replicas.values()))
+        # The last pass knows what an estimate cannot, such as a log of many small batches.
+        needed = (
+            max(expected, self._previous_pass_bytes) * NS_PER_SECOND * 100 // (settings.scrub_pass_ns * PLANNED_PERCENT)
+        )
+        self._bytes_per_tick = -(-max(settings.scrub_bytes_per_second, needed) * settings.tick_ns // NS_PER_SECOND)
+
+    def _account_read(self, *, records: int, size: int) -> None:
+        """Counts a read against the rate limit, by its size or by its number of records, whichever counts more."""
         self._read_bytes += size
-        self._charge(max(size, max(1, records) * RECORD_BYTES_MIN, took_ns // NS_PER_BYTE))
+        self._charge(max(size, max(1, records) * RECORD_BYTES_MIN))
 
     def _charge(self, counted_bytes: int) -> None:
         """Counts `counted_bytes` against the rate limit of the background verification of stored data."""
@@ -264,6 +337,22 @@ class Scrubber:
         """Records that damaged data was found just now, for the warning in `raftcache status`."""
         self._findings += 1
         self._found_ns = self._clock.monotonic_ns()
+
+
+def _verification_bytes(replica: Replica) -> int:
+    """Returns what verifying all pages of the replica's state counts against the scrub's rate limit."""
+    size = replica.space.state_bytes
+    return size + min(VERIFIER_BYTES, size * (VERIFIER_BYTES >> 20))
+
+
+def _pass_bytes(replica: Replica) -> int:
+    """Returns about what one pass of the scrub over the replica's database counts against the rate limit."""
+    if replica.machine is None:
+        return 0
+    size = replica.space.state_bytes
+    records_bytes = max(size + replica.machine.unstored_bytes, replica.machine.record_count * RECORD_BYTES_MIN)
+    # The file also has free and pinned pages, seldom more than used ones.
+    return 2 * FILE_BYTES + 2 * size + _verification_bytes(replica) + records_bytes
 
 
 def _collect(find: Callable[[], list[str]], found: list[str]) -> None:

@@ -94,6 +94,8 @@ class Checkpointer:
         """The replicas that were found due and wait for their turn. They are remembered because they may be quiesced
         by then.
         """
+        self._requested: dict[ReplicaId, None] = {}
+        """The replicas whose checkpoint is damaged, and must be replaced before any that is merely due."""
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers
@@ -117,6 +119,10 @@ class Checkpointer:
             self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
         self._begin_next()
         self._sync_next()
+
+    def request(self, replica: Replica) -> None:
+        """Makes the replica take a checkpoint as soon as possible, because its present one is damaged."""
+        self._requested[replica.replica_id] = None
 
     def close(self) -> None:
         """Takes a last checkpoint of each replica that has applied entries, so that the next start has none to replay.
@@ -144,10 +150,12 @@ class Checkpointer:
         """Returns the replica that should take a checkpoint now, or None. First come replicas that need one to repair
         damage or to send it to a follower, then the one that keeps the shared log over its limit, then the most overdue.
         """
-        waiting = [self._replicas[key] for key in self._due if key in self._replicas]
+        waiting = [self._replicas[key] for key in self._due | self._requested if key in self._replicas]
         candidates = [each for each in dict.fromkeys([*self._registry.to_visit(), *waiting]) if self._may_begin(each)]
         for replica in candidates:
             newest = _checkpoint_index(replica)
+            if replica.replica_id in self._requested:
+                return replica
             if replica.is_leader and replica.raft.checkpoint_wanted > newest:
                 # A follower needs a snapshot, and the checkpoint is older than the log that the follower has left.
                 return replica
@@ -258,6 +266,7 @@ class Checkpointer:
         meta = replica.state.newest()
         assert meta is not None, f"replica {replica.replica_id} has just taken a checkpoint"
         self.checkpoints += 1
+        self._requested.pop(replica.replica_id, None)
         replica.log.set_snapshot(meta)
         replica.on_checkpoint(meta.index)
         self._observer.event("checkpoint_taken", shard=replica.shard, index=meta.index)

@@ -38,6 +38,8 @@ class StateCompactor:
         self._leader_transfers = leader_transfers
         self._due: set[ReplicaId] = set()
         """The replicas whose file was mostly unused at their last checkpoint."""
+        self._requested: set[ReplicaId] = set()
+        """The replicas whose file must be replaced whatever its size, because the disk has damaged it."""
         self._replica: Replica | None = None
         """The replica that is being compacted, or None."""
         self._index = Index(0)
@@ -50,6 +52,11 @@ class StateCompactor:
         self._due.discard(replica.replica_id)
         if replica is not self._replica and replica.state.needs_compaction():
             self._due.add(replica.replica_id)
+
+    def request(self, replica: Replica) -> None:
+        """Makes one attempt to replace the replica's database by a copy soon, even if that frees no space."""
+        if replica is not self._replica:
+            self._requested.add(replica.replica_id)
 
     def indexes_needed(self, replica: Replica) -> list[Index]:
         """Returns the log index after which a running compaction needs the replica's entries, as a list of at most one."""
@@ -64,8 +71,8 @@ class StateCompactor:
         """Begins the next compaction if one is due, or switches a replica to its finished copy if no client notices."""
         replica, snapshot, due = self._replica, self._snapshot, self._env.timers.is_due(BEGIN_EVERY_TICKS)
         if replica is None:
-            if self._due and due:
-                self._begin(self._replicas.get(self._due.pop()))
+            if due and (waiting := self._requested or self._due):
+                self._begin(self._replicas.get(waiting.pop()))
         elif not self._is_running(replica) or replica.log.start_index > self._index:
             self._end()
         elif snapshot is None:

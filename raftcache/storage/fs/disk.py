@@ -15,6 +15,7 @@ retried, and recovery calls `drop_cache` before it reads.
 
 import errno
 import fcntl
+import mmap
 import os
 import signal
 from typing import NoReturn, Protocol
@@ -42,6 +43,13 @@ class DiskFile(Protocol):
 
     def pread(self, length: int, offset: int) -> bytes:
         """Reads `length` bytes at `offset`. It returns fewer only at the end of the file."""
+        ...
+
+    def pread_uncached(self, length: int, offset: int) -> bytes:
+        """Reads like `pread`, but from the disk, and leaves the page cache as it is. Dirty pages are written first.
+
+        `length` and `offset` must be multiples of 4096. Unlike `drop_cache`, it also works below mapped pages.
+        """
         ...
 
     def fdatasync(self) -> None:
@@ -154,6 +162,24 @@ class OsFile:
             parts.append(data)
             got += len(data)
         return b"".join(parts)
+
+    def pread_uncached(self, length: int, offset: int) -> bytes:
+        """Reads up to `length` bytes at `offset` with O_DIRECT. Both must be multiples of 4096.
+
+        On a file system without O_DIRECT it reads the page cache.
+        """
+        flags = fcntl.fcntl(self._descriptor, fcntl.F_GETFL)
+        try:
+            fcntl.fcntl(self._descriptor, fcntl.F_SETFL, flags | os.O_DIRECT)
+            # O_DIRECT needs a buffer that is aligned to a page.
+            with mmap.mmap(-1, length) as buffer:
+                return buffer[: os.preadv(self._descriptor, [buffer], offset)]
+        except OSError as error:
+            if error.errno != errno.EINVAL:
+                raise
+        finally:
+            fcntl.fcntl(self._descriptor, fcntl.F_SETFL, flags)
+        return self.pread(length, offset)
 
     def fdatasync(self) -> None:
         """Makes the file's data and size durable. After an `OSError` the call must not be retried."""

@@ -9,5 +9,6 @@ own, usually on its way to another replica.
 - `manifest`: the small file that says which commit is the checkpoint.
 - `snapshot_file`: writes a snapshot to a temporary file, and reads it for sending.
 - `incoming_snapshot`: writes a snapshot to disk while it arrives.
+- `file_check`: compares a database's file on the disk with its pages in the page cache.
 - `digest`: the checksum of a whole snapshot.
 """

@@ -47,6 +47,7 @@ from raftcache.storage.fs.background import (
 )
 from raftcache.storage.fs.disk import Disk, make_directory, make_durable_directory, parent_of, remove_tree
 from raftcache.storage.state.engine import PinnedCommit, StateEngine, StateLost, StateVerifier
+from raftcache.storage.state.file_check import FileCheck
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot
 from raftcache.storage.state.manifest import (
     GENERATION_PREFIX,
@@ -508,6 +509,10 @@ class StateStore:
             on_done(error)
 
         self._start("verification", partial(self._verify, self.data_path, state), done)
+
+    def file_check(self) -> FileCheck:
+        """Returns a new pass that compares the database's file on the disk with its pages in the page cache."""
+        return FileCheck(self._disk, self.data_path)
 
     def begin_manifest_repair(self, on_done: OnDone) -> None:
         """Rereads both copies of the manifest in the background, and rewrites and reports one that is damaged."""

@@ -178,6 +178,14 @@ class SimulatedFile:
             raise
         return inode.read(max(0, min(length, inode.size - offset)), offset)
 
+    def pread_uncached(self, length: int, offset: int) -> bytes:
+        inode = self._live()
+        cached, inode.lost = inode.lost, {}
+        try:
+            return self.pread(length, offset)
+        finally:
+            inode.lost = cached
+
     def fdatasync(self) -> None:
         inode = self._live()
         try:

@@ -5,9 +5,11 @@ from contextlib import closing
 
 import pytest
 
+from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.shard.repair.scrub import FILE_BYTES, PASS_BYTES_MIN, PIECE_BYTES
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
+from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.scrub import STEP_BYTES
 from raftcache.storage.fs.disk import read_file, write_file_atomically
 from raftcache.storage.state.manifest import manifest_paths
@@ -113,6 +115,87 @@ def test_write_that_only_the_page_cache_has_is_found() -> None:
     assert 1 == len(findings(node))
 
 
+def test_disk_that_is_damaged_below_cached_pages_is_repaired_from_them() -> None:
+    """A sole replica whose file is wrong only on the disk replaces it from the page cache, and survives a power cut."""
+    nodes = InProcessCluster(1, scrub_bytes_per_second=5 * PASS_BYTES_MIN)
+    node = nodes.lead()
+    nodes.put(node, KEY)
+    checkpoint(nodes, node)
+    with closing(node.disk.open(node.replica().state.data_path)) as file:
+        cached = file.pread(4096, 0).ljust(4096, b"\0")
+        path = damage_checkpoint(node)
+        file._inode.lost[0] = bytearray(cached)
+    nodes.until(lambda: "state_compacted" in node.observer.names(), "a new file", ticks=60)
+    assert {path} == set(findings(node))
+    node.crash()
+    node.start()
+    assert b"v" == value(nodes, nodes.lead())
+
+
+def test_damaged_page_that_only_the_checkpoint_uses_costs_no_rebuild() -> None:
+    """A sole replica replaces a damaged checkpoint by its intact live state, and so survives the next power cut."""
+    nodes = InProcessCluster(1, scrub_bytes_per_second=5 * PASS_BYTES_MIN)
+    node = nodes.lead()
+    nodes.put(node, KEY, b"old")
+    checkpoint(nodes, node)
+    nodes.put(node, KEY)
+    path = damage_checkpoint(node)
+    passes(nodes, node, 3)
+    assert ([path], False) == (findings(node), "state_lost" in node.observer.names())
+    node.crash()
+    node.start()
+    assert b"v" == value(nodes, nodes.lead())
+
+
+def test_check_of_a_checkpoint_pins_nothing() -> None:
+    """A checkpoint that is replaced while it is being verified releases its pages, and the check proves nothing."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    nodes.put(node, KEY)
+    state, outcomes = node.replica().state, list[RaftCacheError | None]()
+    damage_checkpoint(node)
+    state.begin_verification(outcomes.append)
+    machine_of(node).flush()
+    state.checkpoint_now()
+    assert 1 == len(state._live._database.pins)
+    nodes.run()
+    assert [Unavailable] == [type(outcome) for outcome in outcomes]
+
+
+@pytest.mark.interpreted
+def test_pass_that_new_keys_outrun_still_checks_the_sum(monkeypatch: pytest.MonkeyPatch) -> None:
+    """If ascending keys arrive faster than they are read, a pinned commit is added up instead, which finds a wrong sum."""
+    monkeypatch.setattr("raftcache.statemachine.scrub.STEP_RECORDS", 2)
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    for key in (b"a", b"b", b"c"):
+        nodes.put(node, key)
+    machine_of(node)._keys.hashes.touch(slot_of(b"a")).low += 1
+    steps, resumed = node.engine.scrub._check_live_records(node.replica()), list[int]()
+    for number, schedule in enumerate(steps):
+        for suffix in range(3):
+            nodes.put(node, b"z%03d%d" % (number, suffix))
+        schedule(lambda: resumed.append(1))
+        nodes.run()
+    assert (1, True) == (len(findings(node)), "state_lost" in node.observer.names())
+    assert "outdated versions" not in str(node.observer.of("damage_found"))
+
+
+@pytest.mark.parametrize("megabytes", [1, 4])
+def test_rate_follows_the_size(megabytes: int) -> None:
+    """A pass takes most of `scrub_pass_ns` and no more, however much data there is and however low the lowest rate."""
+    nodes = InProcessCluster(1, scrub_bytes_per_second=1, scrub_pass_ns=20_000 * MS)
+    node = nodes.lead()
+    for number in range(4 * megabytes):
+        nodes.put(node, b"%d" % number, bytes(256 << 10))
+    checkpoint(nodes, node)
+    node.engine.scrub._credit_bytes = 0
+    node.engine.scrub._adjust_rate()
+    nodes.until(lambda: "scrub_finished" in node.observer.names(), "the scrub", ticks=200)
+    finished = node.observer.of("scrub_finished")[0]
+    assert (True, True) == (finished["seconds"] >= 10, finished["bytes"] >= 3 * megabytes << 19)
+
+
 @pytest.mark.interpreted
 def test_broken_scrubs_are_caught() -> None:
     """The scrub tests fail for builds that skip live records or read the page cache."""
@@ -120,14 +203,18 @@ def test_broken_scrubs_are_caught() -> None:
         test_live_record_is_repaired_before_anybody_reads_it()
     with broken("scrub_reads_the_cache"), pytest.raises(AssertionError):
         test_write_that_only_the_page_cache_has_is_found()
+    with broken("scrub_reads_the_cache"), pytest.raises(AssertionError, match="a new file"):
+        test_disk_that_is_damaged_below_cached_pages_is_repaired_from_them()
 
 
 @pytest.mark.slow
-def test_files_that_go_while_they_are_read_are_no_damage() -> None:
+def test_files_that_go_while_they_are_read_are_no_damage(monkeypatch: pytest.MonkeyPatch) -> None:
     """Files that checkpoints and compactions delete during a slow scrub are not reported as damage, and the scrub keeps
     its rate.
     """
-    nodes, node = scrubbing(rate := 100_000)
+    # The pauses after verifying a checkpoint would only make the test long.
+    monkeypatch.setattr("raftcache.shard.repair.scrub.VERIFIER_BYTES", 0)
+    nodes, node = scrubbing(rate := 400_000)
     scrub = node.engine.scrub
     for _ in range(3):
         nodes.put(node, b"large", bytes(2 * PIECE_BYTES))
