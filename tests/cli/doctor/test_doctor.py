@@ -13,11 +13,12 @@ import pytest
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster import events
 from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, ExaminedNode, run_checks
+from raftcache.cli.doctor.collect import _check_status
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.config.settings import Config, TelemetrySection, TlsSection
 from raftcache.server.system_facts import file_system_of, public_settings
 from raftcache.telemetry.facts import NodeFacts
-from tests.framework.cli.fake_admin import FakeAdmin
+from tests.framework.cli.fake_admin import FakeAdmin, small_cluster
 from tests.framework.cli.shell import Run
 from tests.framework.processes.cluster import running, wait_until
 
@@ -167,6 +168,15 @@ def test_follow_shows_each_event_once(run: Run, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(events, "_list_events", ask)
     monkeypatch.setattr(events, "FOLLOW_SECONDS", 0)
     assert "2435" == "".join(line[-1] for line in run("events", "-f", "--limit=2").stdout.splitlines())
+
+
+@pytest.mark.parametrize(("code", "verdict"), [("replica_verifying", WARNING), ("state_lost", FAILURE)])
+def test_doctor_only_warns_of_a_replica_that_is_verifying(code: str, verdict: str) -> None:
+    """A verification is a normal part of a start and only a warning, whereas a lost state is a failure."""
+    cluster = small_cluster()
+    cluster.findings.add(code=code, text="a replica has no state")
+    cluster.problems.append("a replica has no state")
+    assert verdict == next(_check_status(cluster)).verdict
 
 
 @pytest.mark.long

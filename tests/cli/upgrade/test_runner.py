@@ -50,6 +50,8 @@ def test_next_host_waits_for_a_second_poll_of_the_last() -> None:
         (lambda c: setattr(c.shards[1].replicas[2], "match_index", 8), "n3 is catching up"),
         (lambda c: setattr(c.shards[1].replicas[2], "role", "pre-candidate"), "n3 is catching up"),
         (lambda c: setattr(c.shards[1].replicas[2], "role", "unknown"), "on n3 does not run"),
+        (lambda c: c.findings.add(code="replica_verifying", text="it is verifying", node=1), "it is verifying"),
+        (lambda c: c.findings.add(code="state_lost", text="it has lost its state", node=3), "it has lost its state"),
         (lambda c: setattr(c, "epoch", 2), "stale cluster metadata"),
         (lambda c: c.problems.append("a full disk"), "a full disk (--force"),
         (lambda c: setattr(c.shards[1], "failure_tolerance", 0), "no majority without n2 (--force"),

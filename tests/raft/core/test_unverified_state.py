@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftcache.catalog.changes.membership import learner_lag
 from raftcache.errors import Unavailable
 from raftcache.ids import NO_REPLICA, ReplicaId
 from raftcache.raft.messages import AppendEntriesReply, Message, Role, SnapshotRequest, TimeoutNow, VoteReply
@@ -79,3 +80,15 @@ def test_leader_passes_it_over_until_it_is_verified() -> None:
     cluster[VERIFYING].restart()
     cluster.tick()
     assert (True, True) == (leader.is_transfer_candidate(VERIFYING), leader.may_quiesce(0))
+
+
+def test_learner_is_not_promoted_while_it_is_verifying() -> None:
+    """A learner that has the whole log still waits for its promotion until it can use its state."""
+    cluster = Cluster(2, learners=[VERIFYING])
+    cluster[1].call("campaign")
+    cluster.settle()
+    assert "" == learner_lag(cluster[1].raft, VERIFYING, 0)
+    cluster[VERIFYING].crash()
+    cluster[VERIFYING].restart(verifying=True)
+    cluster.tick()
+    assert "learner 3 to verify its state" == learner_lag(cluster[1].raft, VERIFYING, 0)

@@ -14,7 +14,7 @@ from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailabl
 from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
-from raftcache.storage.lmdb.pages import MetaPage
+from raftcache.storage.lmdb.pages import MetaPage, read_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbPin, LmdbRecords
 from raftcache.storage.lmdb.state import QUICK_BYTES_MAX, LmdbEngine
 from raftcache.storage.state.store import StateConfig, StateLost
@@ -222,6 +222,25 @@ def test_checkpoint_survives_the_closing_of_its_idle_environment(
     rewrite(replica, 5)
 
     assert pins_again == (home.loop.result_of(replica.store.begin_verification) is None)
+
+
+def test_damaged_free_list_is_found_while_the_database_is_open(home: Home) -> None:
+    """The checks of a running replica find a flipped page number in LMDB's free list, which no read would touch."""
+    replica = Replica(home).bootstrap()
+    rewrite(replica, 3)
+    replica.checkpoint()
+    checks = (replica.store.begin_verification, replica.store.begin_live_verification)
+    assert [None, None] == [home.loop.result_of(check) for check in checks]
+    with open(replica.store.data_path, "r+b") as file:
+        meta = MetaPage(read_root(file.fileno()))
+        # A leaf is filled from its end, so it ends with the lowest page number of its first record.
+        file.seek((meta.free_list.root_page + 1) * meta.page_bytes - 8)
+        (number,) = struct.unpack("=Q", file.read(8))
+        file.seek(-8, os.SEEK_CUR)
+        file.write(struct.pack("=Q", number ^ 64))
+
+    assert [Corruption, Corruption] == [type(home.loop.result_of(check)) for check in checks]
+    assert replica.get(b"key0") is not None
 
 
 def test_backup_that_is_read_slowly_pins_nothing(home: Home) -> None:
