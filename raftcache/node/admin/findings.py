@@ -20,7 +20,7 @@ PROBLEMS: Final = {
     "disk_slow": "find what else uses the disk, or replace it: docs/operating/slow-disk.md",
     "log_damaged": "the node repairs it; check its disk: docs/operating/corruption.md",
     "log_incomplete": "keep the shard's other nodes running, and check the disk: docs/operating/corruption.md",
-    "replica_verifying": "wait, and stop no other node meanwhile; it takes about 10 s per GB: docs/operating/corruption.md",
+    "replica_verifying": "wait, and stop no other node meanwhile; it takes some seconds per gigabyte: docs/operating/corruption.md",
     "state_lost": "keep the shard's other nodes running, and check the disk: docs/operating/corruption.md",
     "replica_stopped": "the cluster replaces it after `heal.after`; sooner, remove the cause and restart its node. `raftcache events` says more",
     "replica_behind": "wait; if it lasts, `raftcache events --level warning` shows why snapshots fail",
