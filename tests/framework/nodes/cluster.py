@@ -47,7 +47,7 @@ from raftcache.transport.codec import decode_section
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.fakes.disk import SimulatedCrash, SimulatedDisk
 from tests.framework.fakes.observer import NoObserver
-from tests.framework.fakes.state import EngineProfile, simulated_state_store
+from tests.framework.fakes.state import simulated_state_store
 from tests.framework.network.raft_messages import section
 
 CATALOG = ShardId(0)
@@ -308,8 +308,6 @@ class InProcessNode:
     """The production `Node` of the running process, or None while the node is down."""
     disk_free: int = 1 << 40
     memory_free: int = 1 << 40
-    profile: EngineProfile = field(default_factory=EngineProfile)
-    """How the storage engine behaves in the states that the node opens from now on."""
     busy: bool = False
     """Whether the node reports all elapsed time as CPU time."""
     fatal_reason: str = ""
@@ -370,7 +368,7 @@ class InProcessNode:
             rpc=RpcEndpoint(self.node, network, self.clock, self.observer),
             scheduler=scheduler,
             open_state=lambda replica, shard: simulated_state_store(
-                data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon, profile=self.profile
+                data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon
             ),
             disk_free=lambda: self.disk_free,
             cpu_ns=lambda: self.clock.monotonic_ns() if self.busy else 0,

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import errno
 from contextlib import closing
+from functools import partial
+
+import pytest
 
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.operations import GetResult
 from raftcache.storage.state.manifest import read_manifest
-from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, extents_of
+from tests.framework.fakes.state import PAGE_BYTES, EngineProfile, extents_of, simulated_state_store
+from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import TIMEOUT_NS, InProcessCluster, InProcessNode
 
 KEY = b"k"
@@ -57,7 +61,9 @@ def restart_verifying(node: InProcessNode) -> None:
     """Crashes the node, and starts it so that the verification of its state lasts until `node.disk.clear_faults()`."""
     path = node.replica().state.data_path
     node.crash()
-    node.profile = EngineProfile(verifies_quickly=False)
     node.disk.inject("pread", errno.EMFILE, path_part=path, times=1 << 30)
-    node.start()
+    slow_store = partial(simulated_state_store, profile=EngineProfile(verifies_quickly=False))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(cluster, "simulated_state_store", slow_store)
+        node.start()
     assert node.replica().is_verifying
