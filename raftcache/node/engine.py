@@ -128,7 +128,7 @@ class Engine:
         self.ready_queue = ReadyQueue(env.scheduler, self.turn)
         self.pending = PendingRequests(env, self.ready_queue.schedule_turn)
         self.log = LogWriter(env, wal, self.ready_queue, self.pending, persisted=self._on_persisted)
-        self.space_guard = SpaceGuard(env, self.log)
+        self.space_guard = SpaceGuard(env, self.registry, self.log)
         self.router = Router(env, self.registry, self.ready_queue, self.log, self.space_guard, self.pending)
         self.internal_proposals = InternalProposals(env, self.registry, self.ready_queue, self.pending)
         self.clock_sync = ClockSync(env, self.registry, self.ready_queue)

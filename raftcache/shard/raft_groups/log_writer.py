@@ -68,6 +68,8 @@ class LogWriter:
         settings = env.settings
         self.full_reason = ""
         """Why the log refuses entries now, or "" while it accepts them."""
+        self.saves_space = False
+        """Whether the disk is nearly full, so that even a short log should free the segments that it hardly uses."""
         self.starved_reason = ""
         """Why the log must behave as if it were full although it is not, or "". `SpaceGuard` sets it when disk space or
         memory is nearly gone.
@@ -381,7 +383,7 @@ class LogWriter:
         be deleted. That happens only if the log is large and mostly unneeded.
         """
         if not self._closed:
-            self.wal.relocate_oldest()
+            self.wal.relocate_oldest(eagerly=self.saves_space)
 
     def _preallocate(self) -> None:
         """Creates the file for the log's next segment, which blocks. A full disk is ignored here."""

@@ -7,12 +7,19 @@
                   < a quarter of that             the log accepts no client data, so that followers stop growing too
 
 The last eighth protects the live states: a failed flush would lose the replica's state.
+
+Deleting keys frees pages inside the databases, and seldom disk space. So while those pages make up for what is lacking,
+writes go on down to half of the minimum.
 """
+
+from contextlib import suppress
 
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.log_writer import LogWriter
+from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MIB
+from raftcache.storage.state.store import StateLost
 
 
 def is_disk_starved(env: Env) -> bool:
@@ -32,7 +39,7 @@ class SpaceGuard:
     per node, used only on the event loop.
     """
 
-    def __init__(self, env: Env, log: LogWriter) -> None:
+    def __init__(self, env: Env, registry: ReplicaRegistry, log: LogWriter) -> None:
         self.write_refusal = ""
         """Why this node refuses writes (its disk or memory is full), or "" while it accepts them."""
         self.disk_low = self.memory_low = ""
@@ -42,6 +49,7 @@ class SpaceGuard:
         self.refuses_deletes = False
         """Whether this node refuses even deletes, because the log has used up the space that it reserves for them."""
         self._env = env
+        self._replicas = registry.replicas
         self._log = log
         self._disk_starved = ""
 
@@ -68,7 +76,8 @@ class SpaceGuard:
         low = ("" if log.full_reason == log.starved_reason else log.full_reason) or (
             "the log has no free space" if log.wal.full else ""
         )
-        if not low and free < floor:
+        log.saves_space = not self._disk_starved and free < 2 * floor
+        if not low and free < floor and not self._can_reuse_pages(free):
             low = f"{free / MIB:.0f} MiB are free, less than storage.disk_free_bytes_min ({floor / MIB:.0f} MiB)"
         self.refuses_deletes = bool(low) and log.wal.is_low_on_space
         if low and not self.disk_low:
@@ -78,6 +87,17 @@ class SpaceGuard:
             self.disk_low = ""
             env.observer.event("disk_recovered")
         self.check_memory()
+
+    def _can_reuse_pages(self, free: int) -> bool:
+        """Returns whether writes may go on although only `free` bytes of the disk are free, which is less than
+        `storage.disk_free_bytes_min`, because the databases have enough free pages for them.
+        """
+        floor, reusable = self._env.settings.disk_free_bytes_min, 0
+        for replica in self._replicas.values():
+            with suppress(StateLost):  # The replica meets the same error at its next step.
+                reusable += replica.state.reusable_bytes()
+        # The margin is for the free pages that a database always has, because each checkpoint releases some.
+        return free >= floor // 2 and free + reusable >= floor + floor // 8
 
     def check_memory(self) -> None:
         """Measures the free memory, and starts or stops refusing writes. The engine calls it at each tick, because

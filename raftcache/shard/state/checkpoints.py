@@ -5,7 +5,8 @@ log to replay at a restart, lets the log on disk shrink, and lets the database r
 
 Rules of this file:
 - a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one pins an eighth of the state's size.
-  On a nearly full disk it is due sooner, while there is still space to flush the state;
+  On a nearly full disk it is due sooner, while there is still space to flush the state. On a full disk it is due
+  every few seconds, because the pages of deleted keys are reused only after one;
 - a node takes one checkpoint at a time, and never pauses between them: the pinned pages would grow meanwhile;
 - a database is also synced between checkpoints, every few megabytes, because one large sync would stall the log;
 - the replicas of a group take their checkpoints at different times (`_urgency`), so that a majority has its disks free;
@@ -44,6 +45,8 @@ RETRY_TICKS = 100
 """Ticks before a checkpoint that failed is tried again (10 s), because a full disk seldom has space again sooner."""
 VISIT_ALL_EVERY_TICKS = 10
 """The ticks between two looks at the quiesced replicas too, whose databases may wait for a checkpoint to be closed."""
+FULL_DISK_EVERY_TICKS = 50
+"""The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
 PINNED_DIVISOR = 8
 """A checkpoint is due when the pages that the previous one pins reach the state's size divided by this."""
 FLUSH_BYTES_FACTOR = 32
@@ -95,7 +98,7 @@ class Checkpointer:
         by then.
         """
         self._requested: dict[ReplicaId, None] = {}
-        """The replicas whose checkpoint is damaged, and must be replaced before any that is merely due."""
+        """The replicas whose checkpoint is damaged or pins space on a full disk. They go before any that is merely due."""
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers
@@ -117,6 +120,8 @@ class Checkpointer:
             self._compact(pinning)
         if self._timers.is_due(VISIT_ALL_EVERY_TICKS):
             self._due |= {key: None for key, replica in self._replicas.items() if replica.state.wants_checkpoint()}
+        if self._timers.is_due(FULL_DISK_EVERY_TICKS) and self._env.disk_free() < self._settings.disk_free_bytes_min:
+            self._requested |= {key: None for key, each in self._replicas.items() if _applied_since_checkpoint(each)}
         self._begin_next()
         self._sync_next()
 

@@ -5,6 +5,7 @@ replica then restarts from it, and applies the log since.
 
 Rules of this file:
 - a node compacts one replica at a time;
+- the copy may use most of `storage.disk_free_bytes_min`, because a full disk needs the compaction most;
 - clients do not notice: a leader transfers its leadership first, and the switch waits until no request is pending;
 - the log after the snapshot is kept meanwhile. If it has to go, the snapshot is dropped.
 """
@@ -91,7 +92,7 @@ class StateCompactor:
             return
         self._replica, self._index = replica, checkpoint.index
         try:
-            replica.state.begin_snapshot(partial(self._on_copied, replica))
+            replica.state.begin_snapshot(partial(self._on_copied, replica), uses_reserve=True)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas
             self._lifecycle.on_error(replica, error)
 

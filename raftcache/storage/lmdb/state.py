@@ -101,13 +101,16 @@ class LmdbEngine:
         """Returns the total bytes of the pages that commits have replaced or deleted since `open`."""
         return self._require_open().replaced_bytes()
 
+    def unused_bytes(self) -> int:
+        """Returns the bytes of the pages in the LMDB file that hold no records, whether they are pinned or not."""
+        records = self._require_open()
+        return records.used_bytes() - records.live_bytes()
+
     def is_fragmented(self) -> bool:
         """Returns whether the LMDB file has far more unused pages than checkpoints keep pinned, so that replacing it by
         a copy pays.
         """
-        records = self._require_open()
-        live = records.live_bytes()
-        return records.used_bytes() - live >= self._config.waste_bytes_min + 2 * live
+        return self.unused_bytes() >= self._config.waste_bytes_min + 2 * self._require_open().live_bytes()
 
     def wants_to_close(self) -> bool:
         """Returns whether the idle environment should be closed to save file descriptors, once it has a checkpoint of

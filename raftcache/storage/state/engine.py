@@ -111,6 +111,13 @@ class StateEngine(Protocol):
         """
         ...
 
+    def unused_bytes(self) -> int:
+        """Returns the bytes of the pages in the database's file that hold no records, whether they are pinned or not.
+
+        Raises: `StateLost`.
+        """
+        ...
+
     def is_fragmented(self) -> bool:
         """Returns whether so much of the database's file is unused that replacing it by a copy pays."""
         ...

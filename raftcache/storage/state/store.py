@@ -139,6 +139,8 @@ class StateStore:
         self._sync_failure: SyncFailed | None = None
         """The first failed sync. It must be remembered, because the next sync would succeed without the data."""
         self._checkpointing = self._copying = self._swept = False
+        self._live_readers = 0
+        """The number of backups and verifications that pin a commit of their own."""
         self._drafts = 0
         """The number of snapshot files that were begun, which makes their names unique."""
         self._incoming: IncomingSnapshotFile | None = None
@@ -320,6 +322,15 @@ class StateStore:
         Raises: `StateLost`.
         """
         return self._live.replaced_bytes() - self._replaced_at_checkpoint if self._records is not None else 0
+
+    def reusable_bytes(self) -> int:
+        """Returns about how many bytes the database can store in its free pages, without taking more disk space.
+
+        It is 0 while a copy or a verification pins a commit, which may keep any of them. Raises: `StateLost`.
+        """
+        if self._records is None or self._copying or self._live_readers:
+            return 0
+        return max(0, self._live.unused_bytes() - self.pinned_bytes())
 
     def unsynced_bytes(self) -> int:
         """Returns about how many bytes were written to the database since its last sync began. Raises: `StateLost`."""
@@ -503,9 +514,11 @@ class StateStore:
             self._tasks.post(partial(on_done, storage_error(error, action=f"the verification of {self.directory}")))
             return
         state = Checkpoint.of(self._records, format=self._live.format, root=pin.root)
+        self._live_readers += 1
 
         def done(error: RaftCacheError | None) -> None:
             pin.release()
+            self._live_readers -= 1
             on_done(error)
 
         self._start("verification", partial(self._verify, self.data_path, state), done)
@@ -544,20 +557,22 @@ class StateStore:
 
     # --- Copies ---------------------------------------------------------------------------------------------------
 
-    def begin_snapshot(self, on_done: OnSnapshot) -> None:
+    def begin_snapshot(self, on_done: OnSnapshot, *, uses_reserve: bool = False) -> None:
         """Copies the checkpoint to a temporary file and verifies the copy, in the background.
 
         `on_done` receives the snapshot, which it must discard in the end, or an error. `Corruption` means that the
-        checkpoint is probably damaged. One snapshot is made at a time.
+        checkpoint is probably damaged. One snapshot is made at a time. With `uses_reserve` it may take three quarters of
+        `StateConfig.free_bytes_min`, which is for a copy that frees disk space in the end.
 
         Raises: `StateLost`.
         """
         checkpoint, pin = self._require_manifest().checkpoint, self._pin
         assert pin is not None, f"{self.directory} has no open state to copy"
+        reserve = self._config.free_bytes_min // (4 if uses_reserve else 1)
         try:
             if self._copying:
                 raise Unavailable("another snapshot of this replica is being made")
-            draft = self._new_draft(self._live.space()[0])
+            draft = self._new_draft(self._live.space()[0], reserve)
         except (StorageFull, Unavailable) as error:
             self._tasks.post(partial(on_done, error))
             return
@@ -571,7 +586,7 @@ class StateStore:
                 draft.sync()
 
         def copy(task: BackgroundTask) -> None:
-            self._stream(pin, write, task)
+            self._stream(pin, write, reserve, task)
             draft.seal()
 
         def verify(task: BackgroundTask) -> Checkpoint:
@@ -607,24 +622,26 @@ class StateStore:
             # After a `StateLost`, the replica meets the same error at its next step.
             self._tasks.post(partial(on_done, str(error)))
             return
+        self._live_readers += 1
 
         def copied(error: RaftCacheError | None) -> None:
             pin.release()
+            self._live_readers -= 1
             if error is not None:
                 target.close()
             on_done(target if error is None else error.message)
 
-        self._start("backup copy", partial(self._stream, pin, target.append), copied)
+        self._start("backup copy", partial(self._stream, pin, target.append, self._config.free_bytes_min), copied)
 
-    def _stream(self, pin: PinnedCommit, write: Callable[[bytes], None], task: BackgroundTask) -> None:
+    def _stream(self, pin: PinnedCommit, write: Callable[[bytes], None], reserve: int, task: BackgroundTask) -> None:
         """Passes a copy of the commit `pin` to `write` at the configured rate, in a background task.
 
-        Raises: `StorageFull` as soon as the disk is nearly full, and the errors of `PinnedCommit.stream_to`.
+        Raises: `StorageFull` as soon as less than `reserve` bytes would be free; the errors of `PinnedCommit.stream_to`.
         """
         rate = self._config.copy_bytes_per_second
 
         def paced(block: bytes) -> None:
-            self._require_space(len(block))
+            self._require_space(len(block) + reserve)
             write(block)
             task.pause(len(block) / rate if rate else 0)
 
@@ -641,7 +658,7 @@ class StateStore:
         """
         if self._incoming is not None:
             self._incoming.abandon()
-        draft = self._new_draft(size)
+        draft = self._new_draft(size, self._config.free_bytes_min)
 
         def complete(check: Callable[[BackgroundTask], Checkpoint], on_done: OnSnapshot) -> None:
             def done(result: SnapshotFile | RaftCacheError) -> None:
@@ -710,9 +727,9 @@ class StateStore:
         assert self._manifest is not None, f"{self.directory} has no checkpoint"
         return self._manifest
 
-    def _require_space(self, size: int) -> None:
-        """Raises `StorageFull` unless the disk can take `size` more bytes and still keep its reserve."""
-        needed, free = size + self._config.free_bytes_min, self._disk.free_bytes(self.directory)
+    def _require_space(self, needed: int) -> None:
+        """Raises `StorageFull` unless the disk has `needed` bytes free."""
+        free = self._disk.free_bytes(self.directory)
         if free < needed:
             raise StorageFull(f"a copy of the state needs {needed} bytes of free disk space, and there are {free}")
 
@@ -731,11 +748,14 @@ class StateStore:
             if generation != manifest.generation:
                 self._remove(f"{self.directory}/{GENERATION_PREFIX}{generation}")
 
-    def _new_draft(self, size: int) -> SnapshotDraft:
-        """Creates the temporary file for a snapshot of about `size` bytes. Raises: `StorageFull`, `Unavailable`."""
+    def _new_draft(self, size: int, reserve: int) -> SnapshotDraft:
+        """Creates the temporary file for a snapshot of about `size` bytes, which must leave `reserve` bytes free.
+
+        Raises: `StorageFull`, `Unavailable`.
+        """
         self._drafts += 1
         try:
-            self._require_space(size)
+            self._require_space(size + reserve)
             return SnapshotDraft(self._disk, f"{self.directory}/snapshot-{self._drafts}")
         except OSError as error:
             raise storage_error(error, action=f"a snapshot in {self.directory}") from error

@@ -607,16 +607,17 @@ class Wal:
         if not self._floors:
             self._tail.delete_suspects()
 
-    def relocate_oldest(self) -> None:
+    def relocate_oldest(self, *, eagerly: bool = False) -> None:
         """Rewrites up to `MOVE_BYTES_MAX` of live entries from the oldest segment to the end of the WAL, so that it can
         be deleted.
 
-        It does so only if the WAL is large and little of it is live.
+        It does so only if little of the WAL is live and, unless `eagerly` is set, the WAL is large.
         """
         held = sum(segment.size for segment in self._tail.segments.values())
         live = sum(log.data_bytes for log in self._logs.values())
         # It pays only where little is live in much log; else only checkpoints and compaction help (`pinned_by`).
-        if held > self._config.pinned_bytes_max and live <= self._config.pinned_bytes_max // 2:
+        wasteful = held > self._config.pinned_bytes_max or (eagerly and held > 2 * (live + self._config.segment_bytes))
+        if wasteful and live <= self._config.pinned_bytes_max // 2:
             with contextlib.suppress(StorageFull):
                 self._move_out_of(self._oldest_needed())
 

@@ -195,9 +195,12 @@ class PagedEngine:
     def replaced_bytes(self) -> int:
         return self._require_open().replaced_bytes
 
-    def is_fragmented(self) -> bool:
+    def unused_bytes(self) -> int:
         database = self._require_open()
-        return database.file_bytes - database.live_bytes >= self._profile.waste_bytes_min
+        return database.file_bytes - database.live_bytes
+
+    def is_fragmented(self) -> bool:
+        return self.unused_bytes() >= self._profile.waste_bytes_min
 
     def wants_to_close(self) -> bool:
         return self._profile.closes_when_idle and self._require_open().has_older_pin()

@@ -6,10 +6,13 @@ from functools import partial
 
 import pytest
 
+from raftcache.errors import StorageFull
+from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS
 from raftcache.statemachine.operations import Delete, WriteResult
-from tests.framework.fakes.state import EngineProfile, simulated_state_store
+from raftcache.storage.state.store import StateConfig
+from tests.framework.fakes.state import EngineProfile
 from tests.framework.nodes import cluster
-from tests.framework.nodes.cluster import InProcessCluster, InProcessNode
+from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode
 from tests.framework.nodes.replica_state import KEY, checkpoint, value
 
 
@@ -17,7 +20,7 @@ from tests.framework.nodes.replica_state import KEY, checkpoint, value
 def small_waste(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes the databases of in-process nodes ask for a compaction from 50 kB of unused pages on."""
     profile = EngineProfile(waste_bytes_min=50_000)
-    monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
+    monkeypatch.setattr(cluster, "InProcessNode", partial(InProcessNode, profile=profile))
 
 
 def fill_and_empty(nodes: InProcessCluster, leader: InProcessNode) -> None:
@@ -83,3 +86,33 @@ def test_copy_that_fails_leaves_the_database_as_it_is() -> None:
     assert node.replica() is replica
     assert isinstance(nodes.put(node, KEY).result, WriteResult)
     assert not [path for path in node.disk._visible if "/snapshot-" in path]
+
+
+def test_compaction_may_use_the_reserve_of_the_disk() -> None:
+    """A disk on which no snapshot may be made any more still gets its space back."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    fill_and_empty(nodes, node)
+    node.replica().state._config = StateConfig(copy_bytes_per_second=0, free_bytes_min=1 << 20)
+    node.disk.capacity_bytes = node.disk.used_bytes() + (1 << 19)
+    nodes.until(lambda: "state_compacted" in node.observer.names(), "the switch")
+    assert file_bytes(node) < 20_000
+
+
+@pytest.mark.parametrize(("free_bytes", "resumes"), [(200_000, True), (150_000, False)])
+def test_deletes_make_room_for_writes_on_a_full_disk(free_bytes: int, resumes: bool) -> None:
+    """Writes resume in the pages of deleted keys although the disk stays as full, unless half of its reserve is gone."""
+    nodes = InProcessCluster(1, settings=replace(SETTINGS, disk_free_bytes_min=320_000))
+    node = nodes.lead()
+    node.replica().state._live._profile = EngineProfile()  # type: ignore[attr-defined]
+    for number in range(60):
+        nodes.put(node, b"k%d" % number, bytes(5_000))
+    checkpoint(nodes, node)
+    node.disk_free = free_bytes
+    nodes.tick(2 * FULL_DISK_EVERY_TICKS)
+    assert isinstance(nodes.put(node, KEY).result, StorageFull)
+    for number in range(56):
+        nodes.ask(node, Delete(b"k%d" % number))
+    nodes.tick(2 * FULL_DISK_EVERY_TICKS)
+    assert isinstance(nodes.put(node, KEY).result, WriteResult if resumes else StorageFull)
+    assert "state_compacted" not in node.observer.names()

@@ -294,6 +294,23 @@ def test_file_that_is_mostly_free_is_replaced_by_a_compact_copy(home: Home) -> N
     assert (False, True) == (replica.store.needs_compaction(), file_bytes(replica) < before // 10)
 
 
+def test_pages_count_as_reusable_only_while_nothing_pins_them(home: Home) -> None:
+    """The pages of overwritten values are reusable after a checkpoint, except while a verification holds a commit."""
+    replica = Replica(home).bootstrap()
+    replica.put(b"key", bytes(500_000))
+    replica.checkpoint()
+    replica.put(b"key", b"")
+    replica.commit()
+    assert replica.store.reusable_bytes() < 100_000
+    replica.checkpoint()
+    results: list[RaftCacheError | None] = []
+    replica.store.begin_live_verification(results.append)
+    assert 0 == replica.store.reusable_bytes()
+    replica.store.cancel_tasks()
+    home.loop.drain()
+    assert replica.store.reusable_bytes() > 500_000
+
+
 def test_paced_copy_is_the_same_copy(home: Home) -> None:
     """A rate-limited snapshot is complete and passes verification."""
     replica = Replica(home)

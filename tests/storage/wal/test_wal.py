@@ -262,6 +262,24 @@ def test_a_slow_replica_does_not_pin_the_log_for_ever(make_machine: MakeMachine)
         wal = machine.open()
 
 
+def test_a_short_log_frees_its_idle_segments_on_request(make_machine: MakeMachine) -> None:
+    """On a nearly full disk, the few entries that hold old segments are written again below `pinned_bytes_max` too."""
+    wal = make_machine().open()
+    wal.create(R1, ShardId(0), None)
+    wal.create(R2, ShardId(1), None)
+    wal.write([write(2, entries(1, 3, 1, 50))])
+    for lo in range(1, 80, 10):
+        wal.write([write(1, entries(lo, lo + 10, 1, 500), compact_to=Index(lo))])
+        wal.sync()
+    wal.relocate_oldest()
+    assert 0 == wal.stats.moved_bytes
+    before = wal.log_bytes
+    wal.relocate_oldest(eagerly=True)
+    wal.sync()
+    wal.delete_unneeded_segments()
+    assert wal.log_bytes < before
+
+
 def test_restarting_in_a_loop_does_not_fill_the_disk(make_machine: MakeMachine) -> None:
     """Each start goes on in a fresh segment; the rest of the one before is given back."""
     machine = make_machine()
