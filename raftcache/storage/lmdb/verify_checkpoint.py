@@ -10,7 +10,9 @@ exec and never by fork, because the node has LMDB environments open. Its imports
 """
 
 import os
+import select
 import sys
+import threading
 from contextlib import closing
 
 from raftcache.errors import Corruption
@@ -33,5 +35,14 @@ def main(arguments: list[str]) -> None:
         sys.stdout.write(damage.message)
 
 
+def _exit_with_parent() -> None:
+    """Blocks until nobody reads the standard output any more, as after the node was killed, and then ends the process."""
+    poll = select.poll()
+    poll.register(sys.stdout.fileno(), select.POLLERR)
+    poll.poll()
+    os._exit(1)
+
+
 if __name__ == "__main__":
+    threading.Thread(target=_exit_with_parent, daemon=True).start()
     main(sys.argv[1:])

@@ -105,6 +105,19 @@ def test_verifier_that_hangs_is_ended_with_its_replica(
     assert isinstance(results[0], Unavailable)
 
 
+def test_verifier_ends_when_its_node_is_killed(tmp_path: Path) -> None:
+    """A verifier that is still busy exits as soon as nobody reads its output, so that restarts pile none up."""
+    os.mkfifo(tmp_path / "never written")
+    command = [sys.executable, "-m", "raftcache.storage.lmdb.verify_checkpoint", str(tmp_path / "never written"), "00"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as child:
+        assert child.stdout is not None
+        child.stdout.close()
+        try:
+            assert 1 == child.wait(30)
+        finally:
+            child.kill()
+
+
 def test_map_grows_with_the_state(home: Home) -> None:
     """A state grows to many times its first map, and its checkpoint stays pinned each time that it is reopened."""
     replica = Replica(home, lmdb=LmdbConfig(map_bytes_min=1 << 20)).bootstrap()
