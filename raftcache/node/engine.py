@@ -537,7 +537,7 @@ class Engine:
         every(1, self.expiry.tick)
         every(1, self.evictions.tick)
         every(1, self.router.tick)
-        every(1, self.space_guard.check_memory)
+        every(1, self.space_guard.tick)
         every(1, self.log.tick)
         # From the first tick on: a stale copy of a data directory should be told so before it has voted.
         every(HOUSEKEEPING_TICKS, self._connect_to_peers, offset_ticks=1)

@@ -65,6 +65,13 @@ class SpaceGuard:
         """Returns how many more bytes this node can store before it refuses writes, or 0 if it refuses them now."""
         return 0 if self.write_refusal else usable_bytes(self._env)
 
+    def tick(self) -> None:
+        """Checks the memory, and the disk too if it has just become full: a fast client fills its reserve in a second."""
+        if not self.disk_low and self._env.disk_free() < self._env.settings.disk_free_bytes_min:
+            self.check_disk()
+        else:
+            self.check_memory()
+
     def check_disk(self) -> None:
         """Measures the free disk space, and starts or stops refusing writes. It checks the memory too. The engine calls
         it once a second.
@@ -100,9 +107,7 @@ class SpaceGuard:
         return free >= floor // 2 and free + reusable >= floor + floor // 8
 
     def check_memory(self) -> None:
-        """Measures the free memory, and starts or stops refusing writes. The engine calls it at each tick, because
-        memory fills faster than a disk.
-        """
+        """Measures the free memory, and starts or stops refusing writes."""
         env = self._env
         free, reserve = env.memory_free(), env.settings.memory_reserve_bytes
         if free < reserve and not self.memory_low:

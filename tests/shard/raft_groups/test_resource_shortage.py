@@ -285,3 +285,15 @@ def test_broken_build_is_caught(bug: str) -> None:
     """Each test of this file fails for a build without the mechanism that it covers."""
     with broken(bug), pytest.raises(AssertionError):
         CAUGHT_BY[bug]()
+
+
+def test_a_full_disk_is_noticed_within_a_tick() -> None:
+    """Writes stop at once, because a fast client can fill the whole reserve of the disk within a second."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    for _ in range(2):
+        node.disk_free = SETTINGS.disk_free_bytes_min - 1
+        nodes.tick()
+        assert node.engine.space_guard.write_refusal
+        node.disk_free = PLENTY
+        nodes.until(lambda: not node.engine.space_guard.write_refusal, "writes to resume")
