@@ -222,7 +222,8 @@ class ScriptCommands:
             return None
         group = ScriptGroup(view.call.deadline_ns)
         scripts: list[list[bytes]] = []
-        for arguments, protocol in view.lookahead.commands_from(view.call, view.position, SCRIPTS_MAX):
+        most = max(1, SCRIPTS_MAX >> min(view.lookahead.given_up, 16))
+        for arguments, protocol in view.lookahead.commands_from(view.call, view.position, most):
             if group.size >= MESSAGE_BYTES or not self._add_to_group(group, view, arguments, protocol):
                 break
             scripts.append(arguments)
@@ -262,6 +263,8 @@ class ScriptCommands:
 
         def on_transcripts(transcripts: list[Transcript]) -> None:
             lookahead.transcripts.clear()
+            if len(transcripts) < len(scripts):
+                lookahead.given_up += 1
             for place, arguments in enumerate(scripts[: len(transcripts) + 1]):
                 lookahead.transcripts.append((arguments, transcripts[place] if place < len(transcripts) else None))
             done(NOT_RUN)

@@ -155,3 +155,15 @@ def test_the_values_that_wait_for_speculative_runs_are_bounded(servers: RedisSer
     assert not speculator.accepts(COUNT.encode())
     servers.nodes.run()
     assert (1, [True, True]) == (wire.call(script(COUNT, "n")), trips)
+
+
+@pytest.mark.interpreted
+def test_scripts_behind_failed_speculative_runs_are_not_sent_again_and_again(
+    servers: RedisServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each script has another source and so no backoff, and yet the work grows only with their number."""
+    sizes, parts = [], ScriptGroup.parts
+    monkeypatch.setattr(ScriptGroup, "parts", lambda self: sizes.append(len(self.sources)) or parts(self))
+    scripts = [script(f"return redis.call('strlen', KEYS[1]) + {number}", "{k}") for number in range(40)]
+    assert list(range(40)) == servers.connect().pipeline("MULTI", *scripts, "EXEC")[-1]
+    assert 40 <= sum(sizes) <= 4 * 40
