@@ -18,7 +18,7 @@ from raftcache.statemachine.operations import WriteResult
 from raftcache.storage.state.snapshot_file import SnapshotReader
 from raftcache.storage.state.store import OnDone, StateLost, StateStore
 from raftcache.storage.wal.wal import ReplicaWrite, WalConfig
-from tests.framework.fakes.state import EngineProfile
+from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.nodes import cluster as nodes_module
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 from tests.framework.nodes.replica_state import KEY, checkpoint, value
@@ -196,7 +196,7 @@ def test_database_is_synced_between_checkpoints(monkeypatch: pytest.MonkeyPatch)
 def test_idle_database_gets_the_checkpoint_that_lets_it_close(monkeypatch: pytest.MonkeyPatch) -> None:
     """A database that waits for a checkpoint so that it can be closed gets one, however little it has pinned."""
     profile = EngineProfile(closes_when_idle=True)
-    monkeypatch.setattr(nodes_module, "InProcessNode", partial(InProcessNode, profile=profile))
+    monkeypatch.setattr(nodes_module, "simulated_state_store", partial(simulated_state_store, profile=profile))
     nodes = InProcessCluster(1, memtable_bytes=1)
     node = nodes.lead()
     nodes.put(node, KEY)

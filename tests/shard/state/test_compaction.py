@@ -10,7 +10,7 @@ from raftcache.errors import StorageFull
 from raftcache.shard.state.checkpoints import FULL_DISK_EVERY_TICKS
 from raftcache.statemachine.operations import Delete, WriteResult
 from raftcache.storage.state.store import StateConfig
-from tests.framework.fakes.state import EngineProfile
+from tests.framework.fakes.state import EngineProfile, simulated_state_store
 from tests.framework.nodes import cluster
 from tests.framework.nodes.cluster import SETTINGS, InProcessCluster, InProcessNode
 from tests.framework.nodes.replica_state import KEY, checkpoint, value
@@ -20,7 +20,7 @@ from tests.framework.nodes.replica_state import KEY, checkpoint, value
 def small_waste(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes the databases of in-process nodes ask for a compaction from 50 kB of unused pages on."""
     profile = EngineProfile(waste_bytes_min=50_000)
-    monkeypatch.setattr(cluster, "InProcessNode", partial(InProcessNode, profile=profile))
+    monkeypatch.setattr(cluster, "simulated_state_store", partial(simulated_state_store, profile=profile))
 
 
 def fill_and_empty(nodes: InProcessCluster, leader: InProcessNode) -> None:
