@@ -250,10 +250,7 @@ class Raft:
         """
         self.config = config
         self.id: ReplicaId = config.replica
-        self.log = RaftLog(log, applied=applied, committed=committed)
-        self.log.state_lost |= state_unverified
-        self._state_unverified = state_unverified
-        """Whether the state machine is missing only until the caller has checked it, so that no snapshot is needed."""
+        self.log = RaftLog(log, applied=applied, committed=committed, state_unverified=state_unverified)
         self._random = random
 
         # Hard state. Invariant: term never goes back; vote changes only with the term or from nobody.
@@ -279,11 +276,7 @@ class Raft:
         # Membership. Invariant: ascending indexes; the first is committed, the last is in force.
         first = Index(log.first_index() - 1)
         self._configurations: list[tuple[Index, Configuration]] = [(first, configuration), *configurations]
-        for _, each in self._configurations:
-            check_configuration(each)
-        assert not configurations or configurations[-1][0] <= self.log.last_index, (
-            f"a configuration at {configurations[-1][0]} beyond the last index {self.log.last_index}"
-        )
+        self._check_configurations()
         self.configuration: Configuration = configuration
         self.configuration_index: Index = first
         self._adopt_latest_configuration()
@@ -690,7 +683,7 @@ class Raft:
         Until the snapshot is installed, the replica votes and acknowledges entries, but neither campaigns nor serves
         reads. A leader steps down.
         """
-        self.log.state_lost, self._state_unverified = True, False
+        self.log.state_lost, self.log.state_unverified = True, False
         self._snapshot_wanted = max(min_index, Index(self.log.first_index() - 1))
         if self.role is not Role.FOLLOWER:
             self._become_follower(self.term, NO_REPLICA)
@@ -1208,9 +1201,8 @@ class Raft:
             commit = self.log.last_index
         self._commit_to(commit)
         # This response says nothing about entries, so it need not wait for the disk.
-        unverified = self._state_unverified and self.log.state_lost
         self._output.messages.append(
-            HeartbeatReply(message.from_, self.id, self.term, message.read_position, unverified)
+            HeartbeatReply(message.from_, self.id, self.term, message.read_position, self.log.state_unverified)
         )
 
     def _may_commit_by_heartbeat(self, commit: Index) -> bool:
@@ -1640,6 +1632,14 @@ class Raft:
 
     # --- membership -------------------------------------------------------------------------------------------------
 
+    def _check_configurations(self) -> None:
+        """Asserts that the membership configurations from storage are valid, and that none lies beyond the log."""
+        for index, configuration in self._configurations:
+            check_configuration(configuration)
+            assert index <= self.log.last_index, (
+                f"a configuration at {index} beyond the last index {self.log.last_index}"
+            )
+
     def _adopt_latest_configuration(self) -> None:
         """Puts the newest membership configuration in the log into force, whether or not it is committed (thesis
         §4.1).
@@ -1686,7 +1686,7 @@ class Raft:
             # Tell the leader that this replica cannot lead, so that it ends the transfer now and not after a timeout.
             self._snapshot_request_pause = 0
             self._maybe_request_snapshot()
-            if self._state_unverified:
+            if self.log.state_unverified:
                 self._output.messages.append(HeartbeatReply(message.from_, self.id, self.term, 0, True))
 
     # --- snapshots --------------------------------------------------------------------------------------------------
@@ -1738,7 +1738,8 @@ class Raft:
         """Asks the leader for a snapshot, at most once per election timeout. It is repeated because the request may be
         lost, or the leader may have no suitable checkpoint yet.
         """
-        if self.role is not Role.FOLLOWER or self.leader == NO_REPLICA or self.log.restoring or self._state_unverified:
+        log = self.log
+        if self.role is not Role.FOLLOWER or self.leader == NO_REPLICA or log.restoring or log.state_unverified:
             return
         if self._snapshot_request_pause > 0:
             self._snapshot_request_pause -= 1

@@ -97,11 +97,14 @@ class RaftLog:
         "offset",
         "reader",
         "state_lost",
+        "state_unverified",
         "write_stalled",
         "writing",
     )
 
-    def __init__(self, reader: LogReader, *, applied: Index, committed: Index = Index(0)) -> None:
+    def __init__(
+        self, reader: LogReader, *, applied: Index, committed: Index = Index(0), state_unverified: bool = False
+    ) -> None:
         first, last = reader.first_index(), reader.last_index()
         last_term = reader.term(last)
         assert last_term is not None, f"storage does not know the term of its own last index {last}"
@@ -125,10 +128,12 @@ class RaftLog:
         """The index of the last entry that was handed to the caller to be applied."""
         self.applied: Index = applied
         """The index of the last entry that the caller reported as applied."""
-        self.state_lost = applied + 1 < first
+        self.state_lost = state_unverified or applied + 1 < first
         """Whether the state machine's data is missing or damaged. No entry is handed out for apply until a snapshot
         replaces it.
         """
+        self.state_unverified = state_unverified
+        """Whether the state machine counts as lost only until the caller has checked it, so that it needs no snapshot."""
         if not self.state_lost:
             assert committed <= last, f"committed {committed} beyond the log's last index {last}"
             self.commit = max(self.commit, committed)
@@ -342,7 +347,7 @@ class RaftLog:
         if self._restoring is not meta:
             return  # a newer snapshot has taken its place meanwhile
         self._restoring = None
-        self.state_lost = False
+        self.state_lost = self.state_unverified = False
         self.applying = self.applied = meta.index
 
     # --- applying ---------------------------------------------------------------------------------------------------

@@ -23,9 +23,7 @@ from tests.framework.sources import GENERATED, PACKAGE, TOP, Module, own_modules
 FUNCTION_LINES_MAX = 75
 """A function fits a screen. Counted from `def` to its last line, without docstrings."""
 
-LONG_FUNCTIONS: Mapping[str, tuple[int, str]] = {
-    "raftcache/raft/core.py:Raft.__init__": (76, "all state of a replica, each field with its meaning, in one place"),
-}
+LONG_FUNCTIONS: Mapping[str, tuple[int, str]] = {}
 
 NAMES_THAT_SAY_NOTHING = frozenset(
     {"utils", "util", "common", "helpers", "helper", "base", "interfaces", "managers", "misc"}
