@@ -313,8 +313,13 @@ class CommitReader:
             raise Corruption(f"page {number} has a node outside its bounds")
         reverse = tree.is_free_list and sys.byteorder == "little"
         keys: list[bytes] = []
+        nodes_bytes = 0
         for offset in offsets:
-            key_end: int = offset + NODE_BYTES + NODE.unpack_from(page, offset)[2]
+            node: tuple[int, int, int] = NODE.unpack_from(page, offset)
+            size, node_flags, key_bytes = node
+            value_bytes = 0 if level > 1 else 8 if node_flags == LARGE_VALUE else size
+            nodes_bytes += (NODE_BYTES + key_bytes + value_bytes + 1) & ~1
+            key_end = offset + NODE_BYTES + key_bytes
             key = page[offset + NODE_BYTES : key_end]
             if reverse:
                 key = key[::-1]
@@ -323,6 +328,9 @@ class CommitReader:
             if key_end > len(page) or (key <= keys[-1] if keys else key < first):
                 raise Corruption(f"the keys of page {number} are damaged or out of order")
             keys.append(key)
+        # LMDB closes the gap of a deleted node by that node's size, so a wrong size would ruin the page later.
+        if upper + nodes_bytes != len(page):
+            raise Corruption(f"a node of page {number} has a wrong size")
         if end is not None and keys[-1] >= end:
             raise Corruption(f"page {number} has a key that a lookup would search for in the next page")
         return page, offsets, keys
