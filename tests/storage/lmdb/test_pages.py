@@ -1,0 +1,141 @@
+"""The page reader against LMDB itself: it accepts every intact file, and LMDB can use every file that it accepts."""
+
+import struct
+import subprocess
+import sys
+from collections import Counter
+from contextlib import closing
+from mmap import PAGESIZE
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftcache.errors import Corruption
+from raftcache.storage.lmdb.pages import CommitReader, MetaPage, restore_root
+from raftcache.storage.lmdb.records import LmdbPin, LmdbRecords
+from raftcache.storage.state.manifest import DATA_FILE
+from tests.framework.storage.lmdb_files import CONFIG, Contents, read_all, write_at_random, write_sample
+
+
+def run_workload(directory: Path, seed: int, commits: int) -> set[str]:
+    """Checks every commit of a random workload with pins, copies and restarts, and returns the rare cases it met."""
+    draw, path, records = Random(seed), directory / DATA_FILE, LmdbRecords(directory, CONFIG)
+    model: Contents = {b"first": b""}
+    records.put(b"first", b"")
+    records.flush()
+    pin, pinned, met = records.pin(), dict(model), set()
+    for _ in range(commits):
+        for _ in range(draw.choice([1, 1, 3])):
+            write_at_random(records, model, draw)
+        records.flush()
+        lo, hi = sorted(draw.choice([*model, b"a", b"b\xff"]) for _ in range(2))
+        with closing(CommitReader(str(path), None)) as reader:
+            assert sorted(model.items()) == list(reader.scan(b"", None))
+            assert list(records.scan(lo, hi)) == list(reader.scan(lo, hi))
+            assert records.get(lo) == reader.get(lo)
+            met |= rare_cases(reader.meta, path)
+        if draw.random() < 0.4:
+            assert pinned == read_all(path, pin.root)
+            if draw.random() < 0.3:
+                assert pinned == copied(pin, directory / "copy")
+                records.close()
+                with path.open("r+b") as file:
+                    restore_root(file.fileno(), pin.root)
+                records, model = LmdbRecords(directory, CONFIG), dict(pinned)
+            previous, pin, pinned = pin, records.pin(), dict(model)
+            previous.release()
+    records.close()
+    return met
+
+
+def rare_cases(meta: MetaPage, path: Path) -> set[str]:
+    cases = {
+        "short file": path.stat().st_size < meta.page_count * meta.page_bytes,
+        "no records": meta.records.depth == 0,
+        "three levels": meta.records.depth >= 3,
+        "large record of the free list": meta.free_list.overflow_pages > 0,
+    }
+    return {name for name, found in cases.items() if found}
+
+
+def copied(pin: LmdbPin, path: Path) -> Contents:
+    with path.open("wb") as file:
+        pin.stream_to(file.write)  # type: ignore[arg-type] # its result is ignored
+    return read_all(path)
+
+
+@pytest.mark.parametrize(
+    "seeds", [pytest.param(range(3), marks=pytest.mark.slow), pytest.param(range(3, 20), marks=pytest.mark.long)]
+)
+def test_no_intact_file_is_rejected(tmp_path_factory: pytest.TempPathFactory, seeds: range) -> None:
+    """Every commit, pinned commit and copy of random workloads is accepted, and reads as it does through LMDB."""
+    met = set().union(*(run_workload(tmp_path_factory.mktemp(f"seed{seed}-"), seed, 40) for seed in seeds))
+
+    assert {"short file", "no records", "three levels", "large record of the free list"} == met
+
+
+def test_free_list_with_several_levels_is_accepted_and_counted(tmp_path: Path) -> None:
+    """Under a pin, every page of the file is either in use or counted by `replaced_bytes`, however long the list."""
+    records = LmdbRecords(tmp_path, CONFIG)
+    records.put(b"0", b"")
+    records.flush()
+    records.pin()
+    for number in range(300):
+        records.put(b"%d" % (number % 50), bytes(number * 37 % 9_000))
+        records.flush()
+        if number % 7 == 0:
+            records.replaced_bytes()
+    with closing(CommitReader(str(tmp_path / DATA_FILE), None)) as reader:
+        assert (50, 2) == (len(list(reader.scan(b"", None))), reader.meta.free_list.depth)
+        assert records.used_bytes() - 2 * PAGESIZE - reader.meta.used_bytes == records.replaced_bytes()
+    records.close()
+
+
+def test_replaced_bytes_counts_each_commit_once_while_pages_are_reused(tmp_path: Path) -> None:
+    """Replacing a value of ten pages adds those, its leaf and the free list's leaf, as the pin moves on."""
+    records = LmdbRecords(tmp_path, CONFIG)
+    pin, totals = records.pin(), []
+    for _ in range(12):
+        records.put(b"key", bytes(10 * PAGESIZE - 100))
+        records.flush()
+        totals.append(records.replaced_bytes() // PAGESIZE)
+        previous, pin = pin, records.pin()
+        previous.release()
+
+    assert [0, *range(11, 140, 12)] == totals
+    assert records.used_bytes() < 70 * PAGESIZE
+    records.close()
+
+
+@pytest.mark.parametrize("damage", ["a used page", "a page twice", "a page beyond the end", "a page too few"])
+def test_damaged_free_list_is_found(tmp_path: Path, damage: str) -> None:
+    """Damage to the free list, which leaves all records intact until LMDB reuses a page, is reported."""
+    write_sample(tmp_path)
+    path = tmp_path / DATA_FILE
+    with closing(CommitReader(str(path), None)) as reader:
+        meta = reader.meta
+    content, page = bytearray(path.read_bytes()), meta.free_list.root_page * PAGESIZE
+    # The last record of the list: a node's header, its key, the count, and the page numbers in descending order.
+    at = page + struct.unpack_from("=H", content, page + 16 + 2 * (meta.free_list.entries - 1))[0] + 16
+    count, _, second = struct.unpack_from("=QQQ", content, at)
+    first = {"a used page": meta.page_count - 1, "a page twice": second, "a page beyond the end": meta.page_count}
+    if damage in first:
+        struct.pack_into("=Q", content, at + 8, first[damage])
+    else:
+        struct.pack_into("=Q", content, at, count - 1)
+    path.write_bytes(content)
+
+    with pytest.raises(Corruption, match="free"):
+        read_all(path)
+
+
+@pytest.mark.parametrize("stride", [pytest.param(23, marks=pytest.mark.slow), pytest.param(1, marks=pytest.mark.long)])
+def test_lmdb_can_use_whatever_is_accepted_after_a_bit_flip(tmp_path: Path, stride: int) -> None:
+    """A flipped bit in a file's structure is refused, or LMDB reads the same records and can rewrite all of them."""
+    command = [sys.executable, "-m", "tests.framework.storage.lmdb_files", str(tmp_path), str(stride)]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    lines = ended.stdout.splitlines()
+
+    assert (0, []) == (ended.returncode, [line for line in lines if "HARMFUL" in line]), (lines[-1:], ended.stderr)
+    assert {"refused", "harmless"} == set(Counter(line.split()[2] for line in lines))
