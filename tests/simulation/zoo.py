@@ -21,6 +21,8 @@ from dataclasses import dataclass, replace
 from functools import partial, wraps
 from typing import Any
 
+import msgspec
+
 from raftcache.catalog.changes import job_steps, membership
 from raftcache.catalog.metadata import NodeMetadata
 from raftcache.catalog.placement import Locality
@@ -59,6 +61,7 @@ from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Consistency, Request
+from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
 from raftcache.shard.watch import hub
@@ -67,13 +70,16 @@ from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model import layout
 from raftcache.statemachine.model.lease_records import LEASES
+from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.operations import SessionStamp
 from raftcache.statemachine.tables import leases, sessions
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.storage.boot_ids import BootHistory
-from raftcache.storage.fs.disk import OsFile
+from raftcache.storage.fs.disk import OsFile, make_directory
+from raftcache.storage.state import store
+from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest
 from raftcache.storage.state.store import StateStore
 from raftcache.storage.wal import format, hard_state, recovery, salvage
 from raftcache.storage.wal.format import WalBatchHeader, WalPosition
@@ -120,9 +126,9 @@ class Bug:
     apply: Callable[[Patches], None]
     habitat: str | None = None
     """Where `make zoo` looks for the bug: "model" in `tests/framework/raft/vote_floor_model.py`, "planner" in worlds
-    with the balancer, "leases" in worlds with lease reads, "followers" in worlds for reads at followers, a damage
-    budget's name in worlds with that budget, and None in any world. "tests" means that a test catches it by name, and
-    `make zoo` leaves it out.
+    with the balancer, "leases", "followers" and "checkpoints" in the worlds for lease reads, reads at followers and
+    checkpoints, a damage budget's name in worlds with that budget, and None in any world. "tests" means that a test
+    catches it by name, and `make zoo` leaves it out.
     """
 
 
@@ -190,17 +196,6 @@ def records_without_checksums(patch: Patches) -> None:
     patch.set(layout, "is_sealed", lambda record_key, record: True)
 
 
-@_bug("checkpoints are published without being synced", "rename before fsync")
-def checkpoint_not_synced(patch: Patches) -> None:
-    for kind in (SimulatedFile, OsFile):
-
-        def fdatasync(self: Any, original: Callable[[Any], None] = kind.fdatasync) -> None:
-            if not self.path.endswith("/data.mdb"):
-                original(self)
-
-        patch.set(kind, "fdatasync", fdatasync)
-
-
 @_bug("the log is read back without looking at its checksums", "pitfall 38; NATS, NuRaft #185")
 def log_without_checksums(patch: Patches) -> None:
     original = format.read_batch
@@ -241,6 +236,102 @@ def watermarks_ignored(patch: Patches) -> None:
         return WalBatchHeader(found.offset, found.end, found.crc, found.previous_crc, found.sequence, WalPosition(0))
 
     patch.set(recovery, "read_batch", read_batch)
+
+
+# --- Checkpoints ------------------------------------------------------------------------------------------------------
+
+
+@_bug("a manifest names a commit that was not synced", "rename before fsync", "checkpoints")
+def checkpoint_not_synced(patch: Patches) -> None:
+    patch.set(StateStore, "_sync_file", lambda self, path: None)
+
+
+@_bug("a manifest is renamed into place without being synced", "rename before fsync", "checkpoints")
+def manifest_not_synced(patch: Patches) -> None:
+    def fdatasync(self: SimulatedFile) -> None:
+        if "checkpoint.json" not in self.path:
+            original(self)
+
+    original = patch.set(SimulatedFile, "fdatasync", fdatasync)
+
+
+@_bug("the old checkpoint is unpinned as soon as the next is begun", "the manifest still names it", "checkpoints")
+def old_pin_released_early(patch: Patches) -> None:
+    def commit(self: StateStore, generation: int) -> object:
+        begun = original(self, generation)
+        if self._pin is not None:
+            self._pin.release()
+        return begun
+
+    original = patch.set(StateStore, "_commit", commit)
+
+
+@_bug("a database is opened without pinning its checkpoint", "LMDB's readers end with their process", "checkpoints")
+def opened_without_a_pin(patch: Patches) -> None:
+    def open_database(self: StateStore, manifest: CheckpointManifest) -> Records:
+        records = original(self, manifest)
+        assert self._pin is not None, "the product has pinned it"
+        self._pin.release()
+        return records
+
+    original = patch.set(StateStore, "_open_database", open_database)
+
+
+@_bug("the root of a checkpoint is read after its sync", "a later commit is a mixture", "checkpoints")
+def root_read_after_the_sync(patch: Patches) -> None:
+    def publish(self: StateStore, manifest: CheckpointManifest, *, sync_database: bool) -> None:
+        if sync_database and self._records is not None:
+            latest = self._live.pin()
+            checkpoint = msgspec.structs.replace(manifest.checkpoint, root=latest.root)
+            manifest = msgspec.structs.replace(manifest, checkpoint=checkpoint)
+            latest.release()
+        original(self, manifest, sync_database=sync_database)
+
+    original = patch.set(StateStore, "_publish", publish)
+
+
+@_bug("a state is served before it is verified", "a hidden key reads as absent", "checkpoints")
+def served_before_verification(patch: Patches) -> None:
+    def open_at_once(self: StateStore) -> Records | None:
+        self._verified = True
+        return original(self)  # type: ignore[no-any-return]
+
+    original = patch.set(StateStore, "open", open_at_once)
+
+
+@_bug("the log is compacted when a checkpoint is begun", "its manifest is not durable yet", "checkpoints")
+def log_compacted_before_the_manifest(patch: Patches) -> None:
+    def on_flushed(self: Checkpointer, replica: Replica) -> None:
+        original(self, replica)
+        if self.running and replica.state._records is not None:
+            replica.log.set_snapshot(Checkpoint.of(replica.state._records, format="", root=b"").meta)
+            self._compact(replica)
+
+    original = patch.set(Checkpointer, "_on_flushed", on_flushed)
+
+
+@_bug("a start trusts a manifest that a killed process has not made durable", "rename before fsync", "checkpoints")
+def directory_not_synced_at_start(patch: Patches) -> None:
+    patch.set(store, "make_durable_directory", make_directory)
+
+
+@_bug("a state is refused only in memory", "a restart brings the wrong state back", "checkpoints")
+def refusal_not_stored(patch: Patches) -> None:
+    def refuse(self: StateStore, reason: str) -> None:
+        self.close()
+        self._damage = reason
+
+    patch.set(StateStore, "refuse", refuse)
+
+
+@_bug("a snapshot keeps its checkpoint pinned after the copy", "a stalled follower fills the disk", "checkpoints")
+def snapshot_keeps_its_pin(patch: Patches) -> None:
+    def begin_snapshot(self: StateStore, on_done: Callable[[Any], None]) -> None:
+        assert self._pin is not None, "only an open state is copied"
+        self._pin.retain()
+        original(self, on_done)
+
+    original = patch.set(StateStore, "begin_snapshot", begin_snapshot)
 
 
 # --- Repair of the log ------------------------------------------------------------------------------------------------

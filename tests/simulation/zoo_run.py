@@ -14,7 +14,7 @@ from collections import Counter as Tally
 from dataclasses import dataclass, field
 
 from tests.framework.raft.vote_floor_model import Violation, explore
-from tests.simulation.faults.plan import draw_plan, leased, reading_at_followers
+from tests.simulation.faults.plan import checkpointing, draw_plan, leased, reading_at_followers
 from tests.simulation.run import run
 from tests.simulation.zoo import BUGS, broken
 
@@ -22,7 +22,7 @@ TRIALS = 5
 BUDGET_S = 60.0
 SEEDS_PER_TRIAL = 10_000
 """The distance between the first seeds of two trials, so that they share none."""
-SPECIAL_PLANS = {"leases": leased, "followers": reading_at_followers}
+SPECIAL_PLANS = {"leases": leased, "followers": reading_at_followers, "checkpoints": checkpointing}
 """The functions that draw the plans for the habitats that have plans of their own."""
 
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from random import Random
 
@@ -119,6 +120,14 @@ class _Inode:
         copy = _Inode(self.number)
         copy.durable = dict(self.durable)
         copy.size = copy.durable_size = self.durable_size
+        return copy
+
+    def copy(self) -> _Inode:
+        """Returns a copy of the file with its durable and its cached pages."""
+        copy = self.survivor()
+        copy.size = self.size
+        copy.dirty = {number: bytearray(page) for number, page in self.dirty.items()}
+        copy.lost = {number: bytearray(page) for number, page in self.lost.items()}
         return copy
 
     def _tear(self, number: int, random: Random) -> None:
@@ -267,6 +276,7 @@ class SimulatedDisk:
         operations: the number of mutating operations so far; `crash_at` is compared with it.
         crash_at: the operation (counted from 0) that raises `crash_error` instead of happening.
         crash_error: `SimulatedCrash` by default. The simulator sets one that the product never catches.
+        before_step: is called with each mutating operation and its path, before it happens.
         capacity_bytes: writes beyond it raise ENOSPC. None: unlimited.
         generation: grows by one with each crash; files that were opened before are unusable.
         journals: whether files record their writes, for `writes_to`.
@@ -279,6 +289,7 @@ class SimulatedDisk:
         self.operations = 0
         self.crash_at: int | None = None
         self.crash_error: type[BaseException] = SimulatedCrash
+        self.before_step: Callable[[str, str], None] | None = None
         self.generation = 0
         self.journals = False
         self.damaged: set[str] = set()
@@ -412,6 +423,25 @@ class SimulatedDisk:
         copy._visible = dict(copy._durable)
         return copy
 
+    def copy(self) -> SimulatedDisk:
+        """Returns a separate disk with the same durable, unsynced and pending changes, and no injected errors."""
+        inodes = [*self._visible.values(), *self._durable.values(), *(change.inode for change in self._pending)]
+        copies: dict[_Inode | None, _Inode] = {inode: inode.copy() for inode in set(inodes) if inode is not None}
+        copy = SimulatedDisk(self.random)
+        copy._visible = {path: copies.get(inode) for path, inode in self._visible.items()}
+        copy._durable = {path: copies.get(inode) for path, inode in self._durable.items()}
+        copy._pending = [_NameChange(each.verb, each.names, copies.get(each.inode)) for each in self._pending]
+        copy._inodes_created = self._inodes_created
+        return copy
+
+    def versions(self, path: str) -> list[bytes]:
+        """Returns the durable content of each file that may have the name `path` after a crash at this moment."""
+        names, inodes = dict(self._durable), [self._durable.get(path), self._visible.get(path)]
+        for change in self._pending:
+            _apply(names, change)
+            inodes.append(names.get(path))
+        return [inode.survivor().read(inode.durable_size, 0) for inode in dict.fromkeys(inodes) if inode is not None]
+
     def inject(self, operation: str, error: int, *, path_part: str = "", skip: int = 0, times: int = 1) -> None:
         """Makes `times` calls of `operation` ("pwrite", "fdatasync", "rename" ...) fail with the errno `error`, after
         `skip` calls have passed. Only paths that contain `path_part` count.
@@ -491,6 +521,8 @@ class SimulatedDisk:
         """
         if self.crash_at is not None and self.operations >= self.crash_at:
             raise self.crash_error(f"operation {self.operations}: {operation} {path}")
+        if self.before_step is not None:
+            self.before_step(operation, path)
         self.operations += 1
         self.raise_fault(operation, path)
 

@@ -71,19 +71,19 @@ def simulated_state_store(
     disk: Disk,
     post: Post,
     free_bytes_min: int = 0,
-    profile: EngineProfile | None = None,
+    engine: "PagedEngine | None" = None,
     background: BackgroundRunner | None = None,
 ) -> StateStore:
     """Returns a `StateStore` for one replica that uses neither LMDB nor threads.
 
     By default its background work is done at once, and the continuations come through `post`, in order.
     """
-    profile = profile or EngineProfile()
+    engine = engine or PagedEngine(disk, EngineProfile())
     return StateStore(
         directory,
         disk=disk,
-        live=PagedEngine(disk, profile),
-        verifier=PagedVerifier(disk, quick=profile.verifies_quickly),
+        live=engine,
+        verifier=PagedVerifier(disk, quick=engine.profile.verifies_quickly),
         background=background or InlineBackground(post),
         post=post,
         config=StateConfig(copy_bytes_per_second=0, free_bytes_min=free_bytes_min),
@@ -155,21 +155,23 @@ class PagedEngine:
 
     def __init__(self, disk: Disk, profile: EngineProfile) -> None:
         self._disk = disk
-        self._profile = profile
+        self.profile = profile
         self._database: _Database | None = None
         self._map_bytes = 0
 
     def open(self, directory: str, root: bytes | None) -> Records:
         self.close()
-        file = self._disk.open(f"{directory}/{DATA_FILE}", create=root is None)
-        self._database = database = _Database(file, self.before_write)
+        path = f"{directory}/{DATA_FILE}"
+        if root is not None and not self._disk.exists(path):
+            raise StateLost(f"{directory} was opened, although its file is missing")
+        self._database = database = _Database(path, self._disk.open(path, create=True), self.before_write)
         try:
             if root is not None:
                 database.restore(root)
         except Corruption as damage:
             self.close()
             raise StateLost(f"{directory} was opened, although {damage.message}") from damage
-        self._map_bytes = max(self._profile.map_bytes_min, 4 * database.file_bytes)
+        self._map_bytes = max(self.profile.map_bytes_min, 4 * database.file_bytes)
         return database.records
 
     def before_write(self, path: str, pages: range) -> None:
@@ -182,7 +184,10 @@ class PagedEngine:
             raise StateLost(f"the commit failed: {error}") from error
 
     def pin(self) -> "PagedPin":
-        return PagedPin(self._require_open())
+        database = self._require_open()
+        if not self._disk.exists(database.path):
+            raise StateLost(f"{database.path} is missing")
+        return PagedPin(database)
 
     def close(self) -> None:
         database, self._database = self._database, None
@@ -200,10 +205,10 @@ class PagedEngine:
         return database.file_bytes - database.live_bytes
 
     def is_fragmented(self) -> bool:
-        return self.unused_bytes() >= self._profile.waste_bytes_min
+        return self.unused_bytes() >= self.profile.waste_bytes_min
 
     def wants_to_close(self) -> bool:
-        return self._profile.closes_when_idle and self._require_open().has_older_pin()
+        return self.profile.closes_when_idle and self._require_open().has_older_pin()
 
     def needs_to_grow(self) -> bool:
         return 2 * self._require_open().file_bytes > self._map_bytes
@@ -212,6 +217,20 @@ class PagedEngine:
         database = self._require_open()
         if not database.has_older_pin():
             self._map_bytes = 4 * database.file_bytes
+
+    def root(self) -> bytes:
+        """Returns the root of the last commit."""
+        return self._require_open().root
+
+    def pin_count(self) -> int:
+        """Returns how often commits are pinned or retained, in all."""
+        return len(self._require_open().pins)
+
+    def pinned_bytes(self) -> int:
+        """Returns the bytes of the replaced pages that the next commit cannot reuse."""
+        database = self._require_open()
+        oldest = database.oldest_pinned()
+        return PAGE_BYTES * sum(len(pages) for commit, pages in database.replaced if commit > oldest)
 
     def _require_open(self) -> "_Database":
         assert self._database is not None, "the database is closed"
@@ -249,7 +268,8 @@ class PagedPin:
 class _Database:
     """One open database of a `PagedEngine`: its records in memory, and the pages that hold their last commit."""
 
-    def __init__(self, file: DiskFile, before_write: Callable[[str, range], None]) -> None:
+    def __init__(self, path: str, file: DiskFile, before_write: Callable[[str, range], None]) -> None:
+        self.path = path
         self.file = file
         self.records = MemoryRecords()
         self.root = b""
@@ -267,7 +287,7 @@ class _Database:
         """The extent of each leaf that has records, by its position, and that of the branch under -1."""
         self._taken = bytearray(b"\1")
         """One byte for each page of the file, which is 0 if the page may be overwritten."""
-        self._replaced: deque[tuple[int, range]] = deque()
+        self.replaced: deque[tuple[int, range]] = deque()
         """The pages that are not reusable yet, each with the number of the commit that replaced them."""
 
     @property
@@ -275,9 +295,13 @@ class _Database:
         """The bytes of all pages, including the free ones."""
         return len(self._taken) * PAGE_BYTES
 
+    def oldest_pinned(self) -> int:
+        """Returns the number of the oldest pinned commit, or of the last commit if none is pinned."""
+        return min([pin.commit for pin in self.pins], default=self.last_commit)
+
     def has_older_pin(self) -> bool:
         """Returns whether a commit before the last one is pinned."""
-        return any(pin.commit != self.last_commit for pin in self.pins)
+        return self.oldest_pinned() != self.last_commit
 
     def restore(self, root: bytes) -> None:
         """Loads the commit `root`, and discards all later ones. Raises: `Corruption`, `OSError`."""
@@ -292,7 +316,7 @@ class _Database:
         self.records = MemoryRecords({key: value for leaf in self._leaves for key, value in leaf.items()})
         self.file.pwrite(root, 0)
         if self.file.size() > self.file_bytes:
-            self._before_write(self.file.path, range(len(self._taken), self.file.size() // PAGE_BYTES + 1))
+            self._before_write(self.path, range(len(self._taken), self.file.size() // PAGE_BYTES + 1))
             self.file.truncate(self.file_bytes)
 
     def commit(self) -> None:
@@ -300,9 +324,9 @@ class _Database:
         changed = dict.fromkeys(map(self._place, self.records.written_keys()))
         if self.root and not changed:
             return
-        oldest = min([pin.commit for pin in self.pins], default=self.last_commit)
-        while self._replaced and self._replaced[0][0] <= oldest:
-            pages = self._replaced.popleft()[1]
+        oldest = self.oldest_pinned()
+        while self.replaced and self.replaced[0][0] <= oldest:
+            pages = self.replaced.popleft()[1]
             self._taken[pages.start : pages.stop] = bytes(len(pages))
         for position in changed:
             self._replace(position, _encode(self._leaves[position]) if self._leaves[position] else b"")
@@ -330,14 +354,14 @@ class _Database:
         """Writes `content`, unless it is empty, to the first free pages, in place of the extent at `position`."""
         if position in self._extents:
             pages = pages_of(self._extents.pop(position))
-            self._replaced.append((self.last_commit + 1, pages))
+            self.replaced.append((self.last_commit + 1, pages))
             self.replaced_bytes += len(pages) * PAGE_BYTES
             self.live_bytes -= len(pages) * PAGE_BYTES
         if content:
             first = self._taken.find(bytes(-(-len(content) // PAGE_BYTES)))
             extent = self._extents[position] = (first if first > 0 else len(self._taken), len(content), crc32(content))
             self._take(pages_of(extent))
-            self._before_write(self.file.path, pages_of(extent))
+            self._before_write(self.path, pages_of(extent))
             self.file.pwrite(content, extent[0] * PAGE_BYTES)
 
     def _take(self, pages: range) -> None:

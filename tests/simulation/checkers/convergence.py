@@ -34,6 +34,7 @@ def not_converged(world: World) -> list[str]:
         if engine is None:
             continue  # It has not joined yet.
         by_epoch[engine.metadata.epoch] = engine.metadata
+        problems += node.checkpoints.overdue()
         for replica_id, absent in engine.lifecycle.absent.items():
             problems.append(f"replica {replica_id} is absent at the end: {absent.reason}")
         for replica in engine.replicas.values():

@@ -217,6 +217,7 @@ class InvariantChecker:
             return
         keys = self._keys
         for replica_id, replica in server.engine.replicas.items():
+            node.checkpoints.look(replica)
             raft = replica.raft
             log = raft.log
             key = (log.commit, log.last_index, log.last_term, log.applied, raft, raft.term, raft.role, replica.stopped)

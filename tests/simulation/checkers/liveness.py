@@ -5,6 +5,9 @@ After the last fault a follower waits at most two election timeouts (Thesis §9.
 A replica may have to be rebuilt, and a log repaired one rejected `Append` at a time. Requests wait for a leader until
 the node's timeout, and a client retries after its own. The bound of twelve simulated seconds is ten times an election
 timeout; the time that seeds really need is reported.
+
+The majority may include a replica that has lost its state. The shard must still commit, if another replica has a state
+and their logs together continue it.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from typing import TYPE_CHECKING
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
 from raftcache.ids import CATALOG_SHARD, NodeId, ShardId
 from raftcache.raft.quorum import majority_of
+from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Reply, Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
@@ -50,12 +54,19 @@ def heal_a_majority(world: World) -> int:
     probes = [Probe(world, shard) for shard in range(1, world.plan.shards + 1)]
     for probe in probes:
         probe.send()
-    took = run_until(
-        world, lambda: all(probe.answered for probe in probes) and _catalog_committed(world), bound_ms=BOUND_MS
-    )
+
+    def waiting() -> list[int]:
+        shards = [probe.shard for probe in probes if not probe.answered]
+        return shards if _catalog_committed(world) else [CATALOG_SHARD, *shards]
+
+    took = run_until(world, lambda: not waiting(), bound_ms=BOUND_MS)
     if took < 0 and not world.problems:
-        waiting = [probe.shard for probe in probes if not probe.answered] or [CATALOG_SHARD]
-        world.fail("liveness", f"{sorted(core)} are healed for {BOUND_MS} ms, and shards {waiting} have not committed")
+        if stuck := [shard for shard in waiting() if not _needs_an_absent_state(ShardId(shard), core, world)]:
+            world.fail(
+                "liveness", f"{sorted(core)} are healed for {BOUND_MS} ms, and shards {stuck} have not committed"
+            )
+        else:
+            world.checker.count("shards that needed the state of an absent node")
     return took
 
 
@@ -68,8 +79,8 @@ def choose_core(world: World) -> frozenset[NodeId]:
     if world.plan.left_out == "none" or len(able) < len(world.nodes):
         return frozenset(able)
     out = draw.sample(able, draw.randint(1, max(1, (len(able) - 1) // 2)))
-    if world.plan.flips_node and world.plan.flips_node not in out:
-        # The node with flipped bits may be waiting for a snapshot, so no group should depend on it.
+    if world.plan.flips_node not in (0, *out) and world.nodes[NodeId(world.plan.flips_node)].flipped_segment >= 0:
+        # The entries that its log has lost may be on one other node only, so no group should depend on it.
         out = [NodeId(world.plan.flips_node)]
     if world.plan.planner:
         out = [node for node in able if world.nodes[node].lost_ns]
@@ -114,6 +125,23 @@ def _somebody_can_win(shard: ShardId, core: frozenset[NodeId], world: World) -> 
         ):
             return True
     return False
+
+
+def _needs_an_absent_state(shard: ShardId, core: frozenset[NodeId], world: World) -> bool:
+    """Returns whether a replica on the `core` nodes has lost its state, and with it committed entries that no other
+    replica there has, in its state or its log.
+    """
+    engines = [world.nodes[node].engine for node in core]
+    replicas = [replica for engine in engines if engine is not None and (replica := engine.local(shard)) is not None]
+
+    def continues(lost: Replica, holder: Replica) -> bool:
+        start = lost.log.start_index
+        return start <= holder.log.start_index or holder.log.term(start) == lost.log.term(start)
+
+    return len(core) < len(world.nodes) and any(
+        lost.raft.snapshot_wanted and not any(continues(lost, each) for each in replicas if each.machine is not None)
+        for lost in replicas
+    )
 
 
 def _catalog_committed(world: World) -> bool:

@@ -3,7 +3,8 @@ plan's budget allows it.
 
     "minority"    any damage, on one node. Another node is damaged only after this one is fully repaired
     "scattered"   the logs of all nodes at once, if each damaged entry has an intact copy on another node, and the
-                  end of each log is known: an intact batch follows, and the hard state has been saved since
+                  end of each log is known: an intact batch follows, and the hard state has been saved since.
+                  No state is damaged, because a compacted entry has no other copy on its node
     "beyond"      any damage, on any nodes
 
 Within the first two, a node keeps one current copy of its hard state. Then nothing may be lost, and everything must
@@ -25,6 +26,7 @@ from typing import TYPE_CHECKING
 
 from raftcache.errors import UnsupportedVersion
 from raftcache.ids import Index, NodeId, ShardId
+from raftcache.storage.state.manifest import GENERATION_PREFIX, MANIFEST_FILE
 from raftcache.storage.wal.format import (
     BATCH_MAGIC_BYTES,
     EntriesRecord,
@@ -69,7 +71,7 @@ class DamageBudget:
         self._world = world
         self._name = world.plan.budget
         self._wounds: dict[NodeId, set[str]] = {}
-        """For each node, the log segments that have lost a batch and the checkpoint files that were damaged."""
+        """For each node, the log segments that have lost a batch and the files of states that were damaged."""
         self._hit: set[tuple[NodeId, _EntryId]] = set()
         """The copies of entries that were damaged. They never count as intact again."""
 
@@ -78,7 +80,8 @@ class DamageBudget:
         it.
         """
         disk = node.disk
-        paths = [path for path in disk.paths() if TARGETS[target] in path and disk.size_of(path)]
+        paths = state_files(node) if target == "checkpoint" else disk.paths()
+        paths = [path for path in paths if TARGETS[target] in path and disk.size_of(path)]
         if not paths or self._world.checker.wal_of(node) is None or not self._may_suffer(node, target):
             return
         batches = _batches(disk, node.node)
@@ -98,8 +101,8 @@ class DamageBudget:
         return [
             f"node {node.node} still has the damaged {path}"
             for node in self._world.nodes.values()
-            for path in self._open_wounds(node)
-            if TARGETS["log"] in path
+            for path in sorted(self._wounds.get(node.node, ()))
+            if TARGETS["log"] in path and node.disk.exists(path)
         ]
 
     def _do(self, node: SimulatedNode, files: Files, lost: list[_Batch]) -> None:
@@ -125,12 +128,16 @@ class DamageBudget:
         if node.node not in self._wounds:
             return True
         engine = node.engine
-        if engine is None or self._open_wounds(node) or engine.lifecycle.not_serving():
+        if engine is None or self._has_open_wounds(node) or engine.lifecycle.not_serving():
             return False
         return all(each.raft.vote_floor is None and not each.raft.snapshot_wanted for each in engine.replicas.values())
 
-    def _open_wounds(self, node: SimulatedNode) -> list[str]:
-        return sorted(filter(node.disk.exists, self._wounds.get(node.node, ())))
+    def _has_open_wounds(self, node: SimulatedNode) -> bool:
+        """Returns whether the node still has a damaged log segment, or a state that its next start would refuse."""
+        return any(
+            node.disk.exists(path) if TARGETS["log"] in path else not node.checkpoints.is_intact(_replica_of(path))
+            for path in self._wounds[node.node]
+        )
 
     def _allows(self, node: SimulatedNode, files: Files, batches: list[_Batch], lost: list[_Batch]) -> bool:
         durable = node.disk.survivor()
@@ -201,6 +208,28 @@ class DamageBudget:
             for log in map(wal.log, wal.replicas())
             if log.shard == shard
         )
+
+
+def state_files(node: SimulatedNode) -> list[str]:
+    """Returns the paths of the node's manifests and databases that may be damaged now.
+
+    It leaves out the replicas that run without a state. Their files may be between their verification and their use,
+    where damage is the same as damage to a running replica, which the simulated engine does not model.
+    """
+    engine = node.engine
+    closed = (
+        {each.state.directory for each in engine.replicas.values() if each.state._records is None} if engine else ()
+    )
+    return [
+        path
+        for path in node.disk.paths()
+        if (f"/{GENERATION_PREFIX}" in path or f"/{MANIFEST_FILE}" in path) and _replica_of(path) not in closed
+    ]
+
+
+def _replica_of(path: str) -> str:
+    """Returns the directory of the replica to which the file at `path` belongs."""
+    return "/".join(path.split("/")[:3])
 
 
 def _batches(disk: SimulatedDisk, node: NodeId) -> list[_Batch]:

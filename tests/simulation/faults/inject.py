@@ -4,9 +4,9 @@ Rules of this file:
 - a fault that finds nothing to act on (the node is down, nobody leads) does nothing, so any part of a script can be
   run;
 - nothing is done to nodes that have been healed;
-- **bits flip** only where the design says what must follow. A damaged checkpoint is not used: an older one is, or the
-  leader sends its own. With one damaged copy of the hard state, the other is used. The log before its watermark is
-  repaired. No wrong value is served, and only that one node is affected;
+- **bits flip** only where the design says what must follow. A damaged checkpoint is not used, and the leader sends
+  a snapshot. With one damaged copy of the hard state or of a manifest, the other is used. The log before its watermark
+  is repaired. No wrong value is served, and only that one node is affected;
 - all other **damage** stays within the plan's budget (`damage_budget`).
 """
 
@@ -25,6 +25,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.settings import MS
 from raftcache.storage.wal.format import OFFSET_BITS, SEGMENT_HEADER_BYTES
 from raftcache.storage.wal.hard_state import hard_state_paths
+from tests.simulation.faults.damage_budget import state_files
 from tests.simulation.faults.plan import Fault
 from tests.simulation.workloads.clients import visit
 from tests.simulation.world.constants import DATA
@@ -184,6 +185,9 @@ def _do_to(node: SimulatedNode, fault: Fault) -> None:
         case "failed sync":
             # The process ends itself, at its next sync.
             node.disk.inject("fdatasync", errno.EIO)
+        case "failed manifest sync":
+            # The process ends itself between the rename of a manifest and the sync of its directory.
+            node.disk.inject("fsync_directory", errno.EIO, path_part="/replicas/", skip=fault.number)
         case "failed call":
             node.disk.inject(fault.how, errno.EIO)
         case "full disk":
@@ -229,6 +233,14 @@ def _do_legal(node: SimulatedNode, engine: Engine, fault: Fault) -> None:
                 engine.checkpointer.begin(replica)
         case "lose state":
             engine.lifecycle.rebuild(replica, "simulated")
+        case "refuse state":
+            if replica.machine is not None:
+                path = replica.state.data_path
+                engine.lifecycle.rebuild(replica, "simulated", from_peers=True)
+                # A refusal that the disk has failed to store does not count.
+                if replica.state._sync_failure is None:
+                    node.world.checker.count("states refused")
+                    node.checkpoints.refused.add(path)
         case "transfer":
             if replica.is_leader:
                 try:
@@ -260,7 +272,7 @@ def _flip(node: SimulatedNode, fault: Fault) -> None:
             return
         node.flipped_copy = paths[0]
     else:
-        paths = sorted(path for path in disk.paths() if path.startswith(f"{DATA}/replicas/") and "checkpoint" in path)
+        paths = state_files(node)
     sizes = [(path, disk.size_of(path)) for path in paths]
     sizes = [(path, size) for path, size in sizes if size]
     if not sizes:

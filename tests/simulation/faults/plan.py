@@ -21,6 +21,7 @@ from raftcache.catalog.placement import Locality
 from raftcache.catalog.settings import ClusterSettings
 from raftcache.raft.core import CLOCK_DRIFT_PERCENT_MAX
 from raftcache.shard.settings import MS, EngineSettings
+from tests.framework.fakes.state import EngineProfile
 from tests.simulation.faults.damage import DAMAGE
 
 SAFETY_MS = 8_000
@@ -33,9 +34,11 @@ PROMISES = ("VoteReply", "AppendEntriesReply", "RequestVote", "AppendEntries", "
 """The kinds of messages right after which a fault may crash the sender."""
 BUDGETS = ("minority", "scattered", "beyond")
 FIRST_LEASED_SEED = 1_798_236_000
-"""The lowest seed that may draw a plan for lease reads or for reads at followers. Tests name lower seeds, whose plans
-must not change.
+"""The lowest seed that may draw a plan for lease reads, reads at followers or checkpoints. Tests name lower seeds, whose
+plans must not change.
 """
+FIRST_VARIED_STATE_SEED = 1000
+"""The lowest seed that draws how its states behave. Tests name lower seeds for their other faults."""
 FIRST_DAMAGED_SEED = 1060
 """The lowest seed that may draw a budget for disk damage. Tests name lower seeds for their other faults."""
 
@@ -158,6 +161,16 @@ class Plan:
     """Whether the balancer runs, and an operator submits jobs; see `workloads.jobs`."""
     zones: int = 1
     moves_max: int = 8
+    task_ms_max: int = 0
+    """The longest delay of a state's background work, such as the sync of a checkpoint. With 0 it is done at once."""
+    verification_ms_max: int = 0
+    """The longest time for which a checkpoint is verified in the background. With 0 it is verified when it is opened."""
+    compacts: bool = False
+    """Whether a database with a few unused pages is replaced by a compact copy."""
+    grows: bool = False
+    """Whether a database soon reaches the size limit that only a blocking checkpoint can raise."""
+    closes_when_idle: bool = False
+    """Whether a database asks for a checkpoint after every commit, as an idle one does so that it can be closed."""
     faults: tuple[Fault, ...] = ()
     safety_ms: int = SAFETY_MS
 
@@ -167,6 +180,15 @@ class Plan:
         if self.planner:
             return replace(settings, heal_after_ms=1_000, balance_after_ms=300, balance_pin_ms=0)
         return replace(settings, heal=False, balance=False, balance_leaders=False)
+
+    def engine_profile(self) -> EngineProfile:
+        """Returns when the simulated storage engine asks for its rare steps."""
+        return EngineProfile(
+            verifies_quickly=not self.verification_ms_max,
+            waste_bytes_min=16 << 10 if self.compacts else 1 << 60,
+            map_bytes_min=4 << 10 if self.grows else 1 << 60,
+            closes_when_idle=self.closes_when_idle,
+        )
 
     def site_of(self, node: int) -> Locality:
         """Returns the node's zone and host. In plans with the balancer, the last spare shares the first node's host."""
@@ -201,17 +223,20 @@ class _Script:
 
 def draw_plan(seed: int, *, safety_ms: int = SAFETY_MS, budget: str | None = None, planner: bool = False) -> Plan:
     """Returns the plan of a seed. Unless `budget` or `planner` is given, about a third of the seeds draw disk damage, a
-    fifth the balancer, a tenth lease reads, and a tenth the plan for reads at followers.
+    fifth the balancer, and a tenth each the plans for lease reads, reads at followers and checkpoints.
     """
     if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 0:
         return leased(seed, safety_ms)
     if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 5:
         return reading_at_followers(seed, safety_ms)
+    if budget is None and not planner and seed >= FIRST_LEASED_SEED and seed % 10 == 3:
+        return checkpointing(seed, safety_ms)
     if budget is None and not planner and seed >= FIRST_DAMAGED_SEED:
         budget = random.Random(f"budget {seed}").choice([*BUDGETS, *[""] * 6])
         planner = not budget and random.Random(f"planner {seed}").random() < 0.3
     plan = _with_planner(_draw_plan(seed, 2 * safety_ms)) if planner else _draw_plan(seed, safety_ms)
     plan = _with_damage(plan, budget) if budget else plan
+    plan = _with_varied_states(plan) if seed >= FIRST_VARIED_STATE_SEED else plan
     return (
         with_quiescing(plan) if seed >= FIRST_DAMAGED_SEED and random.Random(f"sleep {seed}").random() < 0.3 else plan
     )
@@ -281,6 +306,72 @@ def reading_at_followers(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
         value_bytes_max=1,
         counters=0,
         pipelines=0,
+    )
+
+
+def checkpointing(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
+    """Returns a plan for checkpoints: many commits and checkpoints, crashes in the middle of them, and one node whose
+    states are damaged and refused.
+    """
+    draw, plan = random.Random(f"checkpointing {seed}"), _with_varied_states(_draw_plan(seed, safety_ms))
+    script, victim = _Script(draw, safety_ms), draw.randint(1, 3)
+
+    def crash(at_ms: int, kind: str, node: int, number: int = 0) -> Fault:
+        return Fault(at_ms, kind, node, for_ms=draw.choice([10, 500]), how=draw.choice(ENDS), number=number)
+
+    script.every(1_500, lambda t: crash(t, "crash at write", draw.randint(1, 3), draw.randrange(40)))
+    script.every(1_500, lambda t: crash(t, "crash", victim))
+    script.every(1_500, lambda t: Fault(t, "failed manifest sync", draw.randint(1, 3), number=draw.randrange(2)))
+    script.every(3_000, lambda t: Fault(t, "isolate", draw.randint(1, 3), for_ms=1_000))
+    script.every(3_000, lambda t: Fault(t, "lose state", draw.randint(1, 3), number=draw.getrandbits(8)))
+    script.every(2_500, lambda t: Fault(t, "refuse state", victim, number=draw.getrandbits(8)))
+    script.every(700, lambda t: Fault(t, "flip", victim, how="checkpoint", number=draw.getrandbits(30)))
+    settings = replace(
+        plan.settings,
+        election_timeout_ticks=5,
+        heartbeat_ticks=1,
+        log_bytes_per_checkpoint=draw.choice([2_000, 20_000]),
+        memtable_bytes=draw.choice([1, 1, 3_000]),
+    )
+    return replace(
+        plan,
+        faults=tuple(sorted(script.faults, key=lambda fault: fault.at_ms)),
+        settings=settings,
+        nodes=3,
+        spares=0,
+        shards=draw.choice([1, 2]),
+        flips_node=victim,
+        task_ms_max=draw.choice([20, 200]),
+        left_out=draw.choice(["down", "cut"]),
+        one_at_a_time=False,
+        operate_every_ms=0,
+        births_ms=(),
+        clones=False,
+        degraded="",
+        features=(),
+        loss=min(plan.loss, 0.01),
+        sync_ms_max=min(plan.sync_ms_max, 20),
+        delay_ms_max=min(plan.delay_ms_max, 10),
+        clients=2,
+        counters=1,
+        pipelines=0,
+        pause_ms_max=60,
+        reads=0.2,
+    )
+
+
+def _with_varied_states(plan: Plan) -> Plan:
+    """Returns the plan with states that may be slow to sync and to verify, and may take their rare steps often."""
+    draw = random.Random(f"states {plan.seed}")
+    task_ms_max = draw.choice([0, 5, 50, 300])
+    return replace(
+        plan,
+        settings=replace(plan.settings, pinned_bytes_min=draw.choice([8 << 10, 64 << 10, 32 << 20])),
+        task_ms_max=task_ms_max,
+        verification_ms_max=draw.choice([0, 50, 1_500]) if task_ms_max else 0,
+        compacts=draw.random() < 0.3,
+        grows=draw.random() < 0.3,
+        closes_when_idle=draw.random() < 0.2,
     )
 
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import errno
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from raftcache.catalog.metadata import NodeMetadata
@@ -24,10 +25,14 @@ from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.storage.data_directory import DataDirectory
+from raftcache.storage.fs.background import do_nothing
+from raftcache.storage.state.store import StateStore
 from raftcache.transport.codec import decode_section
+from tests.framework.fakes.background import DeferredBackground
 from tests.framework.fakes.disk import SimulatedDisk
 from tests.framework.fakes.observer import NoObserver
 from tests.framework.fakes.state import simulated_state_store
+from tests.simulation.checkers.checkpoints import CheckedEngine, CheckpointChecker
 from tests.simulation.checkers.quiescence import QuiescenceChecker
 from tests.simulation.faults.plan import Extremes
 from tests.simulation.world.constants import DATA, PORT_BASE, WAL
@@ -97,9 +102,8 @@ class WorldObserver(NoObserver):
         if name == "replicas_differ":
             # Production would repair the replica. Here, any difference between replicas is a violation.
             world.fail("state hashes", f"node {self._node.node}: {fields}")
-        if name == "state_lost" and "does not add up" in str(fields["reason"]):
-            # No fault damages live states here, so the state was written wrong.
-            world.fail("checkpoint", f"node {self._node.node}: {fields}")
+        if name == "damage_found":
+            self._node.checkpoints.on_damage_found(str(fields.get("file")), str(fields.get("reason")))
         if world.lanes is not None:
             told = " ".join(str(fields[key]) for key in ("shard", "term", "leader", "index", "reason") if key in fields)
             world.note(self._node.node, f"{name} {told}")
@@ -115,6 +119,8 @@ class SimulatedNode:
         self.disk = SimulatedDisk(random.Random(f"disk {world.seed} {node}"))
         self.disk.crash_error = Crashed
         self.disk.journals = bool(world.plan.budget)
+        self.checkpoints = CheckpointChecker(self)
+        self.disk.before_step = self.checkpoints.before_disk_operation
         drift = world.plan.clock_drift_percent
         speed_percent = 100 + random.Random(f"clock {world.seed} {node}").choice([-drift, 0, drift])
         self.clock = SimulatedClock(world, 1_000_000 + 77_000 * node, speed_percent)
@@ -187,9 +193,7 @@ class SimulatedNode:
             network=self.network,
             rpc=RpcEndpoint(self.node, self.network, self.clock, observer),
             scheduler=scheduler,
-            open_state=lambda replica, shard: simulated_state_store(
-                data.replica_directory(replica), disk=self.disk, post=scheduler.call_soon
-            ),
+            open_state=lambda replica, shard: self._state_store(data.replica_directory(replica), scheduler),
             cpu_ns=lambda: 0,
             memory_free=lambda: 1 << 40,
             disk_free=lambda: 1 << 40,
@@ -203,6 +207,13 @@ class SimulatedNode:
         self.server.open()
         world.note(self.node, "start")
         self._tick_later(self.random.randrange(self.tick_ns))
+
+    def _state_store(self, directory: str, scheduler: _Scheduler) -> StateStore:
+        post = scheduler.call_soon
+        background = DeferredBackground(post, scheduler.run_task) if self.world.plan.task_ms_max else None
+        return simulated_state_store(
+            directory, disk=self.disk, post=post, engine=CheckedEngine(self), background=background
+        )
 
     def _draw_boot_id(self) -> int:
         return self.random.getrandbits(62) + 1
@@ -327,6 +338,13 @@ class _Scheduler:
 
     def wait(self) -> None:
         """Does nothing. Only a clean shutdown waits for blocking work, and simulated nodes always crash."""
+
+    def run_task(self, name: str, run: Callable[[], None]) -> None:
+        """Runs a state's background task called `name` after a random delay, and as slowly as the disk is."""
+        owner, world = self._owner, self._world
+        slowest_ms = world.plan.verification_ms_max if name == "verification" else world.plan.task_ms_max
+        delay_ns = int(world.random.random() * slowest_ms * MS)
+        world.after(delay_ns, partial(self.run_blocking, run, do_nothing), kind=EventKind.DISK, node=owner)
 
     def run_blocking(self, work: Callable[[], None], done: Callable[[], None]) -> None:
         owner, world = self._owner, self._world

@@ -1,0 +1,190 @@
+"""Checks the rules of checkpoints on one node's disk, at the moment at which each could be broken.
+
+    pinned pages        no page is written while a manifest that may survive a power cut names a commit that uses it
+    checkpoint          a manifest names a whole, synced state, and no state is damaged unless a fault has done that
+    log compaction      the log is compacted only up to a checkpoint that both durable copies of the manifest name
+    unverified state    a damaged commit is never opened
+    refused state       a refused database is never opened again
+    pinned bytes        only the checkpoint and running background work hold pins, and an overdue checkpoint is taken
+
+`liveness` checks that a shard recovers from the loss of a state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from typing import TYPE_CHECKING
+
+from raftcache.errors import Corruption
+from raftcache.ids import ReplicaId
+from raftcache.shard.replica.replica import Replica
+from raftcache.shard.state.checkpoints import PINNED_DIVISOR
+from raftcache.statemachine.model.records import Records
+from raftcache.storage.fs.background import BackgroundTask
+from raftcache.storage.fs.disk import parent_of
+from raftcache.storage.fs.mirrored import unseal
+from raftcache.storage.state.engine import StateLost
+from raftcache.storage.state.manifest import DATA_FILE, MANIFEST_FILE, CheckpointManifest, manifest_paths, read_manifest
+from tests.framework.fakes.state import PagedEngine, PagedVerifier, extents_of, pages_of, read_commit
+
+if TYPE_CHECKING:
+    from tests.simulation.world.nodes import SimulatedNode
+
+
+class CheckpointChecker:
+    """Watches the manifests, pages and pins of one node's replicas, across the node's restarts."""
+
+    def __init__(self, node: SimulatedNode) -> None:
+        self.refused: set[str] = set()
+        """The paths of the database files that their replicas have refused."""
+        self._node = node
+        self._manifests: dict[bytes, CheckpointManifest | None] = {}
+        """Each content that a manifest file has had, decoded, or None if it is damaged."""
+        self._pages: dict[tuple[str, bytes], frozenset[int]] = {}
+        """The pages of each commit that a manifest has named, by the path of its file and its root."""
+        self._log_starts: dict[ReplicaId, int] = {}
+        """The index after which each replica's log began when it was last checked."""
+
+    def fail(self, kind: str, text: str) -> None:
+        """Records a violation on this node, unless it is an impostor, whose disk is a copy of any quality."""
+        if not self._node.impostor:
+            self._node.world.fail(kind, f"node {self._node.node}: {text}")
+
+    def before_disk_operation(self, operation: str, path: str) -> None:
+        """Checks that a manifest that is about to be renamed into place names a whole state in durable storage."""
+        if operation != "rename" or not path.endswith(f"/{MANIFEST_FILE}"):
+            return
+        disk, directory = self._node.disk, parent_of(path)
+        manifest = self._decode(disk.content(f"{path}.tmp"))
+        if manifest is None or manifest.refused or self._was_damaged(directory):
+            return
+        self._node.world.checker.count("manifests checked")
+        checkpoint, verifier = manifest.checkpoint, PagedVerifier(disk.survivor())
+        try:
+            checkpoint.check_same_state(
+                verifier.verify(manifest.data_path(directory), checkpoint.root, BackgroundTask())
+            )
+        except Corruption as damage:
+            self.fail("checkpoint", f"{path} names a state that a power cut would not leave: {damage}")
+
+    def on_damage_found(self, path: str, reason: str) -> None:
+        """Checks that a fault has damaged the database file at `path`, which the node has found damaged."""
+        if path.endswith(f"/{DATA_FILE}") and not self._was_damaged(parent_of(parent_of(path))):
+            self.fail("checkpoint", f"no fault has damaged {path}, and yet {reason}")
+
+    def look(self, replica: Replica) -> None:
+        """Checks that both durable copies of the manifest cover all that the replica's log has newly dropped."""
+        start, directory = replica.log.start_index, replica.state.directory
+        if self._log_starts.setdefault(replica.replica_id, start) >= start:
+            return
+        self._log_starts[replica.replica_id] = start
+        # Damage may cost a log its beginning, too.
+        for manifest in () if self._node.disk.damaged else self._surviving_manifests(directory):
+            if manifest.checkpoint.index < start:
+                self.fail(
+                    "log compaction",
+                    f"the log begins after {start}, and a power cut may leave {directory} at {manifest.checkpoint.index}",
+                )
+
+    def protected_pages(self, path: str) -> set[int]:
+        """Returns the pages of the file at `path` that belong to a checkpoint whose manifest may survive a crash."""
+        directory, pages = parent_of(parent_of(path)), set[int]()
+        if self._node.disk.damaged.isdisjoint(manifest_paths(directory)):
+            for manifest in self._surviving_manifests(directory):
+                if manifest.data_path(directory) == path:
+                    pages |= self._pages_of(path, manifest.checkpoint.root)
+        return pages
+
+    def overdue(self) -> list[str]:
+        """Returns a message for each replica whose pins hold more bytes than make a checkpoint due."""
+        engine, found = self._node.engine, []
+        for replica in engine.replicas.values() if engine is not None else ():
+            live = replica.state._live
+            if engine is not None and replica.state._records is not None and isinstance(live, PagedEngine):
+                limit = max(engine.settings.pinned_bytes_min, live.space()[0] // PINNED_DIVISOR)
+                if live.pinned_bytes() > limit:
+                    found.append(f"replica {replica.replica_id} pins {live.pinned_bytes()} bytes, at most {limit}")
+        return found
+
+    def is_intact(self, directory: str) -> bool:
+        """Returns whether the manifests, the checkpoint and the last commit of the running replica in `directory` are
+        all intact.
+        """
+        engine, disk = self._node.engine, self._node.disk.copy()
+        stores = (
+            [each.state for each in engine.replicas.values() if each.state.directory == directory] if engine else []
+        )
+        if not disk.exists(directory):
+            return True
+        manifest, damaged = read_manifest(disk, directory)
+        if not stores or stores[0]._records is None or manifest is None or damaged:
+            return False
+        live = stores[0]._live
+        assert isinstance(live, PagedEngine), "the simulator has no other engine"
+        try:
+            for root in (manifest.checkpoint.root, live.root()):
+                read_commit(disk, manifest.data_path(directory), root)
+        except Corruption:
+            return False
+        return True
+
+    def _was_damaged(self, directory: str) -> bool:
+        return any(path.startswith(f"{directory}/") for path in self._node.disk.damaged)
+
+    def _surviving_manifests(self, directory: str) -> Iterator[CheckpointManifest]:
+        for path in manifest_paths(directory):
+            yield from filter(None, map(self._decode, self._node.disk.versions(path)))
+
+    def _decode(self, content: bytes) -> CheckpointManifest | None:
+        if content not in self._manifests:
+            self._manifests[content] = None
+            with suppress(ValueError):
+                self._manifests[content] = unseal(content, CheckpointManifest)
+        return self._manifests[content]
+
+    def _pages_of(self, path: str, root: bytes) -> frozenset[int]:
+        """Returns the pages of a commit, or none if it is damaged. It reads a copy, which no injected error hits."""
+        if (path, root) not in self._pages:
+            self._pages[path, root] = frozenset()
+            with suppress(Corruption, FileNotFoundError), closing(self._node.disk.survivor().open(path)) as file:
+                self._pages[path, root] = frozenset(page for each in extents_of(file, root) for page in pages_of(each))
+        return self._pages[path, root]
+
+
+class CheckedEngine(PagedEngine):
+    """A simulated storage engine that reports to its node's `CheckpointChecker` what it opens and writes."""
+
+    def __init__(self, node: SimulatedNode) -> None:
+        super().__init__(node.disk, node.world.plan.engine_profile())
+        self._node = node
+        self._checker = node.checkpoints
+        self._protected: set[int] | None = None
+        """The pages that the running commit must not write, or None if they have not been looked up yet."""
+
+    def open(self, directory: str, root: bytes | None) -> Records:
+        self._protected = None
+        if f"{directory}/{DATA_FILE}" in self._checker.refused:
+            self._checker.fail("refused state", f"{directory} is opened again")
+        try:
+            return super().open(directory, root)
+        except StateLost as error:
+            self._checker.fail("unverified state", error.message)
+            raise
+
+    def flush(self) -> None:
+        self._protected = None
+        super().flush()
+        engine = self._node.engine
+        for replica in engine.replicas.values() if engine is not None else ():
+            tasks = len(replica.state._tasks._running)
+            if replica.state._live is self and self.pin_count() > 1 + tasks:
+                self._checker.fail(
+                    "pinned bytes", f"{replica.state.directory} has {self.pin_count()} pins and {tasks} running tasks"
+                )
+
+    def before_write(self, path: str, pages: range) -> None:
+        if self._protected is None:
+            self._protected = self._checker.protected_pages(path)
+        if not self._protected.isdisjoint(pages):
+            self._checker.fail("pinned pages", f"{pages} of {path} is written, and a manifest still names it")

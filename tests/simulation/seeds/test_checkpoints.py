@@ -1,0 +1,42 @@
+"""Worlds with many checkpoints, crashes and damaged states; and the broken builds that they must catch."""
+
+import pytest
+
+from tests.simulation.faults.plan import checkpointing
+from tests.simulation.run import run
+from tests.simulation.zoo import broken
+
+
+@pytest.mark.slow
+def test_checkpoints_survive_crashes_and_damaged_states_are_replaced() -> None:
+    """These worlds keep every invariant, and between them take each rare step of a state's life."""
+    happened: set[str] = set()
+    for seed in range(1, 4):
+        verdict = run(seed, checkpointing(seed))
+        assert [] == [str(each) for each in verdict.problems], f"seed {seed}"
+        happened.update(verdict.tally)
+    steps = {"manifests checked", "state_verified", "damage_found", "states refused", "snapshot_installed"}
+    assert set() == {*steps, "state_compacted"} - happened
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "invariant", "first_seed"),
+    [
+        ("checkpoint_not_synced", "checkpoint", 1),
+        ("old_pin_released_early", "pinned pages", 1),
+        ("opened_without_a_pin", "pinned pages", 1),
+        ("root_read_after_the_sync", "checkpoint", 1),
+        ("served_before_verification", "unverified state", 1),
+        ("log_compacted_before_the_manifest", "log compaction", 1),
+        ("directory_not_synced_at_start", "pinned pages", 1),
+        ("refusal_not_stored", "refused state", 1),
+        ("snapshot_keeps_its_pin", "pinned bytes", 1),
+    ],
+)
+def test_a_broken_checkpoint_is_caught(bug: str, invariant: str, first_seed: int) -> None:
+    """Each deliberate bug in checkpoints violates the expected invariant within a few seeds."""
+    with broken(bug):
+        seeds = range(first_seed, first_seed + 30)
+        assert any(each.kind == invariant for seed in seeds for each in run(seed, checkpointing(seed)).problems)
