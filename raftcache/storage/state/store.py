@@ -45,7 +45,7 @@ from raftcache.storage.fs.background import (
     Post,
     do_nothing,
 )
-from raftcache.storage.fs.disk import Disk, make_directory, make_durable_directory, parent_of, remove_tree
+from raftcache.storage.fs.disk import Disk, make_directory, parent_of, remove_tree
 from raftcache.storage.state.engine import PinnedCommit, StateEngine, StateLost, StateVerifier
 from raftcache.storage.state.file_check import FileCheck
 from raftcache.storage.state.incoming_snapshot import IncomingSnapshotFile, OnSnapshot
@@ -213,8 +213,10 @@ class StateStore:
         if self._sync_failure is not None:
             raise self._sync_failure
         make_directory(self._disk, parent_of(self.directory))
-        # A killed process may have renamed a manifest into place that a power cut would still undo.
-        make_durable_directory(self._disk, self.directory)
+        make_directory(self._disk, self.directory)
+        # A killed process may have left names that a power cut would still undo: this directory's, and a manifest's.
+        sync_directory(self._disk, parent_of(self.directory))
+        sync_directory(self._disk, self.directory)
         manifest, damaged = read_manifest(self._disk, self.directory)
         self._manifest = manifest
         for path in damaged:

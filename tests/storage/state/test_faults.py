@@ -83,6 +83,14 @@ def test_failed_sync_between_checkpoints_fails_the_next_one(disk: SimulatedDisk,
     assert isinstance(replica.try_checkpoint(), SyncFailed)
 
 
+def test_failed_sync_at_a_start_is_fatal(disk: SimulatedDisk, replica: Replica) -> None:
+    """A start that cannot make the manifest's name durable raises `SyncFailed`, and not an error that is retried."""
+    disk.inject("fsync_directory", errno.EIO, path_part="replicas/1")
+
+    with pytest.raises(SyncFailed):
+        replica.reopen()
+
+
 def test_failed_sync_of_a_first_state_is_raised(disk: SimulatedDisk, home: Home) -> None:
     """Bootstrapping a replica raises `SyncFailed` if its first state cannot be synced."""
     disk.inject("fdatasync", errno.EIO, path_part="data.mdb")
