@@ -77,7 +77,7 @@ from raftcache.statemachine.tables import leases, sessions
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.storage.boot_ids import BootHistory
-from raftcache.storage.fs.disk import OsFile, make_directory
+from raftcache.storage.fs.disk import OsFile
 from raftcache.storage.state import store
 from raftcache.storage.state.manifest import Checkpoint, CheckpointManifest
 from raftcache.storage.state.store import StateStore
@@ -312,7 +312,11 @@ def log_compacted_before_the_manifest(patch: Patches) -> None:
 
 @_bug("a start trusts a manifest that a killed process has not made durable", "rename before fsync", "checkpoints")
 def directory_not_synced_at_start(patch: Patches) -> None:
-    patch.set(store, "make_durable_directory", make_directory)
+    def sync_directory(disk: Any, path: str) -> None:
+        if inspect.stack(0)[1].function != "_load_manifest":
+            original(disk, path)
+
+    original = patch.set(store, "sync_directory", sync_directory)
 
 
 @_bug("a state is refused only in memory", "a restart brings the wrong state back", "checkpoints")
