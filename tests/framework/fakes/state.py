@@ -71,14 +71,16 @@ def simulated_state_store(
     disk: Disk,
     post: Post,
     free_bytes_min: int = 0,
+    profile: EngineProfile | None = None,
     engine: "PagedEngine | None" = None,
     background: BackgroundRunner | None = None,
 ) -> StateStore:
     """Returns a `StateStore` for one replica that uses neither LMDB nor threads.
 
-    By default its background work is done at once, and the continuations come through `post`, in order.
+    By default its background work is done at once, and the continuations come through `post`, in order. Pass
+    either a `profile` for a plain engine, or an `engine`.
     """
-    engine = engine or PagedEngine(disk, EngineProfile())
+    engine = engine or PagedEngine(disk, profile or EngineProfile())
     return StateStore(
         directory,
         disk=disk,

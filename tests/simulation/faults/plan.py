@@ -185,7 +185,7 @@ class Plan:
         """Returns when the simulated storage engine asks for its rare steps."""
         return EngineProfile(
             verifies_quickly=not self.verification_ms_max,
-            waste_bytes_min=16 << 10 if self.compacts else 1 << 60,
+            waste_bytes_min=4 << 10 if self.compacts else 1 << 60,
             map_bytes_min=4 << 10 if self.grows else 1 << 60,
             closes_when_idle=self.closes_when_idle,
         )
@@ -341,6 +341,7 @@ def checkpointing(seed: int, safety_ms: int = SAFETY_MS) -> Plan:
         spares=0,
         shards=draw.choice([1, 2]),
         flips_node=victim,
+        compacts=draw.random() < 0.7,
         task_ms_max=draw.choice([20, 200]),
         left_out=draw.choice(["down", "cut"]),
         one_at_a_time=False,
