@@ -338,6 +338,11 @@ def snapshot_keeps_its_pin(patch: Patches) -> None:
     original = patch.set(StateStore, "begin_snapshot", begin_snapshot)
 
 
+@_bug("a replica without a state does not offer its log", "one flipped bit and one dead node", "checkpoints")
+def log_not_offered(patch: Patches) -> None:
+    patch.set(log_refill.LogRefill, "_offer_log", lambda self, replica: None)
+
+
 # --- Repair of the log ------------------------------------------------------------------------------------------------
 
 
