@@ -330,10 +330,10 @@ def refusal_not_stored(patch: Patches) -> None:
 
 @_bug("a snapshot keeps its checkpoint pinned after the copy", "a stalled follower fills the disk", "checkpoints")
 def snapshot_keeps_its_pin(patch: Patches) -> None:
-    def begin_snapshot(self: StateStore, on_done: Callable[[Any], None]) -> None:
+    def begin_snapshot(self: StateStore, on_done: Callable[[Any], None], *, uses_reserve: bool = False) -> None:
         assert self._pin is not None, "only an open state is copied"
         self._pin.retain()
-        original(self, on_done)
+        original(self, on_done, uses_reserve=uses_reserve)
 
     original = patch.set(StateStore, "begin_snapshot", begin_snapshot)
 
