@@ -104,7 +104,7 @@ def test_deletes_make_room_for_writes_on_a_full_disk(free_bytes: int, resumes: b
     """Writes resume in the pages of deleted keys although the disk stays as full, unless half of its reserve is gone."""
     nodes = InProcessCluster(1, settings=replace(SETTINGS, disk_free_bytes_min=320_000))
     node = nodes.lead()
-    node.replica().state._live._profile = EngineProfile()  # type: ignore[attr-defined]
+    node.replica().state._live.profile = EngineProfile()  # type: ignore[attr-defined]
     for number in range(60):
         nodes.put(node, b"k%d" % number, bytes(5_000))
     checkpoint(nodes, node)
