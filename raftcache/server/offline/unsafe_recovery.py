@@ -41,8 +41,8 @@ from raftcache.storage.wal.replica_log import ReplicaLog
 
 CLOCK_ENTRIES_MAX = 1000
 """How many entries before a checkpoint are searched for one that states the wall-clock time."""
-SCRATCH = LmdbConfig(map_bytes_min=1 << 40)
-"""The LMDB configuration for rebuilding a shard. Its map fits a shard of any size, and costs only address space."""
+SCRATCH = LmdbConfig(map_bytes_min=1 << 40, address_space_divisor=2)
+"""The LMDB configuration for rebuilding a shard. Its map is never enlarged, so it takes much of the address space."""
 
 
 @dataclass(slots=True, frozen=True)

@@ -20,6 +20,7 @@ transaction's dirty pages take memory, which only flushes bound.
 from __future__ import annotations
 
 import fcntl
+import mmap
 import os
 import threading
 from bisect import bisect_left
@@ -52,6 +53,9 @@ MAP_SIZE_FACTOR = 4
 reopened when its map is half full, which leaves the other half for the pages that a long copy pins.
 """
 
+MAP_BYTES_FLOOR = 256 << 20
+"""A lack of address space makes no memory map smaller than this, which holds the writes between two checkpoints."""
+
 PIPE_BYTES = 1 << 20
 """LMDB writes copies in pieces of this size; a pipe as large saves the copying thread most of its wake-ups."""
 
@@ -63,8 +67,12 @@ class LmdbConfig:
     shard_bytes_max: int = 0
     """The most bytes that one replica's records may take, or 0 if only the disk limits them."""
     map_bytes_min: int = 32 << 30
-    """The smallest memory map of an environment. It is address space, which costs nothing until it is used: 1,000
-    replicas reserve 32 TiB of the 128 TiB available.
+    """The smallest memory map of an environment, if the address space allows. It costs nothing until it is used: 1,000
+    replicas reserve 32 TiB of the 128 TiB that x86-64 has.
+    """
+    address_space_divisor: int = 64
+    """`map_bytes_min` is lowered to the free address space divided by this, which leaves room for further environments.
+    Some ARM kernels give a process only 512 GiB, and `ulimit -v` may give it less.
     """
     waste_bytes_min: int = 256 << 20
     """A file is replaced by a compact copy when its free pages exceed twice its records by this many bytes. Free pages
@@ -123,7 +131,7 @@ class LmdbRecords:
         directory, config = self.directory, self._config
         try:
             path = directory / DATA_FILE
-            self._map_bytes = max(config.map_bytes_min, MAP_SIZE_FACTOR * path.stat().st_size if path.exists() else 0)
+            self._map_bytes = _choose_map_bytes(config, path.stat().st_size if path.exists() else 0)
             self._environment: lmdb.Environment = lmdb.open(
                 os.fspath(directory),
                 map_size=self._map_bytes,
@@ -452,6 +460,23 @@ class LmdbPin:
         """Returns whether the file has grown into the last tenth of its memory map. A full map would fail a commit."""
         information = self._environment.info()
         return (information["last_pgno"] + 1) * self._environment.stat()["psize"] * 10 > information["map_size"] * 9
+
+
+def _choose_map_bytes(config: LmdbConfig, file_bytes: int) -> int:
+    """Returns the size of the memory map for an LMDB file of `file_bytes`, given the address space that is free now."""
+    smallest = config.map_bytes_min
+    while smallest > MAP_BYTES_FLOOR and not _has_address_space(smallest * config.address_space_divisor):
+        smallest //= 2
+    return max(smallest, MAP_SIZE_FACTOR * file_bytes)
+
+
+def _has_address_space(size_bytes: int) -> bool:
+    """Returns whether this process could map `size_bytes` in one piece. Asking takes no memory."""
+    try:
+        mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE, prot=0).close()
+    except OSError:
+        return False
+    return True
 
 
 def _scan(transaction: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None) -> Iterator[tuple[bytes, bytes]]:

@@ -1,8 +1,9 @@
 """Records in LMDB: a dict with an order, and nothing of LMDB but `StateLost` ever comes out."""
 
+import resource
 import threading
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import lmdb
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 
 from raftcache.errors import Corruption
 from raftcache.ids import Index, ShardId, Slot, Term
+from raftcache.server.offline.unsafe_recovery import SCRATCH
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.machine import STORE_BYTES, STORE_RECORDS, StateMachine
@@ -274,3 +276,26 @@ def test_ascending_keys_fill_their_pages_after_a_checkpoint_too(tmp_path: Path) 
     machine.flush()
     assert [] == verify(records).problems
     records.close()
+
+
+@contextmanager
+def address_space_left(free_bytes: int) -> Iterator[None]:
+    """Lets this process map only `free_bytes` more inside the `with` block, as on a host with a small address space."""
+    before = resource.getrlimit(resource.RLIMIT_AS)
+    used_bytes = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+    resource.setrlimit(resource.RLIMIT_AS, (used_bytes + free_bytes, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_AS, before)
+
+
+@pytest.mark.parametrize(("config", "count"), [(LmdbConfig(), 100), (SCRATCH, 1)], ids=["node", "recover"])
+def test_environments_fit_a_small_address_space(tmp_path: Path, config: LmdbConfig, count: int) -> None:
+    """A node's replicas, and the database of `recover`, open and take writes on an ARM host with 39-bit addresses."""
+    with address_space_left(400 << 30), ExitStack() as stack:
+        for number in range(count):
+            records = stack.enter_context(closing(LmdbRecords(tmp_path / str(number), config)))
+            records.put(b"key", b"value")
+            records.flush()
+            assert b"value" == records.get(b"key")
