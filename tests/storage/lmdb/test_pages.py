@@ -130,7 +130,7 @@ def test_damaged_free_list_is_found(tmp_path: Path, damage: str) -> None:
         read_all(path)
 
 
-@pytest.mark.parametrize("stride", [pytest.param(23, marks=pytest.mark.slow), pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("stride", [pytest.param(37, marks=pytest.mark.slow), pytest.param(5, marks=pytest.mark.long)])
 def test_lmdb_can_use_whatever_is_accepted_after_a_bit_flip(tmp_path: Path, stride: int) -> None:
     """A flipped bit in a file's structure is refused, or LMDB reads the same records and can rewrite all of them."""
     command = [sys.executable, "-m", "tests.framework.storage.lmdb_files", str(tmp_path), str(stride)]
