@@ -23,11 +23,11 @@ class LeaderReader:
     """
 
     def __init__(self, engine: Engine, shard: ShardId, now_ns: int) -> None:
-        """Prepares to read from this node's replica of `shard`. Keys count as expired if they are at the monotonic time
+        """Prepares to read from this node's replica of `shard`. The reads judge expiry as of the monotonic time
         `now_ns`.
 
-        Raises: `Unavailable` unless the replica leads, and has agreed the time with its voters. It has then also applied all
-        entries of earlier terms.
+        Raises: `Unavailable` unless the replica leads, and has agreed the time with its voters. It has then also
+        applied all entries of earlier terms.
         """
         replica = engine.local(shard)
         machine = None if replica is None else replica.machine
@@ -43,11 +43,15 @@ class LeaderReader:
         self.revision: int = machine.revision
         """The shard's revision before the first read."""
         self.is_snapshot = True
-        """Whether all reads so far saw one state, and every key that they took for expired is so by the log."""
+        """Whether all reads so far saw the same state, and none has hidden a key whose expiry the log has not reached
+        yet.
+        """
         self._index = -1
         """The applied index at the last read, or -1 before the first."""
         self._pauses = 0
-        """How often the entry after the applied index had paused at the last read."""
+        """How often the state machine had paused within its partly applied entry at the last read; 0 between entries.
+        A change means that more of that entry was applied.
+        """
 
     def check_leader(self) -> None:
         """Raises `Unavailable` unless the replica still runs here, and leads in the same term with the same state."""

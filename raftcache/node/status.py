@@ -69,7 +69,9 @@ class ReplicaStatus(Struct, kw_only=True):
     state_lost: bool
     """Whether the replica's state is damaged, missing or wrong, so that it waits for a snapshot."""
     unreachable_logs: list[ReplicaId]
-    """The replicas without a state that refuse this one their vote, because it lacks entries that they have compacted."""
+    """The peers that have no state machine and refuse to vote for this replica, because it lacks log entries that they
+    have already compacted.
+    """
     as_leader: LeaderStatus | None
     """What the replica knows as the shard's leader, or None if it does not lead."""
 

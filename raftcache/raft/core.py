@@ -7,7 +7,8 @@ leader transfer, snapshots), each with its message handlers.
 The *shell* is the code that drives this class. In each event-loop iteration it calls `tick`, `step`, `propose` and
 `read_index` as often as it likes. These change only the state in memory. `ready()` then collects the output: messages
 that may be sent at once, data to persist, messages that must wait for the fsync, entries to apply and reads to serve.
-AppendEntries messages are built in `ready()`, so each follower gets one message however many proposals the iteration brought.
+AppendEntries messages are built in `ready()`, so each follower gets one message however many proposals the iteration
+brought.
 
 Rules of this file:
 - **A message is sent only after the state that it reports is durable.** Votes, acknowledgements *and vote requests* go
@@ -33,7 +34,8 @@ Caveats:
 - A removed replica is sent nothing more, so it may never learn of its removal. Pre-vote and the vote embargo keep it
   harmless.
 - A replica that lost its state machine does not campaign, and refuses candidates with shorter logs. So the shell must
-  copy its entries to a replica that has a state (`repair_log`). If they are compacted, the group waits for another voter.
+  copy its entries to a replica that has a state (`repair_log`). If they are compacted, the group waits for another
+  voter.
 - A leader learns that a follower lost acknowledged entries only when it probes it: after `report_unreachable`, or with
   the next entry. The shell therefore reports every lost connection.
 """

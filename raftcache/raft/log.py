@@ -133,7 +133,9 @@ class RaftLog:
         replaces it.
         """
         self.state_unverified = state_unverified
-        """Whether the state machine counts as lost only until the caller has checked it, so that it needs no snapshot."""
+        """Whether the stored state machine is still being checked for damage. It counts as lost until then, but needs
+        no snapshot.
+        """
         if not self.state_lost:
             assert committed <= last, f"committed {committed} beyond the log's last index {last}"
             self.commit = max(self.commit, committed)

@@ -13,9 +13,10 @@ acknowledged (Raft §5.4.1). If damage has shortened a log, its *vote floor* rec
 only paths, acknowledges nothing, and never lowers the larger of floor and last entry, except as follows.
 
 A replica without a state machine cannot lead, yet refuses its vote to a shorter log. So a replica that has a state
-adopts that more up-to-date log, although its own is intact. Where the two diverge, its own entries are replaced. None of
-them is committed in its own term, or the other log, which ends in a later term, would have it (Raft §5.4.3). The replica
-also moves to a new term, because a leader to which it has acknowledged them would otherwise still count on them.
+adopts that more up-to-date log, although its own is intact. Where the two diverge, its own entries are replaced. None
+of them is committed in its own term, or the other log, which ends in a later term, would have it (Raft §5.4.3). The
+replica also moves to a new term, because a leader to which it has acknowledged them would otherwise still count on
+them.
 
 Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018). Its "have it" is a span
 here. Its "never had it" and "damaged" are votes: granted to a log without the entry, or refused because of the floor.
@@ -109,7 +110,8 @@ def next_fetch(
 
     `own` is the local log after its last committed entry `committed`, and `offers` is what each replica holds. `floor`
     is the position that the local log must reach: where it ended before the damage, or where the log of a replica
-    without a state ends. A fetch replaces local entries only on a path that reaches it, because they may be the last copy.
+    without a state ends. A fetch replaces local entries only on a path that reaches it, because they may be the last
+    copy.
     """
     reached = {committed[0]: _Reachable(committed[1], committed[1], None)}
     for span in own:

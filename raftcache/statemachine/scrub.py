@@ -43,7 +43,9 @@ class LiveStateCheck:
     def __init__(self, table: KeyTable) -> None:
         self.done = False
         self.is_complete = False
-        """Whether the pass has reached the last record and checked the sum. If it is `done` without that, it gave up."""
+        """Whether the pass has reached the last record and checked the sum. If it is `done` without that, it
+        gave up.
+        """
         self._table = table
         self._keys_left = 2 * table.hashes.record_count() + STEP_RECORDS
         table.scrub_cursor, table.scrub_sum = TABLE_DATA, 0

@@ -18,8 +18,8 @@ from raftcache.errors import PreconditionFailed
 from raftcache.ids import NodeId, ShardId
 
 STATE_COPIES: Final = 2
-"""How many times the size of its state a replica needs on disk: for its database, and for a temporary copy of it when it
-sends a snapshot or is backed up.
+"""How many times the size of its state a replica needs on disk: for its database, and for a temporary copy of it when
+it sends a snapshot or is backed up.
 """
 
 

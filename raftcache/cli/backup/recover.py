@@ -38,9 +38,9 @@ def recover(
 ) -> None:
     """Rescue the data of a cluster that has lost a majority for good.
 
-    It also helps if a shard's state, or the same entry of its log, is damaged on all replicas. Stop all nodes, and copy their data
-    directories to one machine. The command only reads them. It says what may be missing, asks for confirmation, and writes a backup,
-    which you restore into a new cluster. TMPDIR needs space for the largest shard.
+    It also helps if a shard's state, or the same entry of its log, is damaged on all replicas. Stop all nodes, and copy
+    their data directories to one machine. The command only reads them. It says what may be missing, asks for
+    confirmation, and writes a backup, which you restore into a new cluster. TMPDIR needs space for the largest shard.
 
     \b
     raftcache recover ./n1 ./n4 --dry-run
@@ -131,7 +131,9 @@ def _slot_ranges(slots: list[int]) -> list[list[int]]:
 
 
 def _split_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[str, bytes] | None:
-    """Returns the namespace's name and the user's key for a `key` as a state stores it, or None if it is no user's key."""
+    """Returns the namespace's name and the user's key for a `key` as a state stores it, or None if it is no
+    user's key.
+    """
     from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, TABLE_DATA, namespace_of
 
     if key is None or not key.startswith(TABLE_DATA):

@@ -107,7 +107,8 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
 
 
 class _PartialReplay:
-    """Executes the commands whose outcome is certain on a state that lacks records, and tracks which keys are lost.
+    """Replays log entries on a state that lacks records. It executes only the commands that are certain to do what they
+    did on the replicas, and tracks which keys are lost.
 
     It applies each command as an entry of its own, so the state machine's index runs ahead of the log's.
     """
@@ -119,7 +120,9 @@ class _PartialReplay:
         self._state = state
         self._incomplete_slots = set(state.loss.slots)
         self._rewritten: set[bytes] = set()
-        """The stored keys that are known because a put without conditions has written them."""
+        """The stored keys whose true value is known again, because a replayed put without conditions has
+        written them.
+        """
         self._lost_sessions: set[int] = set()
         self._skipped_stamps: set[tuple[int, int]] = set()
         """The session and sequence number of each command that was not executed. Its retries are uncertain too."""
@@ -134,14 +137,16 @@ class _PartialReplay:
         self._execute([])
 
     def apply(self, entry: LogEntry) -> None:
-        """Executes the commands of `entry` whose outcome is certain, and loses the keys that the others may write."""
+        """Executes the commands of `entry` that are certain to do what they did on the replicas. It skips the others,
+        deletes the keys that they may have written, and adds those keys to `lost`.
+        """
         self.set_clock(entry.data, entry.term)
         for part in decode_batch(entry.data)[1]:
             for command in part.commands() if isinstance(part, PutRun) else [part]:
                 self._apply_command(command)
 
     def lose(self, keys: list[bytes]) -> None:
-        """Deletes the stored `keys`, and names them as lost."""
+        """Deletes the stored `keys` from the state, and adds them to `lost`."""
         for key in keys:
             name = key[DATA_PREFIX_BYTES:]
             self._execute([Command(Delete(name, namespace=namespace_of(key)), slot_of(name))])
@@ -149,7 +154,9 @@ class _PartialReplay:
             self.lost.add(key)
 
     def _apply_command(self, command: Command) -> None:
-        """Executes one command if its outcome is certain, and otherwise loses the keys that it may have written."""
+        """Executes `command` if it is certain to do what it did on the replicas. Otherwise it deletes the keys that the
+        command may have written, and adds them to `lost`.
+        """
         operation, stamp = command.operation, command.stamp
         written = _written_keys(operation)
         if isinstance(operation, Evict) and not operation.keys:
@@ -171,7 +178,9 @@ class _PartialReplay:
             self.lost.difference_update(written)
 
     def _is_certain(self, operation: Operation, written: list[bytes]) -> bool:
-        """Returns whether `operation`, which may write the stored keys `written`, does here what it did on the replicas."""
+        """Returns whether replaying `operation` on this incomplete state is certain to do what it did on the replicas.
+        `written` lists the stored keys that it may write.
+        """
         if isinstance(operation, (SystemOperation, Expire, Renew, Purge)):
             return True
         if isinstance(operation, Delete) and not operation.conditions:
@@ -192,7 +201,9 @@ class _PartialReplay:
         return slot_of(name) not in self._incomplete_slots or bool(self._machine.table.stored(name, namespace_of(key)))
 
     def _is_trusted(self, stamp: SessionStamp | None) -> bool:
-        """Returns whether the state can tell if a command with the session `stamp` is a retry."""
+        """Returns whether a command with the session `stamp` would be deduplicated as it was on the replicas. That is
+        not so if its session is lost, or an earlier attempt of it was skipped. Without a stamp it returns True.
+        """
         if stamp is None:
             return True
         return stamp.session not in self._lost_sessions and (stamp.session, stamp.sequence) not in self._skipped_stamps
@@ -212,7 +223,9 @@ class _PartialReplay:
 
 
 def _written_keys(operation: Operation) -> list[bytes]:
-    """Returns the stored keys that `operation` may change, except for leases, leased keys and keys that have expired."""
+    """Returns the stored keys that `operation` may change, except for leases, leased keys and keys that have
+    expired.
+    """
     if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge)):
         return []
     prefix = data_prefix(getattr(operation, "namespace"))  # noqa: B009 - only the subclasses declare it

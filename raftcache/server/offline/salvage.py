@@ -63,10 +63,14 @@ COMMIT_EVERY_BYTES = 32 << 20
 COMBINATIONS_MAX = 20_000
 """The most sets of records that are tried for one slot. That takes 10 ms, and one matches by chance once in 10^15."""
 UNLISTED_SLOTS = -1
-"""The name of the group of all slots whose stored sums are lost. Only the shard's total says what they hold together."""
+"""The stand-in slot number under which all slots whose stored checksum sums are lost are checked together, against the
+shard's total.
+"""
 
 KeyGap = tuple[bytes, bytes | None]
-"""The stored keys of the two intact records between which others may be missing. b"" and None mean no bound."""
+"""A key range in which damage may hide records, given as the stored keys of the intact records before and after it. b""
+and None mean no bound.
+"""
 
 
 @dataclass(slots=True)
@@ -78,16 +82,20 @@ class KeyLoss:
     slots: list[int] = field(default_factory=list)
     """The slots that lack keys of the checkpoint, ascending."""
     gaps: list[KeyGap] = field(default_factory=list)
-    """The ranges in which those keys lie."""
+    """The key ranges in which the checkpoint's lost keys lie."""
     unproven_keys: int = 0
-    """The number of saved keys in those slots. They pass their own checksums, but no sum confirms them."""
+    """The number of saved keys in the slots that lack keys. Each passes its own checksum, but may be outdated, because
+    its slot's checksum sum cannot confirm it.
+    """
     keys: list[bytes] = field(default_factory=list)
     """The stored keys that were left out because their latest value or their expiry cannot be known, ascending."""
 
 
 @dataclass(slots=True)
 class SalvagedState:
-    """What is missing from a checkpoint that was copied into a new database, which decides how its log is applied."""
+    """A description of what is missing from a checkpoint that was copied into a new database. It decides which commands
+    of the log can be replayed on the copy.
+    """
 
     loss: KeyLoss
     exact: bool = True
@@ -101,7 +109,8 @@ class SalvagedState:
 def salvage(
     state: StateFile, others: Sequence[StateFile], records: LmdbRecords, shard: ShardId, metadata: ClusterMetadata
 ) -> SalvagedState:
-    """Writes all that can be trusted of the checkpoint `state` into the empty `records`, as a loadable state of `shard`.
+    """Copies the intact records of the possibly damaged checkpoint `state` into the empty `records`, as a loadable
+    state of `shard`. It leaves out records that are found to be outdated, and returns what is missing.
 
     `others` are further files of that shard, which are searched for missing keys. The cluster's `metadata` stands in
     for the shard's own if that is lost.
@@ -125,7 +134,9 @@ def _records_of(file: DamagedFile, state: StateFile) -> Callable[[], Iterable[Re
 
 
 class _CheckpointCopy:
-    """A copy of a possibly damaged checkpoint that is being made, with the sums that it should have and has so far."""
+    """An unfinished copy of a possibly damaged checkpoint. To detect missing and outdated keys, it compares each slot's
+    key count and sum of checksums with those that the checkpoint has stored.
+    """
 
     def __init__(self, state: StateFile, records: LmdbRecords) -> None:
         self._root, self._checkpoint = state.root, state.checkpoint
@@ -135,9 +146,11 @@ class _CheckpointCopy:
         self._lacks_namespaces = False
         """Whether the record of the shard's namespaces may be lost. An intact state need not have one."""
         self._found = StateHash()
-        """The count and sum of the copied keys in each slot."""
+        """The number of copied keys in each slot, and the sum of their checksums."""
         self._expected: dict[int, tuple[int, int]] = {}
-        """The count and sum that the checkpoint states for each slot, and for `UNLISTED_SLOTS` together."""
+        """The key count and checksum sum that the checkpoint has stored for each slot. Slots for which they are lost
+        share the entry `UNLISTED_SLOTS`.
+        """
 
     def read_tree(self, file: DamagedFile) -> None:
         """Copies the intact records that belong to the checkpoint in `file`, and notes where others may be missing."""
@@ -161,7 +174,9 @@ class _CheckpointCopy:
         self._read_sums()
 
     def _read_sums(self) -> None:
-        """Finds out from the copied records and the manifest which count and sum each slot should have."""
+        """Sets the key count and checksum sum that each slot should have, from the copied hash records and the
+        manifest's totals. If those contradict each other, only the totals are used.
+        """
         stored, checkpoint = StateHash.load(self._records), self._checkpoint
         lost_pages = {page for page in range(SLOT_COUNT // PAGE_SLOTS) if self._is_missing(page_key(page))}
         totals = checkpoint.record_count, int(checkpoint.state_hash, 16)
@@ -173,14 +188,18 @@ class _CheckpointCopy:
         self._expected = {slot: stored.of(Slot(slot)) for slot in listed} | {UNLISTED_SLOTS: rest}
 
     def deficits(self) -> dict[int, tuple[int, int]]:
-        """Returns the count and sum that the copy lacks, for each slot or group of slots that does not add up."""
+        """Returns the expected minus the copied key count and checksum sum, for each slot in which they differ. Slots
+        whose stored sums are lost share the entry `UNLISTED_SLOTS`.
+        """
         lacking = dict(self._expected)
         for slot in self._found.counts():
             lacking[self._group(slot)] = _difference(lacking[self._group(slot)], self._found.of(Slot(slot)))
         return {group: deficit for group, deficit in lacking.items() if deficit != (0, 0)}
 
     def delete_outdated_slots(self) -> None:
-        """Deletes all keys of the slots that do not add up, unless missing records alone can explain all of them."""
+        """Deletes all copied keys of each slot whose key count or checksum sum is wrong, because they may be outdated.
+        It deletes nothing if records that damage has hidden could explain every such mismatch.
+        """
         deficits = self.deficits()
         if not deficits or (self._key_gaps() and all(map(_is_possible, deficits.values()))):
             return
@@ -191,7 +210,9 @@ class _CheckpointCopy:
         self._delete_where(lambda key, _: self._group(_slot(key)) in deficits)
 
     def fill_slots(self, sources: list[Callable[[], Iterable[Record]]]) -> None:
-        """Adds the records that make a slot add up, as far as `sources` have them. Each source is read twice."""
+        """Searches `sources` for the missing records of each slot, and adds them only if they give the slot exactly its
+        expected key count and checksum sum. Each source is read up to twice.
+        """
         deficits = self.deficits()
 
         def candidates(source: Callable[[], Iterable[Record]]) -> Iterator[tuple[int, bytes, bytes]]:
@@ -269,7 +290,9 @@ class _CheckpointCopy:
         return (len(hashes), sum(hashes) & HASH_MASK) == (state.session_count, state.session_hash)
 
     def _delete_leases(self) -> set[bytes]:
-        """Deletes all leases, locks and leased keys, whose records may not fit together any more. Returns their keys."""
+        """Deletes all leases, locks and leased keys, whose records may not fit together any more. Returns
+        their keys.
+        """
         leased: set[bytes] = set()
 
         def is_leased(key: bytes, value: bytes) -> bool:
@@ -281,11 +304,13 @@ class _CheckpointCopy:
         return leased
 
     def _group(self, slot: int) -> int:
-        """Returns `slot` if its stored sum has survived, and otherwise `UNLISTED_SLOTS`."""
+        """Returns the number under which the key count and checksum sum of `slot` are checked: `slot` itself if the
+        checkpoint's values for it are usable, and otherwise `UNLISTED_SLOTS`, which all such slots share.
+        """
         return slot if slot in self._expected else UNLISTED_SLOTS
 
     def _key_gaps(self) -> list[KeyGap]:
-        """Returns those of the ranges with possibly missing records that could hold keys rather than metadata."""
+        """Returns the ranges of possibly missing records that could hold users' keys, and not only metadata."""
         return [gap for gap in self._gaps if gap[0] < table_end(TABLE_DATA)]
 
     def _is_missing(self, key: bytes) -> bool:
@@ -295,7 +320,9 @@ class _CheckpointCopy:
         return (before is None or key < before) and self._records.get(key) is None
 
     def _add(self, key: bytes, value: bytes) -> None:
-        """Writes an intact record to the copy, and counts it for its slot if it is a key's."""
+        """Writes an intact record to the copy. If it holds a user's key, it is added to its slot's count and checksum
+        sum.
+        """
         self._records.put(key, value)
         if key.startswith(TABLE_DATA):
             self._found.touch(_slot(key)).add(value)
@@ -344,7 +371,9 @@ def _difference(whole: tuple[int, int], part: tuple[int, int]) -> tuple[int, int
 
 
 def _is_possible(deficit: tuple[int, int]) -> bool:
-    """Returns whether some records with 64-bit checksums can have the count and the sum in `deficit`."""
+    """Returns whether missing records could explain `deficit`, a pair of a record count and a sum of 64-bit
+    checksums.
+    """
     return 0 <= deficit[1] < deficit[0] << 64
 
 

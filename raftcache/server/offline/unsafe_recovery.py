@@ -211,8 +211,8 @@ def _entry_with_time(pieces: list[ReplicaLog], index: Index) -> LogEntry | None:
 
 
 def _describe_missing(reached: tuple[int, int], configuration: bytes, replicas: list[ReplicaRemains]) -> str:
-    """Returns a description of the writes that a shard may lack after it was recovered from its surviving `replicas`, up
-    to the term and index `reached`.
+    """Returns a description of the writes that a shard may lack after it was recovered from its surviving `replicas`,
+    up to the term and index `reached`.
 
     It is empty if a majority of the voters in the encoded `configuration` survived intact and none of them had a longer
     log. An empty `configuration` means that the voters are unknown.

@@ -1,7 +1,7 @@
 """Warms up a replica's eviction order, so that any replica can take over as leader and evict the right keys.
 
-Every replica keeps an `EvictionPolicy` in memory for each LRU or S3-FIFO namespace. After a restart, a snapshot or a change
-of policy, it lacks the keys that are already stored. It gets them from two sources:
+Every replica keeps an `EvictionPolicy` in memory for each LRU or S3-FIFO namespace. After a restart, a snapshot or a
+change of policy, it lacks the keys that are already stored. It gets them from two sources:
 
     1. a replica whose order is complete      order and use counts,  the next victims first
     2. the stored records                     all remaining keys, by the time of their last write

@@ -5,8 +5,8 @@ Rules of this file:
 - only hits in LRU and S3-FIFO namespaces are sent, including those of stale reads;
 - one message per peer carries the reads of all shards. It is sent at each tick, and as soon as there are
   `KEYS_PER_MESSAGE` keys;
-- the leader chooses the victims, so it gets all reads of its followers. A follower needs them only in case it becomes the
-  leader, so it gets a sample: at most `SAMPLE_KEYS_PER_TICK` from each node;
+- the leader chooses the victims, so it gets all reads of its followers. A follower needs them only in case it becomes
+  the leader, so it gets a sample: at most `SAMPLE_KEYS_PER_TICK` from each node;
 - a key must not reach the end of the leader's order while its hit waits here. So in a small cache a follower sends its
   reads as soon as they are a hundredth of the keys that fit;
 - nothing is retried, and a slow peer is skipped. A lost read makes the choice of victims worse, never wrong.
@@ -27,8 +27,8 @@ from raftcache.statemachine.machine import StateMachine
 KEYS_PER_MESSAGE: Final = 512
 """A message is sent as soon as this many keys are collected. The receiver handles them in less than a millisecond."""
 SAMPLE_KEYS_PER_TICK: Final = 1024
-"""The most reads on this node that are sent to followers per tick: 10,000 a second. Sending all would make reads a tenth
-slower.
+"""The most reads on this node that are sent to followers per tick: 10,000 a second. Sending all would make reads a
+tenth slower.
 """
 MESSAGES_IN_FLIGHT_MAX: Final = 8
 """The most unacknowledged messages to one peer. Further ones are dropped."""
@@ -50,8 +50,8 @@ class ReadGossip:
 
     def collect(self, replica: Replica, machine: StateMachine) -> None:
         """Takes the keys that the replica has just read from its state machine, and buffers them for the shard's other
-        replicas, whose LRU and S3-FIFO orders should count them as used. They are sent once a message is full, or at the
-        next tick.
+        replicas, whose LRU and S3-FIFO orders should count them as used. They are sent once a message is full, or at
+        the next tick.
         """
         hits = machine.table.hits
         for namespace, keys in hits.items():

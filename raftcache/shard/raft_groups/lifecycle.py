@@ -303,8 +303,8 @@ class ReplicaLifecycle:
         self._observer.event("damage_found", shard=shard, file=path, reason=found)
 
     def _on_verified(self, replica: Replica) -> None:
-        """Opens a replica again whose checkpoint has been found intact or damaged, as soon as no sync of the log is in
-        flight. Its successor starts with that state, or asks for a snapshot.
+        """Reopens a replica after the verification of its checkpoint, as soon as no sync of the log is in flight. The
+        reopened replica starts from the checkpoint if that is intact, and otherwise asks for a snapshot.
         """
 
         def reopen() -> None:

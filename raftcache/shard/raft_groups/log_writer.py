@@ -110,7 +110,9 @@ class LogWriter:
         """Whether the log was full at the last attempt to write, so that this has been reported already."""
 
     def is_impaired(self) -> bool:
-        """Returns whether new entries would wait long to become durable, because the log is full or its disk is slow."""
+        """Returns whether new entries would wait long to become durable, because the log is full or its disk
+        is slow.
+        """
         return bool(self.full_reason or self.starved_reason) or self.latency.is_slow()
 
     # --- Collecting the batch -----------------------------------------------------------------------------------------

@@ -66,7 +66,9 @@ class SpaceGuard:
         return 0 if self.write_refusal else usable_bytes(self._env)
 
     def tick(self) -> None:
-        """Checks the memory, and the disk too if it has just become full: a fast client fills its reserve in a second."""
+        """Checks the memory, and the disk too if it has just become full: a fast client fills its reserve in a
+        second.
+        """
         if not self.disk_low and self._env.disk_free() < self._env.settings.disk_free_bytes_min:
             self.check_disk()
         else:

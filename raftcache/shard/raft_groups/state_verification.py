@@ -26,7 +26,9 @@ class VerificationQueue:
     """The replicas of this node that wait for their checkpoint to be verified before they may use their state."""
 
     def __init__(self, env: Env, registry: ReplicaRegistry, on_verdict: Callable[[Replica], None]) -> None:
-        """Creates an empty queue. `on_verdict` is called with each replica whose checkpoint was found intact or damaged."""
+        """Creates an empty queue. `on_verdict` is called with each replica whose checkpoint was found intact or
+        damaged.
+        """
         self._env = env
         self._replicas = registry.replicas
         self._on_verdict = on_verdict
@@ -43,7 +45,7 @@ class VerificationQueue:
         self._start_next()
 
     def tick(self) -> None:
-        """Queues the verifications that could not run again, every `RETRY_TICKS`."""
+        """Requeues, every `RETRY_TICKS`, the verifications that could not run."""
         if self._failed and self._env.timers.is_due(RETRY_TICKS):
             self._waiting += self._failed
             self._failed.clear()

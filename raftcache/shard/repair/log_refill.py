@@ -8,9 +8,9 @@ below that floor. A *span* is a run of consecutive entries of one term.
     LOG_ENTRIES   a page of the entries of one span
     OFFER_LOG     where the log of a replica ends that has neither a state nor a leader
 
-A replica without a state cannot lead, and refuses its vote to a shorter log. So it offers its log to its peers. One that
-has a state fetches the entries in the same way, is elected, and sends it a snapshot. A replica that is still verifying
-its state offers its log too, so that the shard need not wait for it.
+A replica without a state cannot lead, and refuses its vote to a shorter log. So it offers its log to its peers. One
+that has a state fetches the entries in the same way, is elected, and sends it a snapshot. A replica that is still
+verifying its state offers its log too, so that the shard need not wait for it.
 
 `raft.log_repair` has the rule for choosing what to fetch, and why it is safe.
 
@@ -255,7 +255,9 @@ class LogRefill:
     # --- Serving other nodes ------------------------------------------------------------------------------------------
 
     def _offer_log(self, replica: Replica) -> None:
-        """Tells the peers of a replica without a state where its log ends, so that one of them can catch up and lead."""
+        """Tells the peers of a replica without a state where its log ends, so that one of them can catch up
+        and lead.
+        """
         log_end = replica.raft.log.last_term, replica.raft.last_index
         for peer in self._peers(replica):
             if (node := self._registry.node_of(peer)) is not None:

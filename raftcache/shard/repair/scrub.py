@@ -65,11 +65,13 @@ LOOP_PERCENT_MAX: Final = 5
 10,000 cached records a second.
 """
 VERIFIER_BYTES: Final = 32 << 20
-"""What starting a verifying process counts against the rate limit. That takes 170 ms, or 1 % of a core at the default
-rate. A state below 1 MiB needs no process, and counts in proportion to its size.
+"""The bytes that the scrub charges to its rate limit for starting a verifier process. A start takes 170 ms, or 1 % of a
+core at the default rate. A state below 1 MiB needs no process, and is charged in proportion to its size.
 """
 PLANNED_PERCENT: Final = 75
-"""A pass is planned to take this share of `scrub_pass_ns`, in percent. The rest is for waiting and for data that grows."""
+"""A pass is planned to take this share of `scrub_pass_ns`, in percent. The rest is for waiting and for data
+that grows.
+"""
 PLAN_EVERY_TICKS: Final = 100
 """The ticks (10 s) between two adjustments of the rate to the amount of data."""
 PASS_BYTES_MIN: Final = 64 << 20
@@ -207,8 +209,8 @@ class Scrubber:
             self._report(path, "its content has changed on disk; it was rewritten from memory")
 
     def _check_database(self, replica: Replica) -> Iterator[ScheduleStep]:
-        """Checks what the replica would need after a power cut: its manifest, its file on the disk, and the pages of its
-        checkpoint. It reports damage, starts the repair, and yields the function that schedules each next step.
+        """Checks what the replica would need after a power cut: its manifest, its file on the disk, and the pages of
+        its checkpoint. It reports damage, starts the repair, and yields the function that schedules each next step.
         """
         machine, state = replica.machine, replica.state
         if not self._still_uses(replica, machine):
@@ -268,7 +270,9 @@ class Scrubber:
                 self._report(path, self._outcome.message)
 
     def _wait_for(self, begin: Callable[[OnDone], None]) -> Iterator[ScheduleStep]:
-        """Starts background work by calling `begin`, and pauses the pass until it has ended. `_outcome` is its result."""
+        """Starts background work by calling `begin`, and pauses the pass until it has ended. `_outcome` is its
+        result.
+        """
 
         def step(then: Callable[[], None]) -> None:
             def done(error: RaftCacheError | None) -> None:
@@ -300,14 +304,18 @@ class Scrubber:
         return partial(self._scheduler.run_blocking, work)
 
     def _still_uses(self, replica: Replica, machine: StateMachine | None) -> bool:
-        """Returns whether `replica` still runs on this node, with `machine` as its state machine and an open database."""
+        """Returns whether `replica` still runs on this node, with `machine` as its state machine and an open
+        database.
+        """
         running = not replica.stopped and self._replicas.get(replica.replica_id) is replica
         return running and machine is not None and replica.machine is machine and replica.state.is_open
 
     # --- Rate limit and findings --------------------------------------------------------------------------------------
 
     def _adjust_rate(self) -> None:
-        """Sets the rate to the configured one, or to what a pass over all present data needs in order to end in time."""
+        """Sets the rate to the configured one, or to what a pass over all present data needs in order to end
+        in time.
+        """
         settings = self._env.settings
         if not settings.scrub_bytes_per_second:
             return
@@ -340,13 +348,13 @@ class Scrubber:
 
 
 def _verification_bytes(replica: Replica) -> int:
-    """Returns what verifying all pages of the replica's state counts against the scrub's rate limit."""
+    """Returns the bytes that the scrub charges to its rate limit for verifying all pages of the replica's state."""
     size = replica.space.state_bytes
     return size + min(VERIFIER_BYTES, size * (VERIFIER_BYTES >> 20))
 
 
 def _pass_bytes(replica: Replica) -> int:
-    """Returns about what one pass of the scrub over the replica's database counts against the rate limit."""
+    """Estimates the bytes that the scrub charges to its rate limit for one pass over the replica's database."""
     if replica.machine is None:
         return 0
     size = replica.space.state_bytes

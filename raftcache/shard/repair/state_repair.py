@@ -72,5 +72,7 @@ class StateRepair:
         self.verify(replica, verified)
 
     def replace_file(self, replica: Replica) -> None:
-        """Has the file of the replica's database replaced by a verified copy of itself within the next seconds."""
+        """Requests that the replica's database file be replaced by a verified, compacted copy. One attempt is made
+        later, in the background; a leader first transfers its leadership if there are other voters.
+        """
         self._compactor.request(replica)

@@ -82,7 +82,9 @@ class Replica:
         self.rebuilding = False
         """Whether the replica has stopped only until its state is rebuilt, and not because of a bug."""
         self.rebuilds_from_peers = False
-        """Whether that rebuild refuses the checkpoint too, and gets a snapshot from the leader."""
+        """Whether the pending rebuild of the state machine discards the checkpoint too, and gets a snapshot from the
+        leader.
+        """
 
         self.space = ReplicaSpace()
         self.election = ElectionHistory()

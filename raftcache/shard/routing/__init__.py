@@ -1,5 +1,5 @@
-"""Takes each request to a replica that can serve it. Any node accepts any request. What its own replica cannot serve, it
-forwards one hop, to the leader of the shard.
+"""Takes each request to a replica that can serve it. Any node accepts any request. What its own replica cannot serve,
+it forwards one hop, to the leader of the shard.
 
 - `router`: admits requests, and queues, forwards or parks them until a leader is known.
 - `forwarding`: the wire format of forwarded requests and their replies.

@@ -194,9 +194,9 @@ class Router:
     def _queue_follower_reads(self, follower: Replica, waiting: list[Request]) -> list[Request]:
         """Queues the linearizable reads among `waiting` at `follower`, and returns the requests for the leader.
 
-        Those are the writes, the reads that were meant for a leader on this node, and the reads of the cluster metadata.
-        All requests are for the leader while earlier ones wait for it, or while this node's log is slow or full, because
-        a follower applies only what its own disk has synced.
+        Those are the writes, the reads that were meant for a leader on this node, and the reads of the cluster
+        metadata. All requests are for the leader while earlier ones wait for it, or while this node's log is slow or
+        full, because a follower applies only what its own disk has synced.
         """
         reads: list[Request] = []
         others: list[Request] = []

@@ -2,7 +2,8 @@
 
     apply ──► memtable ──flush──► LMDB ──pin, sync──► checkpoint ──copy, send──► snapshot on another replica
 
-LMDB is committed without a sync, so after a crash a replica goes back to its checkpoint, and replays the log from there.
+LMDB is committed without a sync, so after a crash a replica goes back to its checkpoint, and replays the log from
+there.
 
 - `flusher`: writes memtables to LMDB in short slices, and watches how full each state is.
 - `checkpoints`: decides when to take a checkpoint, and compacts the log behind it.

@@ -1,7 +1,8 @@
 """Decides when a replica takes a checkpoint, and how far its log is compacted behind it.
 
 A checkpoint is a synced, pinned commit of the replica's database (`storage/state/store.py`). A newer one shortens the
-log to replay at a restart, lets the log on disk shrink, and lets the database reuse the pages that the older one pinned.
+log to replay at a restart, lets the log on disk shrink, and lets the database reuse the pages that the older one
+pinned.
 
 Rules of this file:
 - a checkpoint is due after `log_bytes_per_checkpoint` of log, or when the old one pins an eighth of the state's size.
@@ -44,7 +45,9 @@ CATCH_UP_LOG_FACTOR = 8
 RETRY_TICKS = 100
 """Ticks before a checkpoint that failed is tried again (10 s), because a full disk seldom has space again sooner."""
 VISIT_ALL_EVERY_TICKS = 10
-"""The ticks between two looks at the quiesced replicas too, whose databases may wait for a checkpoint to be closed."""
+"""The ticks between two checks of all replicas, including quiesced ones, whose idle databases may need a checkpoint
+before they can be closed.
+"""
 FULL_DISK_EVERY_TICKS = 50
 """The ticks (5 s) between two checkpoints of a replica that applies entries while its disk is full."""
 PINNED_DIVISOR = 8
@@ -98,7 +101,9 @@ class Checkpointer:
         by then.
         """
         self._requested: dict[ReplicaId, None] = {}
-        """The replicas whose checkpoint is damaged or pins space on a full disk. They go before any that is merely due."""
+        """The replicas whose checkpoint is damaged or pins space on a full disk. They go before any that is
+        merely due.
+        """
         self._not_before: dict[ReplicaId, int] = {}
         """The tick before which a replica whose checkpoint has failed does not try again."""
         self._timers = env.timers
@@ -153,7 +158,8 @@ class Checkpointer:
 
     def _most_urgent(self) -> Replica | None:
         """Returns the replica that should take a checkpoint now, or None. First come replicas that need one to repair
-        damage or to send it to a follower, then the one that keeps the shared log over its limit, then the most overdue.
+        damage or to send it to a follower, then the one that keeps the shared log over its limit, then the most
+        overdue.
         """
         waiting = [self._replicas[key] for key in self._due | self._requested if key in self._replicas]
         candidates = [each for each in dict.fromkeys([*self._registry.to_visit(), *waiting]) if self._may_begin(each)]
@@ -177,8 +183,8 @@ class Checkpointer:
         return max(due, key=urgency.__getitem__, default=None)
 
     def _urgency(self, replica: Replica, space_bytes: int) -> float:
-        """Returns how far the replica is towards its next checkpoint, which is due from 1 on. `space_bytes` is its share
-        of the free disk space.
+        """Returns how urgently the replica needs a checkpoint, as the largest fraction of a limit that it has used. At
+        1 or more a checkpoint is due. `space_bytes` is the replica's share of the free disk space.
 
         The three replicas of a group have consecutive ids, and are due at the full limits, at 7/8 and at 6/8 of them.
         """
@@ -258,7 +264,9 @@ class Checkpointer:
             self._lifecycle.on_error(replica, error)
 
     def _on_checkpoint(self, replica: Replica, error: RaftCacheError | None) -> None:
-        """Handles the end of a replica's checkpoint: compacts the log if it is durable, or retries later after `error`."""
+        """Handles the end of a replica's checkpoint: compacts the log if it is durable, or retries later after
+        `error`.
+        """
         self._set_running(NO_REPLICA)
         if isinstance(error, SyncFailed):
             self._lifecycle.on_error(replica, error)
@@ -299,7 +307,9 @@ class Checkpointer:
             self._syncing = self._log.checkpoint_running = True
 
     def _on_synced(self, replica: Replica, error: RaftCacheError | None) -> None:
-        """Handles the end of a sync of the replica's database between two checkpoints. A failed sync ends the process."""
+        """Handles the end of a sync of the replica's database between two checkpoints. A failed sync ends the
+        process.
+        """
         self._syncing = False
         self._log.checkpoint_running = self.running
         if isinstance(error, SyncFailed):
@@ -353,7 +363,9 @@ class Checkpointer:
         )
 
     def _checkpoint_would_free_log(self, replica: Replica) -> bool:
-        """Returns whether a new checkpoint would allow more of the replica's log to be compacted than the present one."""
+        """Returns whether a new checkpoint would allow more of the replica's log to be compacted than the
+        present one.
+        """
         return _applied_since_checkpoint(replica) and _checkpoint_index(replica) < self._needed_after(replica)
 
 

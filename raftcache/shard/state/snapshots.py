@@ -52,8 +52,8 @@ class _OutgoingSnapshot:
 
 
 class SnapshotTransfers:
-    """Sends copies of this node's checkpoints to followers that need a snapshot, and receives, verifies and installs snapshots
-    from leaders.
+    """Sends copies of this node's checkpoints to followers that need a snapshot, and receives, verifies and installs
+    snapshots from leaders.
     """
 
     def __init__(
@@ -98,8 +98,8 @@ class SnapshotTransfers:
         self._closed = True
 
     def install(self, replica: Replica, ready: Ready) -> None:
-        """Makes the received snapshot in `ready` the replica's live state. It is durable when this returns, and the next
-        sync records it in the log.
+        """Makes the received snapshot in `ready` the replica's live state. It is durable when this returns, and the
+        next sync records it in the log.
         """
         snapshot = ready.snapshot
         assert snapshot is not None, "only called with a snapshot"

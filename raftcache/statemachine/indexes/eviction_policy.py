@@ -190,10 +190,12 @@ class S3FifoPolicy(EvictionPolicy):
         return queues.first(most, end=SMALL)
 
     def _choose_victim(self) -> None:
-        """Moves the oldest unused key of the small or the main queue to the victims (`CHOSEN`), and the used keys
-        before it to the end of the main queue. The two queues must not both be empty.
+        """Chooses one key to evict, and moves it to the queue `CHOSEN`. That is the oldest key without uses in the
+        small or the main queue; the used keys before it move to the end of the main queue. The two queues must not both
+        be empty.
 
-        When it has no moves left, it takes the oldest key although it was used, from the small queue if possible.
+        Such moves have a budget (`MOVES_PER_VICTIM`). Once it is spent, the oldest key is chosen even if it was used,
+        from the small queue if possible.
         """
         queues, lengths = self.queues, self.queues.lengths
         small_max = max(1, (lengths[SMALL] + lengths[MAIN]) * SMALL_PERCENT // 100)

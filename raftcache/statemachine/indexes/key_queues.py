@@ -50,7 +50,9 @@ class KeyQueues:
         self._buckets = array("I", [NO_HANDLE])
         """The first handle in each bucket of the hash table."""
         self._bucket_mask = 1
-        """The bits of a hash that select its bucket. Without the highest of them if that bucket does not exist yet."""
+        """The mask of the hash bits that select a bucket. If that bucket does not exist yet, the mask's highest bit is
+        ignored (linear hashing).
+        """
         self._next = array("I", [NO_HANDLE] * queues)
         """For each handle the next one in its bucket, or for a free handle the next free one."""
         self._free = NO_HANDLE

@@ -3,8 +3,8 @@
 A *task function* runs in the background and returns a *continuation*, a callback that then runs on the event loop.
 After `BackgroundTask.cancel` returns, the function has ended and its continuation will not run.
 
-`ThreadRunner` starts one thread per task, because tasks are rare: at most some tens of syncs and checkpoints a second. The
-simulator runs the function at once, and posts the continuation for later.
+`ThreadRunner` starts one thread per task, because tasks are rare: at most some tens of syncs and checkpoints a second.
+The simulator runs the function at once, and posts the continuation for later.
 
 Rules of this file:
 - A task function must not touch anything that belongs to the event loop. Its continuation may.

@@ -80,7 +80,7 @@ class DamagedFile:
         self._page_bytes = root.meta.page_bytes if root and root.meta else max(PAGE_SIZES, key=self._pages_in_place)
         self._page_count = -(-self._size // self._page_bytes)
         self._reached = bytearray(self._page_count)
-        """One byte for each page, which is 1 if the last `walk` was led to it."""
+        """One byte for each page, which is 1 if the last `walk` has followed a pointer to that page."""
 
     def close(self) -> None:
         """Closes the file. Call it once."""
@@ -88,7 +88,9 @@ class DamagedFile:
             os.close(self._descriptor)
 
     def walk(self, root: TreeRoot) -> Iterator[Record | None]:
-        """Yields the intact records that can be reached from `root`, ascending, and None wherever some may be missing."""
+        """Yields the intact records that can be reached from `root`, ascending, and None wherever some may be
+        missing.
+        """
         self._reached = bytearray(self._page_count)
         if root.meta is None:
             yield None  # The search may have found only the last part of the tree.

@@ -20,7 +20,8 @@ class Suspendable(Protocol):
     """A replica's database that can close its files while it is idle, to save file descriptors."""
 
     def suspend_if_idle(self) -> bool:
-        """Closes the state's files unless it is being copied, was used since the last call, or needs a checkpoint first.
+        """Closes the state's files unless it is being copied, was used since the last call, or needs a checkpoint
+        first.
 
         Returns whether they are closed.
         """

@@ -8,7 +8,7 @@ it, or before the file has been opened.
     file        two meta pages, then branch, leaf and overflow pages; all numbers have the host's byte order
     meta page   the roots of two B+trees: the records, and the free list, which has the pages that each commit freed
     page        number u64, unused u16, flags u16, end of the offsets u16, start of the nodes u16, an offset per node
-    node        size of the value u32 and flags u16 (in a branch: the child's number u48), size of the key u16, key, value
+    node        value size u32 and flags u16 (in a branch: the child's number u48), key size u16, key, value
 
 py-lmdb's `lmdb.verify` cannot take its place. It does not compare the keys in branch pages with those in the leaves,
 which is the damage that hides keys, and it rejects intact files in which a large value has shrunk in place.
@@ -248,7 +248,8 @@ class CommitReader:
     ) -> Iterator[list[tuple[bytes, bytes]]]:
         """Yields the records of `tree` with keys in `[lo, hi)` in lists, ascending.
 
-        A list ends with its leaf page or with a large value, so that memory stays bounded. Each page is counted in `tally`, if there is one.
+        A list ends with its leaf page or with a large value, so that memory stays bounded. Each page is counted in
+        `tally`, if there is one.
         """
         # Each item is a page, its level (1 is a leaf), and the range of keys that the pages above allow for it.
         stack: list[tuple[int, int, bytes, bytes | None]] = (

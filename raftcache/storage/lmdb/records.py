@@ -399,7 +399,9 @@ class LmdbPin:
         self._owner = owner
 
     def attach(self, environment: lmdb.Environment) -> None:
-        """Begins the read transaction in the newly pinned or reopened `environment`, whose last commit is this one."""
+        """Begins the read transaction that pins this commit. It is called when the pin is created and whenever
+        `environment` is reopened, and this commit must be the last one there.
+        """
         self._environment = environment
         self._transaction: lmdb.Transaction[bytes] = environment.begin(write=False)
 
@@ -409,7 +411,9 @@ class LmdbPin:
         self.holders += 1
 
     def release(self) -> None:
-        """Undoes the pinning or one `retain`. The last call lets LMDB reuse the pages; any further call does nothing."""
+        """Drops one reference to the pinned commit. Dropping the last lets LMDB reuse its pages, and further calls do
+        nothing.
+        """
         if self.holders == 1:
             self._owner._pins.remove(self)
             with suppress(lmdb.Error):

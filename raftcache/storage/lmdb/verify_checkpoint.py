@@ -2,8 +2,8 @@
 
     python -m raftcache.storage.lmdb.verify_checkpoint FILE ROOT
 
-ROOT is the commit's meta page in hexadecimal. The output describes the commit's damage, and is empty if it is intact. An
-exit status other than 0 says nothing about the file.
+ROOT is the commit's meta page in hexadecimal. The output describes the commit's damage, and is empty if it is intact.
+An exit status other than 0 says nothing about the file.
 
 A large state needs a process, because a verifying thread slowed the event loop 3.7 times. The process is started by
 exec and never by fork, because the node has LMDB environments open. Its imports stay few, so that it starts quickly.
@@ -36,7 +36,9 @@ def main(arguments: list[str]) -> None:
 
 
 def _exit_with_parent() -> None:
-    """Blocks until nobody reads the standard output any more, as after the node was killed, and then ends the process."""
+    """Blocks until nobody reads the standard output any more, as after the node was killed, and then ends the
+    process.
+    """
     poll = select.poll()
     poll.register(sys.stdout.fileno(), select.POLLERR)
     poll.poll()

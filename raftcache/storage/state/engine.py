@@ -32,13 +32,16 @@ class PinnedCommit(Protocol):
 
     @property
     def root(self) -> bytes:
-        """The data with which the engine finds this commit in its file, whatever later commits have written."""
+        """The opaque bytes with which the storage engine finds this commit in its file, even after later commits. For
+        LMDB they are the commit's meta page.
+        """
 
     def retain(self) -> None:
         """Keeps the commit pinned until one more call of `release`. Raises: `StateLost`."""
 
     def release(self) -> None:
-        """Undoes the pinning or one `retain`. After the last call, the engine may overwrite the commit's pages.
+        """Drops one reference to the pinned commit, which pinning or `retain` has taken. After the last is dropped, the
+        engine may overwrite the commit's pages.
 
         It does nothing if the database has been closed.
         """

@@ -25,12 +25,12 @@ UNSYNCED_BYTES_MAX = 2 * SYNC_EVERY_BYTES
 """The most bytes of a snapshot that may be written while the previous piece is still being synced."""
 
 OnSnapshot = Callable[[SnapshotFile | RaftCacheError], None]
-"""The callback that receives a finished snapshot file, or the error that prevented it. It is called exactly once, on the
-event loop. After a `SyncFailed` the process must exit.
+"""The callback that receives a finished snapshot file, or the error that prevented it. It is called exactly once, on
+the event loop. After a `SyncFailed` the process must exit.
 """
 CompleteSnapshot = Callable[[Callable[[BackgroundTask], Checkpoint], OnSnapshot], None]
-"""A function that runs the last checks of a snapshot (its first argument) in the background. It then passes the finished
-file to the callback, or deletes it and passes the error.
+"""A function that runs the last checks of a snapshot (its first argument) in the background. It then passes the
+finished file to the callback, or deletes it and passes the error.
 """
 
 
@@ -65,7 +65,9 @@ class IncomingSnapshotFile:
         self._syncing: BackgroundTask | None = None
         self._resume: Continuation = do_nothing
         self._sync_failures: list[SyncFailed] = []
-        """The failed syncs of the file. They must be remembered, because the next sync would succeed without the data."""
+        """The failed syncs of the file. They must be remembered, because the next sync would succeed without
+        the data.
+        """
 
     def add(self, chunk: bytes) -> None:
         """Writes the next chunk of the snapshot.

@@ -96,7 +96,9 @@ class CheckpointManifest(msgspec.Struct, frozen=True):
     generation: int
     """The number of the database that holds the checkpoint. It rises whenever a snapshot replaces the database."""
     sequence: int
-    """A number that rises with each manifest, so that the newer of two copies can be told."""
+    """A number that rises with each manifest that is written. Of two copies, the one with the higher number
+    is newer.
+    """
     checkpoint: Checkpoint
     refused: str = ""
     """Why the replica must not use this state although its files may be intact, or "" if it may."""

@@ -397,7 +397,9 @@ class StateStore:
             self._live.grow()
 
     def cancel_tasks(self) -> None:
-        """Cancels a running checkpoint and all other background work, so that a shutdown can take the last checkpoint."""
+        """Cancels a running checkpoint and all other background work, so that a shutdown can take the last
+        checkpoint.
+        """
         self._tasks.cancel_all()
         self._checkpointing = False
 
@@ -547,7 +549,9 @@ class StateStore:
         self._start("manifest repair", repair, done)
 
     def _verify(self, path: str, state: Checkpoint, task: BackgroundTask) -> None:
-        """Checks that the file at `path` holds the commit `state`, and blocks meanwhile. Raises: `Corruption` if not."""
+        """Checks that the file at `path` holds the commit `state`, and blocks meanwhile. Raises: `Corruption`
+        if not.
+        """
         state.check_same_state(self._verifier.verify(path, state.root, task))
 
     def _on_verified(self, damage: Corruption | None) -> None:
@@ -563,8 +567,8 @@ class StateStore:
         """Copies the checkpoint to a temporary file and verifies the copy, in the background.
 
         `on_done` receives the snapshot, which it must discard in the end, or an error. `Corruption` means that the
-        checkpoint is probably damaged. One snapshot is made at a time. With `uses_reserve` it may take three quarters of
-        `StateConfig.free_bytes_min`, which is for a copy that frees disk space in the end.
+        checkpoint is probably damaged. One snapshot is made at a time. With `uses_reserve` it may take three quarters
+        of `StateConfig.free_bytes_min`, which is for a copy that frees disk space in the end.
 
         Raises: `StateLost`.
         """
@@ -638,7 +642,8 @@ class StateStore:
     def _stream(self, pin: PinnedCommit, write: Callable[[bytes], None], reserve: int, task: BackgroundTask) -> None:
         """Passes a copy of the commit `pin` to `write` at the configured rate, in a background task.
 
-        Raises: `StorageFull` as soon as less than `reserve` bytes would be free; the errors of `PinnedCommit.stream_to`.
+        Raises: `StorageFull` as soon as less than `reserve` bytes would be free; the errors of
+        `PinnedCommit.stream_to`.
         """
         rate = self._config.copy_bytes_per_second
 

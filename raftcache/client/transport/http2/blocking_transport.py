@@ -33,7 +33,9 @@ if TYPE_CHECKING:
 WAITING_CHECK_SECONDS: Final = 0.1
 """How often a call without a connection checks whether it has waited too long for one."""
 _INTERRUPTED: Final = "the caller was interrupted"
-"""Why a connection is closed after a signal handler or a gevent timeout has raised, perhaps in the middle of a frame."""
+"""Why a connection is closed after a signal handler or a gevent timeout has raised, perhaps in the middle of
+a frame.
+"""
 
 
 class BlockingTransport:

@@ -97,8 +97,8 @@ class _ScriptBridge:
             return []
 
     def replay(self, transcript: Transcript) -> bool:
-        """Runs the commands that the script has called in a speculative run, for as long as each gets the reply that
-        was predicted. Returns whether all did, which makes the run's result valid.
+        """Executes the commands that a script has called in a speculative run, and stops at the first whose reply
+        differs from the predicted one. Returns True if none differs, so that the run's result is valid.
 
         Raises: `RaftCacheError` if raftcache refuses a command.
         """

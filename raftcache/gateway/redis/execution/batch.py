@@ -72,7 +72,9 @@ class CallBatch:
         self.has_read_index = False
         """Whether the leader's state is known to hold every write that was acknowledged before the calls arrived."""
         self.conflicts = 0
-        """How often the calls had to run again although their state was fresh, or their commit had been proposed."""
+        """How often another write has changed the keys that the calls had read, so that they had to run again. A failed
+        comparison of keys that were read without a read index does not count.
+        """
         self.latch: Latch | None = None
         self.reply: Reply | None = None
         """The node's reply to the batch's last operation, until the executor has handled it."""
@@ -98,8 +100,8 @@ class CallBatch:
         return view
 
     def is_full(self, view: BatchView, now_ns: int) -> bool:
-        """Returns whether the finished calls should commit now, because the batch has reached a limit on its memory, its
-        keys or its time. A batch without a finished call is never full.
+        """Returns whether the finished calls should commit now, because the batch has reached a limit on its memory,
+        its keys or its time. A batch without a finished call is never full.
         """
         return bool(self.finished) and (
             self._held_bytes >= BATCH_BYTES
@@ -108,7 +110,7 @@ class CallBatch:
         )
 
     def finish_call(self) -> None:
-        """Moves the call that was running, and has ended well, to the finished ones."""
+        """Moves the running call, which has ended without an error, from `unfinished` to `finished`."""
         run = self.unfinished.popleft()
         self.finished.append(run)
         self._held_bytes += run.meter.held_bytes
@@ -131,8 +133,8 @@ class CallBatch:
         """Returns the operation that must succeed before the responses of the finished calls are valid, or None if they
         are valid already.
 
-        That is a commit if they have changed something, are a retry or hold a latch. Otherwise it is a linearizable read
-        that compares their keys, unless they have read none, or have read one state that is known to be fresh.
+        That is a commit if they have changed something, are a retry or hold a latch. Otherwise it is a linearizable
+        read that compares their keys, unless they have read none, or have read one state that is known to be fresh.
         """
         changes = view.changes()
         needs_stamps = bool(view.changed) or self.finished[0].call.is_retry

@@ -181,8 +181,8 @@ class LeaderExecutor:
             self._fail(batch, RaftCacheError(BUG))
 
     def _run_batch(self, batch: CallBatch) -> None:
-        """Runs the unfinished calls of a batch, until one must wait. When all have run or the batch is full, it requests
-        their commit, or responds if they need none. A call that cannot write first requests a read index.
+        """Runs the unfinished calls of a batch, until one must wait. When all have run or the batch is full, it
+        requests their commit, or responds if they need none. A call that cannot write first requests a read index.
 
         Raises: `RaftCacheError` if this node does not lead the shard, or the commit exceeds a limit.
         """
@@ -226,10 +226,11 @@ class LeaderExecutor:
     def _run_call(self, batch: CallBatch, shared: BatchView, run: RunningCall) -> bool:
         """Runs the remaining commands of `run`, the first unfinished call of `batch`, on top of the view `shared`.
 
-        Returns True when the call has finished, or was left for the next batch. Returns False if the batch will continue
-        later, because a command replies asynchronously or the time budget is spent.
+        Returns True when the call has finished, or was left for the next batch. Returns False if the batch will
+        continue later, because a command replies asynchronously or the time budget is spent.
 
-        Raises: `RaftCacheError` if the call is refused, or has reached its deadline; `Mispredicted` if it must begin again.
+        Raises: `RaftCacheError` if the call is refused, or has reached its deadline; `Mispredicted` if it must begin
+        again.
         """
         if run.failure is not None:
             raise run.failure
@@ -338,8 +339,8 @@ class LeaderExecutor:
         self._end(batch)
 
     def _end(self, batch: CallBatch) -> None:
-        """Lets through the writes that a batch has held back after a conflict, and starts the next batch of its slot if
-        calls wait for one.
+        """Ends a batch: releases the latch with which it has delayed other writes after a conflict, and starts the next
+        batch of its slot if calls are waiting.
         """
         if batch.latch is not None:
             batch.latch.deadline_ns = 0

@@ -41,8 +41,8 @@ class Lookahead:
         self.speculates = True
         """Whether scripts of the batch may run speculatively. They may not once a prediction was wrong."""
         self.given_up = 0
-        """How many speculative runs of the batch were given up. Each halves the later groups of scripts, because the
-        scripts behind such a run were sent in vain.
+        """How many speculative runs of the batch were abandoned. Each halves the number of scripts that are later sent
+        together, because the scripts sent after an abandoned one are not run.
         """
         self.transcripts: deque[tuple[list[bytes], Transcript | None]] = deque()
         """The arguments of the next scripts in order, each with its transcript, or with None if its speculative run was

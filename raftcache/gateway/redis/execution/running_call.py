@@ -52,8 +52,8 @@ class RunningCall:
         return view
 
     def has_next_command(self) -> bool:
-        """Returns whether the run has another command. It has not after the last one, or once a key under WATCH turns
-        out to have changed.
+        """Returns whether the run has another command to execute. It returns False after the last command, and once a
+        key under WATCH is found to have changed.
         """
         return not self._aborted and len(self.replies) < len(self.call.commands)
 

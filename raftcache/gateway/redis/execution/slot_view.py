@@ -30,7 +30,9 @@ from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 
 PEEKED_KEYS_MAX: Final = 256
-"""The most keys that a batch keeps although no command has looked at them. No limit counts their memory."""
+"""The most keys that a batch caches from `SlotView.peek` before a command reads them. No other limit counts their
+memory.
+"""
 
 
 @dataclass(slots=True)
@@ -171,8 +173,9 @@ class SlotView:
         """The changed keys that got a new value and not just a new TTL, each with the size of that value."""
 
     def watch_version(self, key: bytes) -> bytes | int:
-        """Returns what WATCH notes for a key and EXEC compares: the key's version tag, or the shard's revision if the
-        key is absent. For a key that an earlier call of the batch has changed it is empty, which equals no noted value.
+        """Returns the version of `key` that WATCH records and EXEC compares: its version tag, or the shard's revision
+        if the key is absent. If an earlier call of the batch has changed the key, it returns b"", which matches no
+        recorded version.
         """
         if key in self._batch.changed:
             return b""
@@ -221,7 +224,9 @@ class SlotView:
         return _item_of(entry)
 
     def look_up(self, key: bytes) -> ViewEntry | None:
-        """Returns the key's value and expiry, or None if the key is absent, and counts a keyspace hit or miss for INFO."""
+        """Returns the key's value and expiry, or None if the key is absent, and counts a keyspace hit or miss
+        for INFO.
+        """
         item = self.get(key)
         if item is None:
             self.misses += 1
@@ -274,8 +279,8 @@ class SlotView:
         self.messages.append(message)
 
     def undoes_creation(self) -> bool:
-        """Returns whether the commands delete a key that an earlier call of the batch has created. The net effect of the
-        batch would then lack both changes, and a WATCH of the absent key would miss them.
+        """Returns whether the commands delete a key that an earlier call of the batch has created. The net effect of
+        the batch would then lack both changes, and a WATCH of the absent key would miss them.
         """
         earlier = self._batch.changed
         if earlier:

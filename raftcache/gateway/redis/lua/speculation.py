@@ -1,8 +1,9 @@
 """Runs many Lua scripts in one round trip to the Lua process, by speculation.
 
-A round trip costs more CPU time than all the rest of a short script, and an ordinary run needs one for each command that
-the script calls. So the scripts of all slots first go to the process in one message, with the values of their declared
-keys. There `predict.lua` predicts the replies of the most common commands. Each script comes back as a `Transcript`.
+A round trip costs more CPU time than all the rest of a short script, and an ordinary run needs one for each command
+that the script calls. So the scripts of all slots first go to the process in one message, with the values of their
+declared keys. There `predict.lua` predicts the replies of the most common commands. Each script comes back as a
+`Transcript`.
 
 The node then runs the commands of a transcript itself. If each gets the predicted reply, the script has seen what an
 ordinary run would have shown it, and its result stands. Otherwise it gets an ordinary run. So a wrong prediction only
@@ -60,7 +61,7 @@ BACKOFFS_MAX: Final = 1024
 """The most scripts whose backoff is remembered. Beyond that, all are forgotten."""
 
 _SENDER: Final = -1
-"""The number under which speculative runs take turns with the ordinary runs of each client's connection."""
+"""The connection number that all speculative runs use in the interpreter's queue, where connections take turns."""
 
 
 class ScriptGroup:
@@ -79,8 +80,8 @@ class ScriptGroup:
         self._script_parts: list[bytes] = []
 
     def add_key(self, key: bytes, value: bytes | None, ttl_ms: int) -> None:
-        """Adds the value that `key` has before the first script, or None if it is absent. A `ttl_ms` of 0 means that the
-        key does not expire.
+        """Adds the value that `key` has before the first script, or None if it is absent. A `ttl_ms` of 0 means that
+        the key does not expire.
         """
         self.keys.add(key)
         self._key_parts += [key, value or b"", b"-1" if value is None else b"%d" % ttl_ms]
@@ -103,8 +104,8 @@ OnTranscripts = Callable[[list[Transcript]], None]
 
 
 class Speculator:
-    """Sends groups of Lua scripts to the Lua process for speculative runs, many groups in one message, and remembers for
-    which scripts that has been in vain.
+    """Sends Lua scripts to the Lua process in batches for speculative runs, in which the replies to their commands are
+    predicted instead of fetched. A script whose speculative run has failed is refused for its next `BACKOFF_RUNS` runs.
     """
 
     def __init__(self, interpreter: LuaInterpreter, schedule: Callable[[], None]) -> None:
@@ -120,13 +121,15 @@ class Speculator:
         """How many more ordinary runs each script gets before the next speculative one, by the hash of its source."""
 
     def accepts(self, source: bytes) -> bool:
-        """Returns whether the script `source` should get a speculative run. It should not if a recent one was in vain,
-        or if too many groups wait.
+        """Returns whether the script `source` should get a speculative run. It should not if a recent one has failed,
+        or if the waiting scripts and their values have reached `WAITING_BYTES_MAX`.
         """
         return self._waiting_bytes < WAITING_BYTES_MAX and not (self._backoffs and hash(source) in self._backoffs)
 
     def back_off(self, source: bytes) -> None:
-        """Notes that a speculative run of the script `source` was in vain, so that its next runs are ordinary ones."""
+        """Records that a speculative run of the script `source` has failed, so that its next `BACKOFF_RUNS` runs are
+        ordinary ones.
+        """
         if len(self._backoffs) >= BACKOFFS_MAX:
             self._backoffs.clear()
         self._backoffs[hash(source)] = BACKOFF_RUNS
@@ -184,13 +187,16 @@ class Speculator:
 
 
 def _abort(request: list[bytes]) -> list[bytes]:
-    """Returns the response that aborts a script. A speculative run makes no request."""
+    """Returns the response that aborts a script. It answers any request that a speculative run makes to the node,
+    because such a run must make none.
+    """
     return []
 
 
 def _decode_transcripts(data: bytes) -> list[Transcript | None]:
-    """Parses the Lua process' response to speculative runs, and returns the transcript of each script, or None if its
-    run was given up. It returns nothing if the response is malformed, because that process is not trusted.
+    """Parses the Lua process's response to speculative runs. Returns each script's transcript (its commands, their
+    predicted replies and its result), or None for a run that was abandoned. A malformed response gives an empty list,
+    because that process is not trusted.
     """
     try:
         return [_decode_transcript(unpack(each)) if each else None for each in unpack(data)]
