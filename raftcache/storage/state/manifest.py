@@ -142,6 +142,18 @@ def write_manifest(disk: Disk, directory: str, manifest: CheckpointManifest) -> 
         _replace(disk, directory, path, seal(manifest))
 
 
+def erase_manifest(disk: Disk, directory: str) -> None:
+    """Durably empties both copies of the manifest in `directory`, so that the replica has no checkpoint any more.
+
+    It needs no disk space. Raises: `OSError`, `SyncFailed`.
+    """
+    for path in filter(disk.exists, manifest_paths(directory)):
+        with closing(disk.open(path)) as file:
+            file.truncate(0)
+            with fatal_on_error(path):
+                file.fdatasync()
+
+
 def repair_manifest(disk: Disk, directory: str, manifest: CheckpointManifest) -> list[str]:
     """Durably rewrites each copy of the manifest in `directory` that differs from `manifest`, and returns their paths.
 

@@ -54,6 +54,7 @@ from raftcache.storage.state.manifest import (
     Checkpoint,
     CheckpointManifest,
     SyncFailed,
+    erase_manifest,
     fatal_on_error,
     manifest_paths,
     read_manifest,
@@ -288,14 +289,20 @@ class StateStore:
     def refuse(self, reason: str) -> None:
         """Closes the database and durably marks it as wrong for `reason`, so that no restart uses it again.
 
-        That is for a state whose files are intact, but which differs from that of the other replicas.
+        That is for a state whose files are intact, but which differs from that of the other replicas. If the disk is
+        too full for the mark, the manifest is erased instead.
 
-        Raises: `StateLost` if the mark cannot be written; `SyncFailed`, which is fatal.
+        Raises: `StateLost` if neither is possible; `SyncFailed`, which is fatal.
         """
         self.close()
         if (manifest := self._manifest) is not None and not manifest.refused:
             with self._losing_state():
-                self._publish_now(self._next_manifest(manifest.generation, manifest.checkpoint, refused=reason))
+                try:
+                    self._publish_now(self._next_manifest(manifest.generation, manifest.checkpoint, refused=reason))
+                except OSError:
+                    with self._syncing():
+                        erase_manifest(self._disk, self.directory)
+                    self._manifest = None
 
     def destroy(self) -> None:
         """Closes the store and deletes the replica's directory in the background, after the replica has left its group.

@@ -1,5 +1,6 @@
 """The life cycle of a replica's state, the same over LMDB and in the simulator."""
 
+import errno
 import os
 import threading
 from collections.abc import Iterator
@@ -218,6 +219,19 @@ def test_damaged_checkpoint_is_not_sent(home: Home, replica: Replica) -> None:
     with pytest.raises(Corruption, match="has changed"):
         list(iter(reader.chunk, b""))
     reader.close()
+
+
+def test_state_is_refused_even_on_a_full_disk(home: Home, replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A refused state does not return at the next start although there was no space to write down why."""
+
+    def full(*arguments: object) -> None:
+        raise OSError(errno.ENOSPC, "no space")
+
+    monkeypatch.setattr("raftcache.storage.state.store.write_manifest", full)
+    replica.store.refuse("it differs")
+    with pytest.raises(Corruption, match="fetches a snapshot from its leader"):
+        replica.reopen()
+    assert "state-1" in home.names(1)
 
 
 @pytest.mark.parametrize("damage", ["flipped", "cut", "missing", "both manifests", "refused"])
