@@ -21,7 +21,7 @@ class NemesisContext:
     counts: Counter[str] = field(default_factory=Counter)
     """Kills, partitions, power cuts, ...: what the report shows."""
     cut_off: list[dict[str, object]] = field(default_factory=list)
-    """The `log_damaged` events that nodes logged between the power cut of their disk and their death. They are
+    """The reports of damage that nodes logged between the power cut of their disk and their death. They are
     expected.
     """
     damaged: set[str] = field(default_factory=set)

@@ -2,7 +2,7 @@
 
 The harness acts like systemd, not like an operator: it only restarts a process that has ended, with the same command
 line. An incident is over when the cluster reports itself healthy, and the damage is gone from log, hard state and
-checkpoints.
+manifests, and from every state in which it was found.
 """
 
 import asyncio
@@ -15,8 +15,20 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from faults.context import NemesisContext
-from faults.system.damage import CHECKPOINT, CUT, FLIP, HARD_STATE, LIVE, PARTS, SMALL, DamageSite, contents, damage
-from faults.system.processes import Node
+from faults.system.damage import (
+    CUT,
+    FLIP,
+    HARD_STATE,
+    MANIFEST,
+    PARTS,
+    RECORDS,
+    SMALL,
+    STATE,
+    DamageSite,
+    contents,
+    damage,
+)
+from faults.system.processes import Node, wait_until
 
 SCRUBBING = {"storage.scrub_bytes_per_second": "64MiB", "log.level": "debug"}
 """Settings for one logged pass of the scrub every second. By default, a small node waits half a minute between two
@@ -33,7 +45,7 @@ RESTARTS_MAX = 5
 MAPPED_FILE_DEATHS = (-signal.SIGBUS, -signal.SIGSEGV, -signal.SIGABRT)
 """The exit statuses of a process whose memory-mapped LMDB file was damaged."""
 REPORTS = ("damage_found", "log_damaged", "metadata_lost", "state_lost", "data_quarantined")
-OTHER_FILE = re.compile(r"no checkpoint|/checkpoints/|\.wal|entry \d|has grown")
+OTHER_FILE = re.compile(r"checkpoint\.json|\.wal")
 
 
 class Incident:
@@ -69,22 +81,39 @@ class Incident:
         await asyncio.sleep(AGING_SECONDS)
         return old
 
-    def inject(self, ways: Sequence[str], parts: Sequence[str] = PARTS, old: dict[Path, bytes] | None = None) -> None:
-        """Damages one place in the victim's files for each of `ways`, whether the node runs or not."""
-        if self._context.random.random() < 0.5:
-            # A replica without a checkpoint gets a snapshot, which would stand in for every other repair.
-            parts = [part for part in parts if part != CHECKPOINT]
+    def inject(
+        self,
+        ways: Sequence[str],
+        parts: Sequence[str] = PARTS,
+        old: dict[Path, bytes] | None = None,
+        spared: Sequence[Path] = (),
+    ) -> None:
+        """Damages one place in the victim's files for each of `ways`, whether the node runs or not.
+
+        `old` is an earlier result of `old_files`. Files in `spared` are not touched.
+        """
+        if self._context.random.random() < 0.3:
+            # A replica with a damaged state gets a snapshot, which would stand in for every other repair.
+            parts = [part for part in parts if part not in STATE] or parts
         if old and self.victim.running:
             # Not survived: valid old pages under a running LMDB (docs/operating/faults.md).
             old = {file: content for file, content in old.items() if file.suffix != ".mdb"}
         with self._victim_paused():
-            spared = [place.file for place in self.places]
-            places = damage(self.victim.data, self._context.random, ways, parts=parts, old=old, spared=spared)
+            spared = [*spared, *(place.file for place in self.places)]
+            places = damage(
+                self.victim.data,
+                self._context.random,
+                ways,
+                parts=parts,
+                old=old,
+                spared=spared,
+                running=self.victim.running,
+            )
         self.places += places
         self._damaged_incarnation = self.victim.starts if self.victim.running else 0
         self._context.counts["damaged places"] += len(places)
 
-    async def damage_last_witness(self, ways: Sequence[str]) -> None:
+    async def damage_last_witness(self, ways: Sequence[str], parts: Sequence[str] = PARTS) -> None:
         """Kills the leader, and damages the victim while it is the only other node with the newest writes.
 
         If the victim hides its damage, the others elect a leader without these writes. NATS lost acknowledged writes to
@@ -99,13 +128,34 @@ class Incident:
         await asyncio.sleep(AGING_SECONDS)
         context.counts["kills"] += leader.kill()
         await victim.stop()
-        self.inject(ways)
+        self.inject(ways, parts)
         for link in context.network.between():
             link.reset()  # Or the proxies would deliver what they have held back.
         await context.network.heal()
         await victim.start(wait=False)
         await victim.wait_ready(may_die=True)
         await asyncio.sleep(ELECTION_SECONDS)
+
+    async def damage_states_beside_dead_node(self) -> None:
+        """Kills the leader for good, and flips a bit in each state of the only other node that has its newest writes.
+
+        That node cannot lead without a state, and the third node cannot win its vote with a shorter log. The method
+        returns when the two have nevertheless elected leaders and replaced the damaged states.
+
+        Raises: `TimeoutError` if they do not.
+        """
+        await self.damage_last_witness([FLIP] * (self._context.cluster.shards + 1), [RECORDS])
+        await self._context.cluster.until(lambda info: all(shard.leader for shard in info.shards), "leaders")
+        await wait_until(lambda: not self._unrepaired(), "a repair beside a dead node", REPAIR_SECONDS)
+
+    async def lose_manifest(self) -> None:
+        """Flips a bit in each copy of one replica's manifest."""
+        await self.end_process()
+        directories = sorted(self.victim.data.glob("replicas/*"))
+        directories.remove(self._context.random.choice(directories))
+        spared = [file for directory in directories for file in directory.iterdir()]
+        self.inject([FLIP], [MANIFEST], spared=spared)
+        self.inject([FLIP], [MANIFEST], spared=spared)
 
     async def lose_votes(self) -> None:
         """Flips a bit in each copy of the hard state."""
@@ -150,13 +200,21 @@ class Incident:
             await self._supervise()
             if self._unread():
                 missing = "the scrub does not finish"
-            elif left := [str(each) for each in self.places if each.part not in (LIVE, SMALL) and each.remains()]:
+            elif left := self._unrepaired():
                 missing = f"not repaired: {', '.join(left)}"
             elif not (missing := await self._context.cluster.health_problem()):
                 return time.monotonic() - self._began
             if time.monotonic() - self._began > REPAIR_SECONDS:
                 raise TimeoutError(f"{REPAIR_SECONDS:.0f} s after the damage to {self.victim.name}: {missing}")
             await asyncio.sleep(POLL_SECONDS)
+
+    def _unrepaired(self) -> list[str]:
+        """Returns the damaged places that must be repaired and are not yet.
+
+        Damage to a state need not be if it hit unused bits of a page, which shows in that the node never reports it.
+        """
+        due = [each for each in self.places if each.part != SMALL and (each.part not in STATE or self._named(each))]
+        return [str(each) for each in due if each.remains()]
 
     def _unread(self) -> bool:
         """Returns whether the victim may not have read the damaged places yet.
@@ -183,12 +241,17 @@ class Incident:
         events = self.victim.events(*REPORTS, since=self._since)
         if place.file.suffix == ".wal" and any(event["event"] == "data_quarantined" for event in events):
             return True  # Peers have noticed that the log ends too early.
-        if place.part != LIVE:
-            return any(re.search(rf"{re.escape(str(place.file))}(?!\.\w)", str(event)) for event in events)
+        if place.part not in STATE or self._named(place):
+            return self._named(place)
         # A death does not say of which file, and counts for one.
-        suspect = max((each for each in self.places if each.part == LIVE), key=lambda each: each.way == CUT)
+        suspect = max((each for each in self.places if each.part in STATE), key=lambda each: each.way == CUT)
         if place is suspect and set(self.deaths) & set(MAPPED_FILE_DEATHS):
             return True
         # A read that fails names the replica. So does a state that is given up because of another file.
         lost = [str(each["replica"]) for each in events if "replica" in each and not OTHER_FILE.search(each["reason"])]
         return place.file.parts[-3] in lost or str(place.file.parent) in str(events)
+
+    def _named(self, place: DamageSite) -> bool:
+        """Whether the victim has logged the path of the damaged file as damaged."""
+        events = self.victim.events(*REPORTS, since=self._since)
+        return any(re.search(rf"{re.escape(str(place.file))}(?!\.\w)", str(event)) for event in events)

@@ -1,8 +1,11 @@
 """Whether campaigns hit what they say, count what they see, and fail when they should."""
 
 import asyncio
+import base64
+import json
 import subprocess
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -15,21 +18,28 @@ from faults.campaigns import rounds
 from faults.campaigns.ledger import Ledger
 from faults.campaigns.results import LOST, WRONG_ABSENCE, WRONG_VALUE, Results, Round, Trial
 from faults.campaigns.runner import Campaign, LoadedCluster, RoundScript, run_campaign
-from faults.system.damage import FLIP, HARD_STATE, LIVE, PARTS, WAYS, contents, damage, lmdb_spans
+from faults.nemeses.disks import FREQUENT_CHECKPOINTS
+from faults.system.damage import FLIP, HARD_STATE, PARTS, RECORDS, STATE, WAYS, contents, damage, state_spans
+from raftcache.storage.lmdb.pages import read_root
 
 SPARE = "log/03.wal"
+DATABASE = "replicas/1/state-1/data.mdb"
 
 
 def directory(data: Path, seed: int) -> dict[Path, bytes]:
     """Files with the names and the shapes of a node's."""
     random = Random(seed)
     sizes = {"log/01.wal": 9000, "log/02.wal": 20000, SPARE: 64, "log/hard_state.a": 99, "log/hard_state.b": 99}
-    for name, size in (sizes | {"identity.json": 99, "replicas/1/checkpoint.json": 99}).items():
+    for name, size in (sizes | {"identity.json": 99}).items():
         (data / name).parent.mkdir(parents=True, exist_ok=True)
         (data / name).write_bytes(random.randbytes(size) + bytes(9000))
+    (data / "replicas/1").mkdir(parents=True, exist_ok=True)
     with lmdb.open(str(data / "replicas/1/state-1"), sync=False, lib_version=0) as live, live.begin(write=True) as txn:
         for key in range(40):
             txn.put(b"%d" % key, bytes([seed]) * (300 if key else 9000))
+    with (data / DATABASE).open("rb") as file:
+        root = base64.b64encode(read_root(file.fileno())).decode()
+    (data / "replicas/1/checkpoint.json").write_text(json.dumps({"generation": 1, "checkpoint": {"root": root}}))
     return contents(data)
 
 
@@ -37,12 +47,12 @@ def test_damage_is_where_it_is_said_to_be(tmp_path: Path) -> None:
     """Every way meets every part; no other file changes, no place undoes another, and a repair is seen."""
     old, sound = directory(tmp_path, 1), directory(tmp_path, 2)
     done = set()
-    for seed in range(60):
+    for seed in range(150):
         random = Random(seed)
         places = damage(tmp_path, random, random.sample(WAYS, len(WAYS)), old=old)
         changed = {file for file, content in contents(tmp_path).items() if content != sound[file]}
         assert {place.file for place in places} - {tmp_path / SPARE} == changed
-        assert all(place.remains() for place in places if place.part != LIVE)
+        assert all(place.remains() for place in places if place.part not in STATE)
         assert [place.part for place in places].count(HARD_STATE) <= 1
         for file in changed:
             with file.open("r+b") as repaired:
@@ -55,8 +65,8 @@ def test_damage_is_where_it_is_said_to_be(tmp_path: Path) -> None:
 def test_bytes_in_use_are_all_present_values_and_no_former_ones(tmp_path: Path) -> None:
     """LMDB's free pages keep old values, where damage would prove nothing."""
     directory(tmp_path, 0xAB)
-    content = directory(tmp_path, 0xCD)[tmp_path / "replicas/1/state-1/data.mdb"]
-    used = b"".join(content[span.start : span.stop] for span in lmdb_spans(content))
+    content = directory(tmp_path, 0xCD)[tmp_path / DATABASE]
+    used = b"".join(content[span.start : span.stop] for _, span in state_spans(tmp_path / DATABASE))
     assert b"\xab" * 8 in content
     assert b"\xab" * 8 not in used
     assert 39 + 9000 // 300 == used.count(b"\xcd" * 300)
@@ -86,7 +96,7 @@ def test_ledger_tells_the_wrong_answers_apart(reads: list[bytes | None], expecte
 
 def test_table_shows_what_went_wrong(tmp_path: Path) -> None:
     """The table of results shows each failure, also after saving and loading."""
-    trial = partial(Trial, FLIP, LIVE, "file")
+    trial = partial(Trial, FLIP, RECORDS, "file")
     good = Round("running", [trial(detected=True, gone=True), trial(detected=False, gone=True)], 2.0)
     bad = Round("running", [trial(detected=True, gone=False)], None, {LOST: 7, WRONG_ABSENCE: 4}, ["lost"])
     Results("origin", [good, good, bad]).save(tmp_path / "results")
@@ -98,6 +108,8 @@ def test_table_shows_what_went_wrong(tmp_path: Path) -> None:
 async def played(folder: Path, *scripts: RoundScript, bug: str = "", volume: str = "") -> Results:
     """Runs the rounds as a campaign, with a request timeout that outlasts a busy machine."""
     campaign = Campaign("flips", lambda *_: iter(scripts), volume, request_seconds=30)
+    if volume:
+        campaign = replace(campaign, settings=FREQUENT_CHECKPOINTS)
     return await run_campaign(campaign, len(scripts), seed=1, folder=folder, bug=bug)
 
 
@@ -107,6 +119,14 @@ async def test_no_request_fails_while_a_segment_is_repaired(tmp_path: Path) -> N
     results = await played(tmp_path, rounds.one_segment)
     assert [] == results.problems
     assert [(True, True)] == [(each.detected, each.gone) for each in results.rounds[0].trials]
+
+
+@pytest.mark.long
+async def test_damaged_states_are_repaired_while_the_leader_stays_dead(tmp_path: Path) -> None:
+    """The damaged node has the longest log, and every acknowledged write is served before the leader returns."""
+    results = await played(tmp_path, rounds.dead_node)
+    assert [] == results.problems
+    assert any(each.detected and each.gone for each in results.rounds[0].trials)
 
 
 @pytest.mark.long
@@ -136,3 +156,13 @@ async def test_power_cuts_find_a_missing_sync(tmp_path: Path, bug: str) -> None:
         if results.rounds[0].trials[0].gone:
             break
     assert bool(bug) == (LOST in results.rounds[0].counts)
+
+
+@pytest.mark.long
+async def test_power_cuts_find_a_checkpoint_that_is_unpinned_too_early(tmp_path: Path) -> None:
+    """Its pages are overwritten while the manifest still names it, so the next start finds it damaged."""
+    if why := doctor.CAPABILITIES["power-cut"]():
+        pytest.skip(why)
+    cuts = [partial(rounds.power_cut, "during a checkpoint", "power-cut-checkpoint")] * 15
+    results = await played(tmp_path, *cuts, bug="old_pin_released_early", volume="loop")
+    assert any("damage_found" in problem for problem in results.problems), results.problems

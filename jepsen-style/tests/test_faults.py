@@ -1,7 +1,6 @@
 """The tables of faults are consistent: with the code that they act on, with each other, and with what is told of a run."""
 
 import asyncio
-import importlib
 import random
 from pathlib import Path
 
@@ -19,7 +18,7 @@ from faults.workloads import WORKLOADS
 def test_every_failpoint_is_a_method_of_the_node() -> None:
     """A renamed method must not turn a failpoint into nothing."""
     for name, point in failpoints.ALL_POINTS.items():
-        owner = getattr(importlib.import_module(point.module), point.owner)
+        owner = point.load_owner()
         assert callable(vars(owner).get(point.method)), f"{name}: {point.owner} has no {point.method}"
 
 

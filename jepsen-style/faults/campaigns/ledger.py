@@ -18,6 +18,8 @@ damage.
 """
 VALUE_BYTES = (*[20] * 8, *[200] * 8, *[900] * 3, 5000)
 """The sizes from which a value's size is drawn. The largest needs overflow pages in LMDB."""
+BULK_VALUE_BYTES = 1200
+"""The size of the values that make one shard large. The 150 of one writer still fit into one batch."""
 THINK_SECONDS_MAX = 0.2
 LONG_TIMEOUT_SECONDS = 60.0
 
@@ -63,14 +65,16 @@ class Ledger:
 class Writer:
     """A client that puts, deletes and gets its own keys, and checks every response against the ledger."""
 
-    def __init__(self, client: AsyncClient, ledger: Ledger, number: int, random: Random) -> None:
+    def __init__(self, client: AsyncClient, ledger: Ledger, number: int, random: Random, *, bulk: bool = False) -> None:
+        """Creates the writer with this `number`. With `bulk`, its values are large and its keys share one slot."""
         self.request_lock = asyncio.Lock()
         """A lock that is held during each request. Taking it pauses the writer."""
         self.full_speed = False
         self._client = client
         self._ledger = ledger
         self._random = random
-        self._prefix = b"%d/" % number
+        self._prefix = b"{bulk}%d/" % number if bulk else b"%d/" % number
+        self._value_bytes = (BULK_VALUE_BYTES,) if bulk else VALUE_BYTES
         self._keys = [self._prefix + b"%03d" % each for each in range(KEYS)]
         self._values = 0
 
@@ -124,7 +128,7 @@ class Writer:
 
     def _value(self) -> bytes:
         self._values += 1
-        return b"%d:" % self._values + self._random.randbytes(self._random.choice(VALUE_BYTES))
+        return b"%d:" % self._values + self._random.randbytes(self._random.choice(self._value_bytes))
 
     def _judge(self, keys: list[bytes], entries: list[Entry | None]) -> None:
         for key, entry in zip(keys, entries, strict=True):

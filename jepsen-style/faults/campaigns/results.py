@@ -13,6 +13,13 @@ PAGE = TOP / "docs/operating/faults.md"
 BEGIN, END = "<!-- figures: begin -->\n", "<!-- figures: end -->"
 
 READS, WRITES, FAILED = "reads", "writes", "failed requests"
+EVENTS = {
+    "checkpoint_taken": "checkpoints",
+    "state_verified": "starts of a replica that a child process verified",
+    "snapshot_installed": "installed snapshots",
+    "failpoint": "checkpoints held while the power was cut",
+}
+"""The events that a campaign counts to show what its nodes went through, each with its name in the summary."""
 WRONG_VALUE, WRONG_ABSENCE, LOST = "wrong values", "wrong absences", "lost writes"
 COLUMNS = ("tried", "detected", "repaired", "harmless", "left", "wrong reads", "lost writes", "seconds")
 
@@ -76,7 +83,9 @@ class Results:
         summary = (
             f"{self.origin}: {len(self.rounds)} rounds, of which {sum(bool(each.problems) for each in self.rounds)} failed. "
             f"{counts[WRITES]:,} acknowledged writes, {counts[READS]:,} checked reads; "
-            f"{counts[FAILED]:,} requests failed in spite of the client's retries.\n"
+            f"{counts[FAILED]:,} requests failed in spite of the client's retries."
+            + "".join(f" {name.capitalize()}: {counts[event]:,}." for event, name in EVENTS.items() if counts[event])
+            + "\n"
         )
         tables = (
             self._by("fault", lambda _, trial: trial.fault),
@@ -120,4 +129,5 @@ def pages() -> dict[Path, str]:
     """
     before, _, rest = PAGE.read_text().partition(BEGIN)
     tables = "\n".join(Results.load(path).table() for path in sorted(PUBLISHED.glob("*.jsonl")))
+    tables = tables or "No campaign has been published for this release yet.\n"
     return {PAGE: f"{before}{BEGIN}{tables}{END}{rest.partition(END)[2]}"}

@@ -13,13 +13,16 @@ from faults.campaigns.runner import Campaign, LoadedCluster, RoundScript
 from faults.incident import Incident
 from faults.nemeses import NEMESES
 from faults.nemeses.damage import PLACES_MAX
+from faults.nemeses.disks import FREQUENT_CHECKPOINTS
 from faults.system.cluster import LAG_UNDER_LOAD
 from faults.system.damage import FLIP, MIDDLE, OLD, TAIL, WAYS
 
 FLIPS_PER_OTHER = 20
 """Flipped bits for each damage of one other kind. With four other kinds, 1,000 flips come with 200 other damages."""
 FLIPS_PER_SPECIAL = 250
-"""Flipped bits for each round of a special kind: one damaged segment, lost votes, an old or an empty directory."""
+"""Flipped bits for each round of a special kind: one damaged segment, lost votes, an old or an empty directory, a lost
+manifest, or damaged states beside a dead node.
+"""
 AMNESIAS = {
     "both copies of the hard state": Incident.lose_votes,
     "whole directory: old copy": Incident.restore_directory,
@@ -28,6 +31,7 @@ AMNESIAS = {
 POWER_CUTS = {
     "power cut: all nodes at once": "power-cut-all",
     "power cut: a leader": "power-cut-leader",
+    "power cut: one node or all, during a checkpoint": "power-cut-checkpoint",
     "power cut: any node": "power-cut-one",
 }
 
@@ -39,7 +43,7 @@ def flips(count: int, random: Random, results: Results) -> Iterator[RoundScript]
     while due := wanted - Counter(trial.fault for each in results.rounds for trial in each.trials):
         yield partial(next(situations), random.sample([*due.elements()], min(PLACES_MAX, due.total())))
     for _ in range(-(-count // FLIPS_PER_SPECIAL)):
-        yield one_segment
+        yield from (one_segment, lost_manifest, dead_node)
         yield from (partial(amnesia, *each) for each in AMNESIAS.items())
 
 
@@ -49,7 +53,10 @@ def power_cuts(count: int, random: Random, results: Results) -> Iterator[RoundSc
         yield partial(power_cut, *each)
 
 
-CAMPAIGNS = {each.name: each for each in (Campaign("flips", flips), Campaign("power-cuts", power_cuts, "loop"))}
+CAMPAIGNS = {
+    each.name: each
+    for each in (Campaign("flips", flips), Campaign("power-cuts", power_cuts, "loop", settings=FREQUENT_CHECKPOINTS))
+}
 
 
 async def running(ways: list[str], loaded: LoadedCluster, round_: Round) -> None:
@@ -87,6 +94,24 @@ async def last_witness(ways: list[str], loaded: LoadedCluster, round_: Round) ->
     round_.situation = "only node with a dead leader's last writes"
     incident = _incident(loaded)
     await incident.damage_last_witness(ways)
+    await _account(incident, loaded, round_)
+
+
+async def dead_node(loaded: LoadedCluster, round_: Round) -> None:
+    """Damages the states of the only node with a dead leader's last writes, and reads and writes before that returns."""
+    round_.situation = "states of that node, while the leader stays dead"
+    incident = _incident(loaded)
+    await incident.damage_states_beside_dead_node()
+    await loaded.audit()
+    await loaded.after_writes(len(loaded.writers))
+    await _account(incident, loaded, round_)
+
+
+async def lost_manifest(loaded: LoadedCluster, round_: Round) -> None:
+    """Damages both copies of one replica's manifest while its node is down."""
+    round_.situation = "both copies of a manifest"
+    incident = _incident(loaded)
+    await incident.lose_manifest()
     await _account(incident, loaded, round_)
 
 

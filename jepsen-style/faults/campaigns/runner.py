@@ -9,26 +9,29 @@ import asyncio
 import contextlib
 import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from faults.campaigns.ledger import Ledger, Writer
-from faults.campaigns.results import WRITES, Results, Round
+from faults.campaigns.results import EVENTS, WRITES, Results, Round
 from faults.context import NemesisContext
 from faults.incident import SCRUBBING
 from faults.runner import HARNESS_ERRORS, compare_replicas
 from faults.system.cluster import REPLICAS, Cluster
 from faults.system.processes import wait_until
 from raftcache import AsyncClient, RaftCacheError
-from raftcache.version import VERSION
+from raftcache.version import BUILD, VERSION
 
 SHARDS = 2
 WRITERS = 4
+BULK_WRITERS = 6
+"""The writers that only fill one shard beyond 1 MiB, so that a child process verifies it. The other stays below."""
 FAILED_ROUNDS_MAX = 5
 PROBLEMS_KEPT = 5
 BUGS = ("request_failed", "replies_lost", "unknown_event")
 ALARMS = ("log_damaged", "data_quarantined")
+STATE_ALARMS = ("damage_found", "state_lost")
 SETTINGS = {
     # Small, so that a light load fills segments, takes checkpoints and reaches LMDB within seconds.
     "storage.segment_bytes": "1MiB",
@@ -84,6 +87,8 @@ class Campaign:
     volume: str = ""
     request_seconds: float = 5.0
     """The timeout of the writers' requests. The default is that of the Python client."""
+    settings: Mapping[str, object] = field(default_factory=lambda: SCRUBBING)
+    """Node settings in addition to those of all campaigns."""
 
 
 async def run_campaign(campaign: Campaign, count: int, *, seed: int, folder: Path, bug: str = "") -> Results:
@@ -92,12 +97,13 @@ async def run_campaign(campaign: Campaign, count: int, *, seed: int, folder: Pat
     It ends early after `FAILED_ROUNDS_MAX` failed rounds, or after the first one if the nodes have a deliberate `bug`.
     """
     command = f"make {campaign.name} N={count} SEED={seed}" + (f" BUG={bug}" if bug else "")
-    results = Results(f"`{command}`, release {VERSION}, {time.strftime('%Y-%m-%d')}")
+    results = Results(f"`{command}`, release {VERSION}, {BUILD}, {time.strftime('%Y-%m-%d')}")
     scripts = campaign.schedule(count, random.Random(f"{seed}/schedule"), results)
     for number in range(1, 2 if bug else FAILED_ROUNDS_MAX + 1):
         async with _loaded_cluster(campaign, folder / f"cluster-{number}", f"{seed}/{number}", bug) as loaded:
+            ever_damaged: set[str] = set()
             for script in scripts:
-                round_ = await _run_round(script, loaded)
+                round_ = await _run_round(script, loaded, ever_damaged)
                 results.rounds.append(round_)
                 results.save(folder / "results.jsonl")
                 print(f"{len(results.rounds):4}  {round_}", flush=True)
@@ -117,7 +123,7 @@ async def _loaded_cluster(campaign: Campaign, folder: Path, seed: str, bug: str)
             tasks,
             nodes=REPLICAS,
             shards=SHARDS,
-            settings=SETTINGS | SCRUBBING,
+            settings={**SETTINGS, **campaign.settings},
             volume=campaign.volume,
             bug=bug,
         )
@@ -128,14 +134,19 @@ async def _loaded_cluster(campaign: Campaign, folder: Path, seed: str, bug: str)
         await stack.enter_async_context(client)
         ledger = Ledger(context.counts, context.problems)
         writers = [Writer(client, ledger, each, random.Random(f"{seed}/{each}")) for each in range(WRITERS)]
-        for writer in writers:
+        bulk = [Writer(client, ledger, each, random.Random(each), bulk=True) for each in range(BULK_WRITERS)]
+        for writer in (*bulk, *writers):
             await writer.fill()
+        for writer in writers:
             stack.callback(tasks.create_task(writer.work(), name="writer").cancel)
-        yield LoadedCluster(context, writers)
+        yield LoadedCluster(context, writers + bulk)
 
 
-async def _run_round(script: RoundScript, loaded: LoadedCluster) -> Round:
-    """Runs one round, then checks all keys, the replicas' hashes and the nodes' logs. Returns the round's record."""
+async def _run_round(script: RoundScript, loaded: LoadedCluster, ever_damaged: set[str]) -> Round:
+    """Runs one round, then checks all keys, the replicas' hashes and the nodes' logs. Returns the round's record.
+
+    It adds the names of the nodes that it damages to `ever_damaged`.
+    """
     context, round_ = loaded.context, Round()
     logged = {node: node.log.stat().st_size for node in context.nodes}
     with _recording_errors(context.problems):
@@ -149,10 +160,13 @@ async def _run_round(script: RoundScript, loaded: LoadedCluster) -> Round:
                 await quiet.enter_async_context(writer.request_lock)
             if not (verdict := await compare_replicas(context.cluster)).ok:
                 context.problems.append(verdict.reason)
+    ever_damaged |= context.damaged
     for node, since in logged.items():
+        context.counts.update(event["event"] for event in node.events(*EVENTS, since=since))
         # A node that nobody has damaged must not say that it is.
         forbidden = BUGS if node.name in context.damaged else (*BUGS, *ALARMS)
-        said = node.events(*forbidden, since=since)
+        # Damage to a state may show in a later round, when a page that the scrub has passed is next used.
+        said = node.events(*forbidden, *(() if node.name in ever_damaged else STATE_ALARMS), since=since)
         context.problems += [f"{node.name} says {event}" for event in said if event not in context.cut_off]
     round_.counts = dict(context.counts)
     round_.problems = [each.replace(f"{context.cluster.root}/", "") for each in context.problems[:PROBLEMS_KEPT]]

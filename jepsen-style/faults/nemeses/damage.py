@@ -60,6 +60,15 @@ async def damage_witness(context: NemesisContext) -> AsyncIterator[str]:
     await incident.repaired()
 
 
+@damaging("damage-state-witness")
+async def damage_state_witness(context: NemesisContext) -> AsyncIterator[str]:
+    """The leader stays dead while the only other node with its newest writes has damaged states."""
+    incident = _incident(context)
+    await incident.damage_states_beside_dead_node()
+    yield _describe(incident)
+    await incident.repaired()
+
+
 @damaging("amnesia")
 async def amnesia(context: NemesisContext) -> AsyncIterator[str]:
     """A node comes back without its votes, on an old copy of its directory, or on an empty one."""

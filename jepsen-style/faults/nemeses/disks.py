@@ -1,16 +1,22 @@
 """Disks that lose power, fail, or are full (`faults/system/disks.py`). All of them need root."""
 
+import asyncio
 from collections.abc import AsyncIterator, Sequence
 
 from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
 from faults.nemeses.nodes import start
 from faults.system.disks import Loop, Thin
+from faults.system.failpoints import CHECKPOINT_THREAD_POINTS
 from faults.system.processes import Node, became_true
 
 FATAL_STATUS = 70
 """The exit status of a node after a failed sync."""
 NOTICE_SECONDS = 10.0
+FREQUENT_CHECKPOINTS = {"storage.log_bytes_per_checkpoint": "64KiB", "storage.memtable_bytes": "64KiB"}
+"""Settings with which a light load takes checkpoints, and commits to LMDB between them, every second or so."""
+HOLD_SECONDS = (1.0, 2.5)
+"""How long a node goes on writing while its checkpoint is held, before the power is cut."""
 
 
 def _disk(node: Node) -> Loop:
@@ -20,13 +26,20 @@ def _disk(node: Node) -> Loop:
 
 async def _power_cut(context: NemesisContext, victims: Sequence[Node]) -> AsyncIterator[str]:
     logged = {node: node.log.stat().st_size for node in victims}
+    for node in victims:
+        # Otherwise the kernel writes nothing back in so short a time, and every unsynced page would be lost alike.
+        _disk(node).write_back_some("**/data.mdb", context.random)
     # The disks first: between a kill and a cut the kernel would go on writing back.
     for node in victims:
         _disk(node).shut_down()
     for node in victims:
         node.kill()
         context.counts["power cuts"] += 1
-    context.cut_off += [event for node in victims for event in node.events("log_damaged", since=logged[node])]
+    context.cut_off += [
+        event
+        for node in victims
+        for event in node.events("log_damaged", "state_lost", "damage_found", since=logged[node])
+    ]
     try:
         yield ", ".join(node.name for node in victims)
     finally:
@@ -53,6 +66,25 @@ async def power_cut_leader(context: NemesisContext) -> AsyncIterator[str]:
 async def power_cut_all(context: NemesisContext) -> AsyncIterator[str]:
     """All nodes lose power at once."""
     async for said in _power_cut(context, context.nodes):
+        yield said
+
+
+@nemesis("power-cut-checkpoint", needs=("power-cut",), volume="loop", hold=(0.1, 1.0), settings=FREQUENT_CHECKPOINTS)
+async def power_cut_checkpoint(context: NemesisContext) -> AsyncIterator[str]:
+    """One node or all lose power in the middle of a checkpoint, after they have gone on writing beside it."""
+    victims = context.some(context.random.choice([1, len(context.nodes)]))
+    logged = {node: node.log.stat().st_size for node in victims}
+    for node in victims:
+        point = context.random.choice(CHECKPOINT_THREAD_POINTS)
+        await node.try_command("arm", point=point, passes=context.random.randint(0, 1), hold=True)
+
+    def held() -> list[Node]:
+        return [node for node in victims if node.events("failpoint", since=logged[node])]
+
+    await became_true(lambda: held() == victims, NOTICE_SECONDS)
+    await asyncio.sleep(context.between(*HOLD_SECONDS))
+    context.counts["failpoints"] += len(held())
+    async for said in _power_cut(context, victims):
         yield said
 
 

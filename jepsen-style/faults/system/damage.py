@@ -5,11 +5,14 @@ Most of a directory is zeros that wait for the log, and free space of LMDB. Dama
 Rules of this file:
 - files are changed in place, so that a node that has them open sees it. The node is stopped or paused meanwhile;
 - every `DamageSite` differs from what was there;
-- a round has one place in a file or checkpoint, so that its report is a report of that place. A segment may have two;
+- a round has one place in a file, so that its report is a report of that place. A segment may have two;
 - of a file that exists twice, one copy stays sound;
 - nothing of the product is used: its readers are what is tested.
 """
 
+import base64
+import contextlib
+import json
 import os
 import re
 import struct
@@ -27,8 +30,24 @@ copy.
 """
 
 TAIL, MIDDLE, HARD_STATE = "log, tail", "log, middle", "hard state"
-LIVE, CHECKPOINT, SMALL = "live state", "checkpoint", "directory, identity, markers"
-PARTS = (TAIL, MIDDLE, HARD_STATE, LIVE, CHECKPOINT, SMALL)
+RECORDS, BRANCHES = "state: records", "state: branch pages"
+FREE_LIST, META_PAGES = "state: free list", "state: meta pages"
+MANIFEST, SMALL = "manifest", "identity and other small files"
+STATE = (RECORDS, BRANCHES, FREE_LIST, META_PAGES)
+"""The parts of a replica's LMDB file."""
+WEIGHTS = {
+    TAIL: 3,
+    MIDDLE: 3,
+    HARD_STATE: 2,
+    RECORDS: 4,
+    BRANCHES: 2,
+    FREE_LIST: 2,
+    META_PAGES: 1,
+    MANIFEST: 1,
+    SMALL: 1,
+}
+"""How often each part is drawn. The small files and manifests are many, and would otherwise get most of the places."""
+PARTS = tuple(WEIGHTS)
 
 FLIP, CUT, ZERO, SWAP, OLD = "flipped bit", "truncation", "zeroed page", "swapped chunks", "old copy"
 WAYS = (FLIP, CUT, ZERO, SWAP, OLD)
@@ -36,16 +55,9 @@ WAYS = (FLIP, CUT, ZERO, SWAP, OLD)
 _PATTERNS = {
     MIDDLE: ("log/*.wal",),
     HARD_STATE: ("log/hard_state.?",),
-    LIVE: ("replicas/*/state-*/data.mdb",),
-    CHECKPOINT: ("replicas/*/checkpoint.json", "replicas/*/checkpoint.json.mirror"),
-    SMALL: (
-        "identity.json",
-        "boots.json",
-        "*.mirror",
-        "addresses.json",
-        "metadata.json",
-        "log/committed",
-    ),
+    RECORDS: ("replicas/*/state-*/data.mdb",),
+    MANIFEST: ("replicas/*/checkpoint.json", "replicas/*/checkpoint.json.mirror"),
+    SMALL: ("identity.json", "boots.json", "*.mirror", "addresses.json", "metadata.json", "log/committed"),
 }
 
 
@@ -69,7 +81,7 @@ class DamageSite:
             found = self.file.read_bytes()
         except FileNotFoundError:
             return False
-        if self.part == LIVE and self.offset // PAGE not in {span.start // PAGE for span in lmdb_spans(found)}:
+        if self.part in STATE and all(span.start // PAGE != self.offset // PAGE for _, span in state_spans(self.file)):
             return False
         return _at(found, range(self.offset, self.offset + len(self.content))) == self.content
 
@@ -87,14 +99,15 @@ def damage(
     parts: Sequence[str] = PARTS,
     old: Mapping[Path, bytes] | None = None,
     spared: Collection[Path] = (),
+    running: bool = False,
 ) -> list[DamageSite]:
     """Damages one place in a data directory for each of `ways`, as far as it finds places, and returns them.
 
-    `old` is an earlier result of `contents`. Files in `spared` are not touched.
+    `old` is an earlier result of `contents`. Files in `spared` are not touched. Of an LMDB file only the checkpoint
+    is in use, unless the node is `running`.
     """
-    targets = _targets(data)
-    # The small files are many, and would get most of the places.
-    weights = [0 if not targets[part] else 1 if part == SMALL else 3 for part in parts]
+    targets = _targets(data, running=running)
+    weights = [WEIGHTS[part] if targets[part] else 0 for part in parts]
     places: list[DamageSite] = []
     for way in ways:
         for part in random.choices(parts, weights, k=DRAWS_MAX):
@@ -112,7 +125,7 @@ def damage(
 
 def _collides(place: DamageSite, part: str, way: str, file: Path) -> bool:
     if file == place.file:
-        return part == place.part or bool({way, place.way} & {CUT, OLD})
+        return part == place.part or part in STATE or bool({way, place.way} & {CUT, OLD})
     return len({re.sub(r"(\.a|\.b|\.mirror)$", "", str(each)) for each in (file, place.file)}) == 1
 
 
@@ -156,10 +169,14 @@ def _files(data: Path, part: str) -> list[Path]:
     return sorted(file for pattern in _PATTERNS[part] for file in data.glob(pattern))
 
 
-def _targets(data: Path) -> dict[str, dict[Path, list[range]]]:
+def _targets(data: Path, *, running: bool) -> dict[str, dict[Path, list[range]]]:
     """The spans in use, by part and file. No span leaves its page."""
-    found = {part: {file: spans for file in _files(data, part) if (spans := _spans(file))} for part in _PATTERNS}
-    found[TAIL] = {}
+    found: dict[str, dict[Path, list[range]]] = {part: {} for part in PARTS}
+    for part in _PATTERNS:
+        for file in _files(data, part):
+            spans = state_spans(file, running=running) if part == RECORDS else [(part, each) for each in _spans(file)]
+            for part_of_span, span in spans:
+                found[part_of_span].setdefault(file, []).append(span)
     if found[MIDDLE]:
         newest, spans = found[MIDDLE].popitem()
         found[TAIL][newest] = spans[-TAIL_PAGES:]
@@ -170,8 +187,6 @@ def _targets(data: Path) -> dict[str, dict[Path, list[range]]]:
 
 def _spans(file: Path) -> list[range]:
     content = file.read_bytes()
-    if file.name == "data.mdb":
-        return [span for span in lmdb_spans(content) if span and span.stop <= len(content)]
     written = len(content.rstrip(b"\0"))
     spare = file.suffix == ".wal" and written <= SEGMENT_HEADER_BYTES
     return [] if spare else _paged(0, written)
@@ -181,23 +196,48 @@ def _paged(lo: int, hi: int) -> list[range]:
     return [range(at, min(at + PAGE, hi)) for at in range(lo, hi, PAGE)]
 
 
-_META = struct.Struct("<128xQ8xQ")  # root of the main tree, transaction
+_META = struct.Struct("<64xQ40xQ8xQ")  # behind the page's header: root of the free list, root of the records, commit
 _PAGE_HEADER = struct.Struct("<10xHHH")  # flags, end of the pointers, start of the nodes
 _NODE = struct.Struct("<IHH")  # size of the value (in a branch: the child), flags, size of the key
 _BRANCH = _BIG_VALUE = 1
 
 
-def lmdb_spans(content: bytes) -> Iterator[range]:
-    """Yields the byte ranges of an LMDB 0.9 file that its newest transaction uses, as far as the tree can be
-    followed.
+def state_spans(file: Path, *, running: bool = True) -> list[tuple[str, range]]:
+    """Returns the byte ranges that are in use in a replica's LMDB 0.9 file, each with its part.
+
+    They are the meta pages and the pages of the checkpoint, and with `running` also those of the newest commit. A file
+    that the manifest does not name has none, because it is about to be deleted.
     """
-    try:
-        meta = max(0, PAGE, key=lambda at: _META.unpack_from(content, at)[1])
-        yield range(meta, meta + _META.size)
-        pages = [_META.unpack_from(content, meta)[0] * PAGE]
-        for page in pages:
+    content, roots = file.read_bytes(), []
+    for manifest in file.parents[1].glob("checkpoint.json*"):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            fields = json.loads(manifest.read_bytes())
+            if file.parent.name == f"state-{fields['generation']}":
+                roots.append(base64.b64decode(fields["checkpoint"]["root"]))
+    if not roots:
+        return []
+    metas = [range(at + _PAGE_HEADER.size, at + _PAGE_HEADER.size + _META.size) for at in (0, PAGE)]
+    commits = [_META.unpack(root) for root in roots if len(root) == _META.size]
+    used = sorted(commits, key=lambda each: each[2])[-1:]
+    if running:
+        used.append(max((_META.unpack(_at(content, span)) for span in metas), key=lambda each: each[2]))
+    spans = [(META_PAGES, span) for span in metas]
+    for free_list, records, _ in used:
+        spans += [(FREE_LIST, span) for _, span in _tree_spans(content, free_list)]
+        spans += _tree_spans(content, records)
+    return [(part, span) for part, span in dict.fromkeys(spans) if span and span.stop <= len(content)]
+
+
+def _tree_spans(content: bytes, root: int) -> Iterator[tuple[str, range]]:
+    """Yields the used byte ranges of the B+tree with the page `root` as far as it can be followed, each with `BRANCHES`
+    or `RECORDS`.
+    """
+    pages = [root * PAGE]
+    for page in pages:
+        with contextlib.suppress(struct.error, OverflowError):
             flags, lower, upper = _PAGE_HEADER.unpack_from(content, page)
-            yield from (range(page, page + min(lower, PAGE)), range(page + upper, page + PAGE))
+            part = BRANCHES if flags & _BRANCH else RECORDS
+            yield from ((part, range(page, page + min(lower, PAGE))), (part, range(page + upper, page + PAGE)))
             for (node,) in struct.iter_unpack("<H", content[page + _PAGE_HEADER.size : page + lower]):
                 size, node_flags, key_size = _NODE.unpack_from(content, page + node)
                 if flags & _BRANCH:
@@ -205,6 +245,5 @@ def lmdb_spans(content: bytes) -> Iterator[range]:
                         pages.append(size * PAGE)
                 elif node_flags & _BIG_VALUE:
                     value = struct.unpack_from("<Q", content, page + node + _NODE.size + key_size)[0] * PAGE
-                    yield from _paged(value, min(len(content), value + _PAGE_HEADER.size + size))
-    except (struct.error, OverflowError):
-        return
+                    end = min(len(content), value + _PAGE_HEADER.size + size)
+                    yield from ((RECORDS, span) for span in _paged(value, end))

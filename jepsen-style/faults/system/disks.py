@@ -9,6 +9,7 @@ The mounts live in the mount namespace of the runner (`namespace.py`) and end wi
 """
 
 import contextlib
+import ctypes
 import fcntl
 import os
 import struct
@@ -16,6 +17,7 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
+from random import Random
 
 from tests.framework.processes.cluster import POLL_SECONDS
 
@@ -23,6 +25,8 @@ FS_IOC_SHUTDOWN = 0x8004587D
 """_IOR('X', 125, __u32), of linux/fs.h; ext4 and xfs know it."""
 NO_LOG_FLUSH = 2
 """The flag of `FS_IOC_SHUTDOWN` that flushes neither data nor journal."""
+SYNC_FILE_RANGE_WRITE, SYNC_FILE_RANGE_WAIT_AFTER = 2, 4
+"""The flags of `sync_file_range` that start to write dirty pages, and that wait for the writes that were started."""
 IMAGE_MIB = 192
 THIN_MIB = 160
 COMMAND_SECONDS = 30
@@ -81,6 +85,20 @@ class Loop:
         moment.
         """
         _retry(lambda: _run("umount", str(self.path)))
+
+    def write_back_some(self, pattern: str, random: Random) -> None:
+        """Writes a random part of the dirty pages of the files that match `pattern` to the disk, as the kernel may do at
+        any time. A power cut then keeps those and loses the others, whichever were written first.
+        """
+        sync_file_range = ctypes.CDLL(None).sync_file_range
+        sync_file_range.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+        page, share = os.sysconf("SC_PAGE_SIZE"), random.choice([0.0, 0.5, 0.5, 0.9])
+        for path in sorted(self.path.glob(pattern)):
+            with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+                for offset in range(0, os.fstat(file.fileno()).st_size, page):
+                    if random.random() < share:
+                        sync_file_range(file.fileno(), offset, page, SYNC_FILE_RANGE_WRITE)
+                sync_file_range(file.fileno(), 0, 0, SYNC_FILE_RANGE_WAIT_AFTER)
 
     def shut_down(self) -> None:
         """Cuts the power: every write and sync fails from now on, and unsynced data is lost. `remount` makes the disk

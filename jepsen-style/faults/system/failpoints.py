@@ -5,6 +5,8 @@ costs a dictionary look-up.
 
 A point is armed with a number of passes to let go by first, so that a seed reaches the fifth write as well as the first.
 
+A point can also *hold*: the thread that reaches it then waits for ever, while the rest of the node goes on.
+
 Compiled code does not see a wrapper. On the compiled build the points in compiled modules are therefore left out, and reported so.
 """
 
@@ -24,10 +26,15 @@ class Point:
 
     module: str
     owner: str
-    """The name of the class that has the method."""
+    """The name of the class that has the method, or "" for a function of the module."""
     method: str
     after: bool
     """Whether the step has been done when the process dies."""
+
+    def load_owner(self) -> object:
+        """Imports and returns the class or module that has the method."""
+        module = importlib.import_module(self.module)
+        return getattr(module, self.owner) if self.owner else module
 
 
 def _around(name: str, module: str, owner: str, method: str) -> dict[str, Point]:
@@ -60,7 +67,12 @@ ALL_POINTS: Mapping[str, Point] = {
     **_around("configuration-record", "raftcache.shard.reconcile.replicated_document", "ReplicatedDocument", "update"),
     # Checkpoints and snapshots.
     **_around("checkpoint-begin", "raftcache.storage.state.store", "StateStore", "begin_checkpoint"),
-    **_around("checkpoint-publish", "raftcache.storage.state.store", "StateStore", "_publish"),
+    **_around("checkpoint-commit", "raftcache.storage.state.store", "StateStore", "_commit"),
+    **_around("checkpoint-sync", "raftcache.storage.state.store", "StateStore", "_sync_file"),
+    # Each of these is passed twice, once for each copy of the manifest.
+    **_around("checkpoint-manifest", "raftcache.storage.state.manifest", "", "_replace"),
+    "after-checkpoint-rename": Point("raftcache.storage.state.manifest", "", "sync_directory", after=False),
+    **_around("checkpoint-release", "raftcache.storage.state.store", "StateStore", "_on_checkpoint_durable"),
     "before-snapshot-send": Point("raftcache.storage.state.snapshot_file", "SnapshotReader", "chunk", after=False),
     "before-snapshot-receive": Point(
         "raftcache.storage.state.incoming_snapshot", "IncomingSnapshotFile", "add", after=False
@@ -69,9 +81,12 @@ ALL_POINTS: Mapping[str, Point] = {
         "raftcache.storage.state.incoming_snapshot", "IncomingSnapshotFile", "finish", after=True
     ),
     **_around("snapshot-install", "raftcache.storage.state.store", "StateStore", "install"),
+    "after-snapshot-switch": Point("raftcache.storage.state.store", "StateStore", "replace_by", after=True),
     "after-log-restart": Point("raftcache.storage.wal.replica_log", "ReplicaLog", "restart_after", after=True),
     # The start itself.
     "after-recovery": Point("raftcache.storage.wal.wal", "Wal", "_begin", after=True),
+    "after-state-verified": Point("raftcache.storage.state.store", "StateStore", "_verify", after=True),
+    "after-meta-pages-restored": Point("raftcache.storage.lmdb.state", "", "restore_root", after=True),
     "after-state-open": Point("raftcache.storage.state.store", "StateStore", "open", after=True),
 }
 
@@ -86,12 +101,22 @@ POINTS: Mapping[str, Point] = {name: point for name, point in ALL_POINTS.items()
 SNAPSHOT_POINTS = tuple(name for name in POINTS if "snapshot" in name or name == "after-log-restart")
 """The failpoints that a replica passes only while it sends or receives a snapshot."""
 MEMBERSHIP_POINTS = tuple(name for name in POINTS if "configuration" in name)
-START_POINTS = tuple(name for name in POINTS if name.endswith(("recovery", "state-open", "hard-state", "rename")))
+START_POINTS = tuple(
+    name
+    for name in POINTS
+    if name.endswith(("recovery", "verified", "restored", "state-open", "hard-state", "after-rename"))
+)
 """The failpoints that every start passes."""
 ORDINARY_POINTS = tuple(
-    name for name in POINTS if name not in SNAPSHOT_POINTS and name not in MEMBERSHIP_POINTS and "recovery" not in name
+    name
+    for name in POINTS
+    if name not in SNAPSHOT_POINTS and name not in MEMBERSHIP_POINTS and not name.endswith(("recovery", "restored"))
 )
 """The failpoints that a node under load passes sooner or later."""
+CHECKPOINT_THREAD_POINTS = tuple(
+    name for name in POINTS if name.endswith(("-checkpoint-sync", "-manifest", "-checkpoint-rename"))
+)
+"""The failpoints that a checkpoint passes in its own thread, between its commit and the release of the previous one."""
 
 
 class Failpoints:
@@ -100,16 +125,20 @@ class Failpoints:
     def __init__(self) -> None:
         self._armed: dict[str, int] = {}
         """For each armed failpoint, how many more times it is passed before it kills."""
+        self._holding: set[str] = set()
+        """The armed failpoints that stop their thread instead of killing the process."""
         self._lock = threading.Lock()
 
     def install(self) -> None:
         """Wraps every point. Once, before the node starts."""
         for name, point in POINTS.items():
-            owner = getattr(importlib.import_module(point.module), point.owner)
+            owner = point.load_owner()
             setattr(owner, point.method, self._wrapped(name, getattr(owner, point.method), after=point.after))
 
-    def arm(self, name: str, passes: int = 0) -> None:
+    def arm(self, name: str, passes: int = 0, *, hold: bool = False) -> None:
+        """Makes the failpoint `name` kill the process, or with `hold` stop its thread, after `passes` passes."""
         assert name in POINTS, name
+        self._holding = self._holding | {name} if hold else self._holding - {name}
         self._armed[name] = passes
 
     def disarm(self) -> None:
@@ -138,4 +167,6 @@ class Failpoints:
                 self._armed[name] = left - 1
                 return
             os.write(2, f'{{"event": "failpoint", "point": "{name}"}}\n'.encode())
-            os.kill(os.getpid(), signal.SIGKILL)
+            if name not in self._holding:
+                os.kill(os.getpid(), signal.SIGKILL)
+        threading.Event().wait()

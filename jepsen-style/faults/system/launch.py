@@ -106,7 +106,7 @@ class FaultHooks:
         """Executes one command of the harness, and returns the response."""
         match request["do"]:
             case "arm":
-                self.failpoints.arm(request["point"], request["passes"])
+                self.failpoints.arm(request["point"], request["passes"], hold=request.get("hold", False))
             case "disarm":
                 self.failpoints.disarm()
             case "clock":
