@@ -214,7 +214,11 @@ class Incident:
         Damage to a state need not be if it hit unused bits of a page, which shows in that the node never reports it.
         """
         due = [each for each in self.places if each.part != SMALL and (each.part not in STATE or self._named(each))]
-        return [str(each) for each in due if each.remains()]
+        return [str(each) for each in due if self.remains(each)]
+
+    def remains(self, place: DamageSite) -> bool:
+        """Whether the damage is still in the victim's files. A node that has started over has new ones of the same names."""
+        return place.remains() and not self.victim.events("data_quarantined", since=self._since)
 
     def _unread(self) -> bool:
         """Returns whether the victim may not have read the damaged places yet.

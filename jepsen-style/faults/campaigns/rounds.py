@@ -173,6 +173,6 @@ async def _account(incident: Incident, loaded: LoadedCluster, round_: Round, *, 
     finally:
         for place in incident.places:
             file = f"{victim.name}/{place.file.relative_to(victim.data)}@{place.offset}"
-            gone = round_.seconds is not None and not place.remains()
+            gone = round_.seconds is not None and not incident.remains(place)
             round_.trials.append(Trial(place.way, place.part, file, incident.reported(place), gone))
     await cluster.transfer_leaderships(victim)

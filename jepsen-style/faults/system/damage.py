@@ -79,9 +79,9 @@ class DamageSite:
         """Whether the damage is still there."""
         try:
             found = self.file.read_bytes()
+            if self.part in STATE and self.offset // PAGE not in {at.start // PAGE for _, at in state_spans(self.file)}:
+                return False
         except FileNotFoundError:
-            return False
-        if self.part in STATE and all(span.start // PAGE != self.offset // PAGE for _, span in state_spans(self.file)):
             return False
         return _at(found, range(self.offset, self.offset + len(self.content))) == self.content
 
