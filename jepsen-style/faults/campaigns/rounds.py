@@ -55,7 +55,10 @@ def power_cuts(count: int, random: Random, results: Results) -> Iterator[RoundSc
 
 CAMPAIGNS = {
     each.name: each
-    for each in (Campaign("flips", flips), Campaign("power-cuts", power_cuts, "loop", settings=FREQUENT_CHECKPOINTS))
+    for each in (
+        Campaign("flips", flips, shards=4),
+        Campaign("power-cuts", power_cuts, "loop", settings=FREQUENT_CHECKPOINTS),
+    )
 }
 
 

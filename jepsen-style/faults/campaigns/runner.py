@@ -23,16 +23,16 @@ from faults.system.processes import wait_until
 from raftcache import AsyncClient, RaftCacheError
 from raftcache.version import BUILD, VERSION
 
-SHARDS = 2
 WRITERS = 4
 BULK_WRITERS = 6
-"""The writers that only fill one shard beyond 1 MiB, so that a child process verifies it. The other stays below."""
+"""The writers that only fill one shard beyond 1 MiB, so that a child process verifies it. The others stay below."""
 FAILED_ROUNDS_MAX = 5
 PROBLEMS_KEPT = 5
 BUGS = ("request_failed", "replies_lost", "unknown_event")
 ALARMS = ("log_damaged", "data_quarantined")
 STATE_ALARMS = ("damage_found", "state_lost")
 SETTINGS = {
+    "log.level": "debug",  # Checkpoints are counted from the log.
     # Small, so that a light load fills segments, takes checkpoints and reaches LMDB within seconds.
     "storage.segment_bytes": "1MiB",
     "storage.log_bytes_max": "8MiB",
@@ -89,6 +89,8 @@ class Campaign:
     """The timeout of the writers' requests. The default is that of the Python client."""
     settings: Mapping[str, object] = field(default_factory=lambda: SCRUBBING)
     """Node settings in addition to those of all campaigns."""
+    shards: int = 2
+    """The number of data shards. A round damages each database at most once, so more shards give them more places."""
 
 
 async def run_campaign(campaign: Campaign, count: int, *, seed: int, folder: Path, bug: str = "") -> Results:
@@ -122,7 +124,7 @@ async def _loaded_cluster(campaign: Campaign, folder: Path, seed: str, bug: str)
             random.Random(f"{seed}/network"),
             tasks,
             nodes=REPLICAS,
-            shards=SHARDS,
+            shards=campaign.shards,
             settings={**SETTINGS, **campaign.settings},
             volume=campaign.volume,
             bug=bug,
