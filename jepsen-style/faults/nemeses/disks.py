@@ -1,7 +1,7 @@
 """Disks that lose power, fail, or are full (`faults/system/disks.py`). All of them need root."""
 
-import asyncio
 from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
 
 from faults.context import NemesisContext
 from faults.nemeses.nemesis import nemesis
@@ -15,8 +15,6 @@ FATAL_STATUS = 70
 NOTICE_SECONDS = 10.0
 FREQUENT_CHECKPOINTS = {"storage.log_bytes_per_checkpoint": "64KiB", "storage.memtable_bytes": "64KiB"}
 """Settings with which a light load takes checkpoints, and commits to LMDB between them, every second or so."""
-HOLD_SECONDS = (1.0, 2.5)
-"""How long a node goes on writing while its checkpoint is held, before the power is cut."""
 
 
 def _disk(node: Node) -> Loop:
@@ -71,7 +69,7 @@ async def power_cut_all(context: NemesisContext) -> AsyncIterator[str]:
 
 @nemesis("power-cut-checkpoint", needs=("power-cut",), volume="loop", hold=(0.1, 1.0), settings=FREQUENT_CHECKPOINTS)
 async def power_cut_checkpoint(context: NemesisContext) -> AsyncIterator[str]:
-    """One node or all lose power in the middle of a checkpoint, after they have gone on writing beside it."""
+    """One node or all lose power in the middle of a checkpoint, after their later writes have reused all free pages."""
     victims = context.some(context.random.choice([1, len(context.nodes)]))
     logged = {node: node.log.stat().st_size for node in victims}
     for node in victims:
@@ -82,10 +80,22 @@ async def power_cut_checkpoint(context: NemesisContext) -> AsyncIterator[str]:
         return [node for node in victims if node.events("failpoint", since=logged[node])]
 
     await became_true(lambda: held() == victims, NOTICE_SECONDS)
-    await asyncio.sleep(context.between(*HOLD_SECONDS))
+    # A database grows only when LMDB has overwritten every page that it takes for free. The catalog's is idle.
+    files = [file for node in held() for file in node.data.glob("replicas/*/state-*/data.mdb")]
+    sizes = {file: _size(file) for file in files}
+    idle = len(held())
+    await became_true(lambda: sum(_size(file) == size for file, size in sizes.items()) <= idle, NOTICE_SECONDS)
     context.counts["failpoints"] += len(held())
     async for said in _power_cut(context, victims):
         yield said
+
+
+def _size(file: Path) -> int:
+    """Returns the size of `file` in bytes, or 0 if it has been deleted."""
+    try:
+        return file.stat().st_size
+    except FileNotFoundError:
+        return 0
 
 
 async def _fatal(context: NemesisContext, node: Node) -> None:
