@@ -174,8 +174,8 @@ def _targets(data: Path, *, running: bool) -> dict[str, dict[Path, list[range]]]
     found: dict[str, dict[Path, list[range]]] = {part: {} for part in PARTS}
     for part in _PATTERNS:
         for file in _files(data, part):
-            spans = state_spans(file, running=running) if part == RECORDS else [(part, each) for each in _spans(file)]
-            for part_of_span, span in spans:
+            used = state_spans(file, running=running) if part == RECORDS else [(part, each) for each in _spans(file)]
+            for part_of_span, span in used:
                 found[part_of_span].setdefault(file, []).append(span)
     if found[MIDDLE]:
         newest, spans = found[MIDDLE].popitem()
