@@ -216,7 +216,9 @@ def _require_key(section: str, key: str, *, where: str) -> None:
     if key in known:
         return
     path = f"{section}.{key}"
-    hint = _suggest_section(key) or _suggest_similar(key, known) or f"; the valid names are {', '.join(known)}"
+    # Many settings share an ending such as `_bytes_max`, so only a very similar name is likely to be the intended one.
+    similar = _suggest_similar(key, known, similarity_min=0.8)
+    hint = _suggest_section(key) or similar or f"; the valid names are {', '.join(known)}"
     raise _error(path, where, f"there is no such setting{hint} {_SEE_CHANGES}")
 
 
@@ -226,11 +228,11 @@ def _suggest_section(key: str) -> str:
     return f"; did you mean {owners[0]}.{key}?" if owners else ""
 
 
-def _suggest_similar(word: str, known: Iterable[str]) -> str:
-    """Returns the hint "; did you mean ...?" with the name in `known` that is closest to `word`, or "" if none is
-    close.
+def _suggest_similar(word: str, known: Iterable[str], *, similarity_min: float = 0.6) -> str:
+    """Returns the hint "; did you mean ...?" with the name in `known` that is closest to `word`, or "" if none
+    reaches `similarity_min`, on a scale from 0 to 1.
     """
-    matches = difflib.get_close_matches(word, list(known), n=1, cutoff=0.6)
+    matches = difflib.get_close_matches(word, list(known), n=1, cutoff=similarity_min)
     return f"; did you mean {matches[0]}?" if matches else ""
 
 

@@ -90,6 +90,14 @@ def test_an_unknown_name_is_refused_with_the_nearest_known_one(write: Write, tex
     assert expected.format(path=path) == refusal(path=path).partition(" (CHANGELOG.md")[0]
 
 
+@pytest.mark.parametrize("name", ["map_bytes", "commit_bytes_max", "commit_commands_max", "commit_interval_ms"])
+def test_a_removed_setting_is_not_taken_for_a_misspelt_one(name: str) -> None:
+    """Nobody is advised to give the value of a removed setting to an unrelated one, such as the memtable's size."""
+    message = refusal(flags={f"storage.{name}": "1"})
+    assert "did you mean" not in message
+    assert "CHANGELOG.md" in message
+
+
 def test_unknown_names_in_environment_and_flags_say_where_they_stand() -> None:
     """The message names the variable, so that nobody searches the file for it."""
     assert "(environment variable RAFTCACHE_RAFT__TICKMS)" in refusal(environ={"RAFTCACHE_RAFT__TICKMS": "1"})
