@@ -145,11 +145,12 @@ def _shard_info(shard: ShardMetadata, reports: ReplicaStatuses) -> ShardInfo:
 def _membership(placed: ReplicaMetadata, shard: ShardMetadata, report: ReplicaStatus | None) -> str:
     """Returns `voter`, `learner`, `joining` or `leaving` for a replica of the shard.
 
-    The Raft configuration in `report` decides. Without a report the cluster metadata does.
+    The Raft configuration in `report` decides. The cluster metadata does if there is no report, or if the reporting
+    replica knows no members, as after it has lost its state.
     """
     if isinstance(shard.change, ReplicaChange) and placed.replica == shard.change.leaving:
         return "leaving"
-    if report is None:
+    if report is None or not report.voters:
         return placed.membership
     if placed.replica in report.voters:
         return "voter"

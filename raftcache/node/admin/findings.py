@@ -19,7 +19,7 @@ PROBLEMS: Final = {
     "shard_full": "delete keys, or give its nodes more disk space or memory: docs/operating/disk-full.md",
     "disk_slow": "find what else uses the disk, or replace it: docs/operating/slow-disk.md",
     "log_damaged": "the node repairs it; check its disk: docs/operating/corruption.md",
-    "log_incomplete": "keep the shard's other nodes running, and check the disk: docs/operating/corruption.md",
+    "log_incomplete": "check the disk, and keep the shard's other nodes running if it has any: docs/operating/corruption.md",
     "replica_verifying": "wait, and stop no other node meanwhile; it takes some seconds per gigabyte: docs/operating/corruption.md",
     "state_lost": "keep the shard's other nodes running, and check the disk: docs/operating/corruption.md",
     "replica_stopped": "the cluster replaces it after `heal.after`; sooner, remove the cause and restart its node. `raftcache events` says more",

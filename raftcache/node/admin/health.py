@@ -161,7 +161,9 @@ def _shard_findings(
     inconsistent.
     """
     number = shard.shard
+    snapshot = "it waits for a snapshot"
     if shard.leader == NO_REPLICA and (why := _why_no_state_is_usable(metadata, shard, reports)):
+        snapshot = "no replica can send it a snapshot"
         since_ms = _earliest_onset(_statuses_of_shard_nodes(shard, statuses), f"no_leader/{number}")
         yield Finding(
             "no_usable_state", f"shard {number} cannot elect a leader: {why}", shard=number, since_ms=since_ms
@@ -182,7 +184,7 @@ def _shard_findings(
             (report.stopped, "replica_stopped", "stopped"),
             (report.log_incomplete, "log_incomplete", "has an incomplete log"),
             ("it cannot lead or serve yet" if report.verifying else "", "replica_verifying", "is verifying its state"),
-            ("it waits for a snapshot" if report.state_lost else "", "state_lost", "has lost its state"),
+            (snapshot if report.state_lost else "", "state_lost", "has lost its state"),
             ("it is applying its log" if report.replaying else "", "replica_behind", "is behind"),
         ):
             if why:

@@ -153,6 +153,9 @@ def test_shard_without_any_state_says_that_it_needs_recover(count: int) -> None:
     found = findings(nodes)
     assert {"no_usable_state", "state_lost"} == set(found)
     assert "no running replica has a state. See `raftcache recover" in found["no_usable_state"]
+    assert "no replica can send it a snapshot" in found["state_lost"]
+    (shard,) = (each for each in status(nodes).shards if each.shard == SHARD)
+    assert ["voter"] * count == [replica.membership for replica in shard.replicas]
     assert [["leaders", "states"]] * count == [unready(node) for node in nodes]
     assert [(True, False)] * count == [
         (sample.state_lost, sample.has_leader) for sample in (_sample_replica(node.replica()) for node in nodes)
