@@ -71,7 +71,7 @@ def recover(
             "recover", {"cluster": str(recovery.cluster), "shards": shards, "notes": recovery.notes, "backup": name}
         )
     elif name is not None:
-        click.echo("Saved. Never start the old nodes again. Create a new cluster of empty nodes, then:")
+        click.echo("Saved. Never start the old nodes again. Start empty nodes, run `raftcache init`, and then:")
         click.echo(f"  raftcache backup restore {location} {name} --endpoints NEW_NODE")
 
 

@@ -11,7 +11,9 @@ from raftcache.cli.toolkit.output import JSON, Document, output_option, table, w
 if TYPE_CHECKING:
     from raftcache.server.offline.verify import DataDirectoryCheck
 
-_LAST_RESORT = "If the other nodes have lost the same, `raftcache recover --dry-run` says what is left of the cluster."
+_LAST_RESORT = (
+    "If the other nodes have lost the same, `raftcache recover DIR... --dry-run` says what is left of the cluster."
+)
 ADVICE = {
     "sound": "No damage.",
     "repairs_itself": "Nothing is lost. Check the disk, then start the node: it repairs these files.",
@@ -19,6 +21,11 @@ ADVICE = {
     "needs_replacing": "This node may have lost votes or acknowledged writes, and cannot come back as the same member.\n"
     f"Start it while the others run: it quarantines these files and gets its data from the other nodes. If it refuses, replace it (docs/operating/node-lost.md).\n{_LAST_RESORT}",
 }
+_NO_OTHER_REPLICA = (
+    "No other node has a replica of {shards}, so a start cannot repair this. Check the disk, and stop all nodes.\n"
+    "`raftcache recover DIR... --dry-run` says what can be saved from their data directories (docs/operating/quorum-lost.md).\n"
+    "Or restore a backup (docs/operating/restore.md)."
+)
 
 
 @click.command()
@@ -50,6 +57,14 @@ def verify(ctx: click.Context, directory: str, output: str) -> None:
     ctx.exit(ExitCode.UNHEALTHY if any(found.verdict for found in nodes.values()) else ExitCode.OK)
 
 
+def _advice(nodes: list["DataDirectoryCheck"]) -> str:
+    """Returns what an operator should do about the worst damage in these data directories."""
+    if shards := sorted(shard for found in nodes for shard in found.lost_without_copy()):
+        names = ", ".join(map(str, shards))
+        return _NO_OTHER_REPLICA.format(shards=f"shard {names}" if len(shards) == 1 else f"the shards {names}")
+    return ADVICE[max(found.verdict for found in nodes).name.lower()]
+
+
 def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
     """Returns the result of `raftcache verify` for these data directories as one JSON document: the worst verdict, its
     advice, the damaged files and all replicas.
@@ -61,7 +76,7 @@ def _report_document(nodes: list["DataDirectoryCheck"]) -> Document:
         for found in nodes
         for each in found.replicas
     ]
-    return {"verdict": verdict, "advice": ADVICE[verdict], "damage": damage, "replicas": replicas}
+    return {"verdict": verdict, "advice": _advice(nodes), "damage": damage, "replicas": replicas}
 
 
 def _report_text(found: "DataDirectoryCheck") -> str:
@@ -77,4 +92,4 @@ def _report_text(found: "DataDirectoryCheck") -> str:
     ]
     replicas = table(["SHARD", "REPLICA", "CHECKPOINT", "LOG END", "REACHES", "LOST HERE"], rows)
     damage = [f"damaged: {reason}" for _, reason in found.damage]
-    return "\n".join([replicas, "", *damage, ADVICE[found.verdict.name.lower()]])
+    return "\n".join([replicas, "", *damage, _advice([found])])

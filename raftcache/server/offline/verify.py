@@ -84,6 +84,8 @@ class DataDirectoryCheck:
         self.damage: list[tuple[str, str]] = []
         """The damaged files, each as its path and a sentence that includes the path."""
         self.replicas: list[ReplicaReport] = []
+        self.unreplicated: set[ShardId] = set()
+        """The shards that have only one replica, which is on this node. It is empty if the cluster metadata is lost."""
         self._path = path
         require_data_directory(path)
         if is_in_use(path):
@@ -98,11 +100,19 @@ class DataDirectoryCheck:
             if log is not None:
                 log.close()
 
+    def lost_without_copy(self) -> set[ShardId]:
+        """Returns the shards that cannot start again from this directory, and have no replica on another node."""
+        if self.verdict == DamageVerdict.NEEDS_REPLACING:
+            return self.unreplicated
+        return {shard for shard in self.unreplicated if any(e.lost and e.shard == shard for e in self.replicas)}
+
     def _check_small_files(self) -> bool:
         """Records any damage in the node's bookkeeping files: its identity, history of process starts, current and
         planned cluster metadata, and peer addresses. Returns whether the directory should have a write-ahead log.
         """
-        path, has_log = self._path, True
+        path, has_log, node = self._path, True, NodeId(0)
+        with suppress(Corruption, IdentityMismatch, OSError, ValueError, TypeError):
+            _, node = _log_owner(path)
         with self._catch_damage(f"{path}/{IDENTITY}", DamageVerdict.NEEDS_REPLACING):
             has_log = read_identity(DISK, path).log_created
             self._check_mirror(f"{path}/{IDENTITY}", DataDirectoryIdentity)
@@ -111,7 +121,8 @@ class DataDirectoryCheck:
             if reason := read_boot_history(DISK, path).stale_reason:
                 raise Corruption(reason)
         with self._catch_damage(f"{path}/{METADATA_FILE}"), suppress(FileNotFoundError):
-            read_metadata(DISK, path)
+            shards = read_metadata(DISK, path).shards.values()
+            self.unreplicated = {each.shard for each in shards if len(each.replicas) == 1 and each.on_node(node)}
         with self._catch_damage(plan := f"{path}/{PLAN_FILE}"), suppress(FileNotFoundError):
             decode_metadata(read_file(DISK, plan), plan)
         with self._catch_damage(f"{path}/{ADDRESSES}"), suppress(FileNotFoundError):
@@ -206,6 +217,8 @@ class DataDirectoryCheck:
             manifest, damaged = read_manifest(DISK, directory)
             for path in damaged:
                 self._record_damage(path, "it fails its checksum" + ("; the other copy is sound" if manifest else ""))
+            if manifest is not None and not DISK.exists(path := f"{directory}/{MANIFEST_FILE}"):
+                self._record_damage(path, "it is missing; the other copy is sound")
             return manifest
         return None
 
@@ -224,6 +237,8 @@ class DataDirectoryCheck:
             yield
         except PermissionError as error:
             raise ConfigError(f"no permission to read {error.filename}: run this as the user of the node") from error
+        except FileNotFoundError as error:
+            self._record_damage(path, f"{error.filename or path}: it is missing", verdict)
         except (Corruption, IdentityMismatch, OSError, ValueError, RecursionError) as error:
             self._record_damage(path, str(error), verdict)
         except (KeyError, TypeError) as error:

@@ -250,7 +250,4 @@ def _hidden_keys_error(how: str) -> Corruption:
 
     `how` describes the symptom.
     """
-    return Corruption(
-        f"the live state hides keys: {how}; this replica stops, discards its live state and rebuilds it from checkpoint "
-        "and log, or from its peers"
-    )
+    return Corruption(f"the live state hides keys: {how}")

@@ -133,8 +133,7 @@ def hash_of(record: bytes) -> int:
 def damaged_record_error(record_key: bytes, record: bytes, why: str = "fails its checksum") -> Corruption:
     """Returns the `Corruption` error for a damaged record. The message leaves out the value, which is user data."""
     return Corruption(
-        f"the record under {record_key[:80]!r} ({len(record)} bytes) of the live state {why}; this replica stops, "
-        f"discards its live state and rebuilds it from checkpoint and log, or from its peers",
+        f"the record under {record_key[:80]!r} ({len(record)} bytes) {why}",
         metadata={"record_key": record_key.hex(), "record_bytes": str(len(record))},
     )
 

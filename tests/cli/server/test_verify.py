@@ -169,3 +169,34 @@ def test_dump_goes_on_behind_damage_and_hides_values(run: Run, data: Path) -> No
 def test_the_folder_above_a_data_directory_points_to_it(run: Run, data: Path) -> None:
     """Given the parent of a data directory, as `raftcache dev` lays it out, the tool points to the data directory."""
     assert f"did you mean {data}?" in run("verify", str(data.parent)).stderr
+
+
+@pytest.mark.parametrize(
+    ("pattern", "reason"),
+    [("replicas/2/state-*/data.mdb", "data.mdb: it is missing"), ("log/hard_state.*", "hard_state")],
+)
+def test_only_replica_is_told_to_recover(run: Run, data: Path, pattern: str, reason: str) -> None:
+    """A node whose shards have no other replica is not told to fetch what it has lost from other nodes."""
+    for path in data.glob(pattern):
+        path.unlink()
+    found = verified(run, data)
+    assert any(reason in each["reason"] for each in found["damage"])
+    assert "No other node has a replica" in found["advice"]
+    assert found["advice"] in run("verify", str(data)).stdout
+
+
+def test_missing_manifest_is_reported(run: Run, data: Path) -> None:
+    """A deleted `checkpoint.json` is damage, which the node repairs from the mirror."""
+    (data / "replicas/2/checkpoint.json").unlink()
+    found = verified(run, data)
+    assert "repairs_itself" == found["verdict"]
+    assert found["advice"].startswith("Nothing is lost")
+
+
+def test_damaged_record_promises_no_repair(run: Run, data: Path) -> None:
+    """The description of a damaged record does not say that a replica rebuilds it, which a stopped node cannot know."""
+    (state,) = data.glob("replicas/2/state-*/data.mdb")
+    state.write_bytes(state.read_bytes().replace(b"secret10", b"secret1O"))
+    (damage,) = verified(run, data)["damage"]
+    assert "fails its checksum" in damage["reason"]
+    assert "rebuilds" not in damage["reason"]
