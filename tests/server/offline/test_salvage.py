@@ -19,6 +19,7 @@ from raftcache.server.offline.stopped_node import StateFile, search_states
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, data_prefix, decode_record
+from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import slot_of
@@ -29,6 +30,7 @@ from raftcache.statemachine.operations import (
     Condition,
     ConditionKind,
     Delete,
+    Evict,
     GrantLease,
     Increment,
     OpenSession,
@@ -41,7 +43,7 @@ from raftcache.statemachine.operations import (
     Transaction,
     TtlKind,
 )
-from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, Namespace, QuotaShare
+from raftcache.statemachine.tables.namespaces import FIRST_ALLOCATION, Eviction, Namespace, QuotaShare
 from raftcache.statemachine.verification import verify
 from raftcache.storage.lmdb.damaged_file import TreeRoot
 from raftcache.storage.lmdb.pages import FORMAT, HEADER_BYTES, MetaPage
@@ -356,3 +358,34 @@ def test_random_damage_never_gives_a_wrong_value(tmp_path: Path, seeds: range) -
             Path(state.path).write_bytes(content[: random.choice([None] * 9 + [random.randrange(len(content))])])
             replica.recover(state)
         shutil.rmtree(replica.directory)
+
+
+def test_key_that_a_put_has_made_known_can_be_lost_again(replica: Replica) -> None:
+    """After a transaction has written it, a command that reads it is not executed on its absence."""
+    state = replica.checkpoint()
+    flip_in(state, value(KEYS[50])[:20])
+    replica.run(Put(b"n", b"1"), Transaction((), (Put(b"n", b"5"),)), Increment(b"n"))
+    assert stored(b"n") == replica.recover(state)[1].keys
+
+
+def test_key_that_was_left_out_for_its_lease_does_not_count_as_absent(replica: Replica) -> None:
+    """A put that the replicas have refused because the leased key existed does not appear."""
+    replica.run(GrantLease(b"held", 10**6))
+    (name,) = replica.machine.first_keys(LEASES, 9)
+    replica.run(Put(b"held", b"owner", lease=int.from_bytes(name[-8:])))
+    state = replica.checkpoint()
+    flip_in(state, value(KEYS[50])[:20])
+    replica.run(Put(b"held", b"rival", (Condition(b"held", ConditionKind.ABSENT),)))
+    assert stored(b"held") == replica.recover(state)[1].keys
+
+
+def test_write_that_was_refused_because_nothing_could_be_evicted_does_not_appear(replica: Replica) -> None:
+    """A namespace with an eviction policy refuses writes too, once its leader has found no victim."""
+    share = QuotaShare(Namespace(16, "cache", keys_max=1, eviction=Eviction.TTL), keys_max=1)
+    shares = (*FIRST_ALLOCATION.shares, share)
+    replica.run(SetNamespaces(replace(FIRST_ALLOCATION, stamp=(1, 1), next_number=17, shares=shares)))
+    replica.run(Put(b"first", b"<fills it>", namespace=16), Put(b"second", b"1", namespace=16))
+    state = replica.checkpoint()
+    flip_in(state, b"<fills it>")
+    replica.run(Evict(TERM, [], 16), Put(b"refused", b"1", namespace=16))
+    assert [data_prefix(16) + b"refused"] == replica.recover(state)[1].keys

@@ -762,3 +762,13 @@ def test_one_dead_follower_costs_bounded_memory_and_no_latency() -> None:
     assert raft.progress[dead].inflights.bytes_in_flight <= 8 << 20
     assert len(raft.log._recent) < 10
     assert leader.replica().log.data_bytes < 200_000, "the log is not kept for it: it gets a snapshot"
+
+
+def test_wrong_state_stays_refused_after_a_crash_before_its_rebuild() -> None:
+    """A state that differs from that of its peers is refused durably at once, and not only when it is reopened."""
+    nodes = InProcessCluster(3)
+    victim = others(nodes, nodes.lead())[0]
+    victim.engine.lifecycle.rebuild(victim.replica(), "it differs", from_peers=True)
+    victim.crash()
+    victim.start()
+    assert victim.replica().has_lost_state

@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.errors import Unavailable
 from raftcache.ids import Index, ShardId, Term
-from raftcache.raft.messages import AppendEntries, Message, ReadIndexReply, ReadIndexRequest
+from raftcache.raft.messages import AppendEntries, Message, ReadIndexReply, ReadIndexRequest, SnapshotMeta
 from raftcache.shard.replica.pending_requests import ReadCounts
 from raftcache.shard.replica.reads import FOLLOWER_LAG_ENTRIES_MAX
 from raftcache.shard.settings import MS
@@ -275,3 +275,22 @@ def test_reads_go_to_a_leader_that_does_not_know_the_time_yet(nodes: InProcessCl
     clock.synced_term = term
     nodes.tick()
     assert b"old" == value(asked)
+
+
+def test_follower_that_is_about_to_install_a_snapshot_accepts_no_reads(nodes: InProcessCluster) -> None:
+    """A follower leaves reads to the leader from the moment at which it has accepted a snapshot."""
+    replica, now_ns = nodes[FOLLOWER].replica(), nodes[FOLLOWER].clock.monotonic_ns()
+    raft = replica.raft
+    assert replica.reads.accepts_as_follower(now_ns)
+    raft.log.restore(SnapshotMeta(Index(raft.last_index + 1), raft.term, raft.configuration))
+    assert not replica.reads.accepts_as_follower(now_ns)
+
+
+def test_read_that_waits_at_the_leader_is_not_redirected(nodes: InProcessCluster) -> None:
+    """A leader that is cut off for some ticks keeps its reads, and serves them once the link is back."""
+    nodes.isolate(nodes[LEADER])
+    asked = nodes.get(nodes[LEADER], b"k")
+    nodes.tick(3)
+    nodes.heal()
+    nodes.until(lambda: bool(asked.replies), "the reply")
+    assert (b"old", ReadCounts(by_leader=1)) == (value(asked), counts(nodes[LEADER]))

@@ -691,3 +691,27 @@ def test_snapshot_whose_acknowledgement_was_lost_is_not_offered_for_ever() -> No
         "the leader to know",
     )
     assert 1 == follower.observer.names().count("snapshot_installed")
+
+
+def test_failed_checkpoint_is_tried_again_after_a_pause(begun: Begun) -> None:
+    """The pause counts from the failure, however long the node has been running."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    nodes.tick(checkpoints.RETRY_TICKS)
+    node.engine.checkpointer.request(node.replica())
+    nodes.put(node, KEY)
+    nodes.until(lambda: bool(begun), "the first attempt")
+    begun.pop()(StorageFull("no room"))
+    nodes.tick(checkpoints.RETRY_TICKS - 1)
+    assert [] == begun
+    nodes.tick(2)
+    assert 1 == len(begun)
+
+
+def test_request_makes_one_checkpoint() -> None:
+    """A request for a checkpoint is forgotten once that is durable."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    node.engine.checkpointer.request(node.replica())
+    nodes.tick(5)
+    assert 1 == node.engine.checkpointer.checkpoints

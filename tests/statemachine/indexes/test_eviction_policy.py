@@ -141,3 +141,14 @@ def test_evict_removes_only_what_is_unchanged_and_too_much(
     activity = shard.machine.namespaces.stats[CACHE]
     assert len(gone) == activity.evictions
     assert (policy != "none" and not victims and len(model) > keys_max) == activity.exhausted
+
+
+def test_a_new_key_inherits_no_uses_from_a_deleted_one() -> None:
+    """A key that takes over the handle of a key that was read is evicted like any other unused key."""
+    policy = S3FifoPolicy()
+    policy.on_write(b"deleted")
+    policy.on_read(b"deleted")
+    policy.discard(b"deleted")
+    for key in (b"a", b"b", b"c"):
+        policy.on_write(key)
+    assert [b"a"] == policy.victims(1)

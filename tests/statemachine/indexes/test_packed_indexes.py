@@ -95,3 +95,11 @@ def test_a_key_with_a_ttl_and_an_eviction_policy_takes_little_memory() -> None:
         tracemalloc.stop()
     assert (count, count) == (order.count, policy.queues.count)
     assert full_bytes - empty_bytes < 100 * count
+
+
+def test_due_keys_stay_due_until_they_are_removed() -> None:
+    """Asking a `ScoredKeySet` twice for the keys up to a score gives the same keys."""
+    order = ScoredKeySet()
+    order.add(1, b"due")
+    order.add(9, b"later")
+    assert [[b"due"]] * 2 == [order.first(5, 9) for _ in range(2)]

@@ -139,3 +139,22 @@ def test_lmdb_can_use_whatever_is_accepted_after_a_bit_flip(tmp_path: Path, stri
 
     assert (0, []) == (ended.returncode, [line for line in lines if "HARMFUL" in line]), (lines[-1:], ended.stderr)
     assert {"refused", "harmless"} == set(Counter(line.split()[2] for line in lines))
+
+
+def test_separator_that_hides_only_the_last_key_of_a_leaf_is_found(tmp_path: Path) -> None:
+    """A key in a branch page that equals the last key of the leaf before it sends that key's lookup to the next leaf."""
+    path = tmp_path / DATA_FILE
+    with closing(LmdbRecords(tmp_path, CONFIG)) as records:
+        for number in range(20):
+            records.put(b"key%03d" % number, bytes(PAGESIZE // 8))
+        records.flush()
+    with closing(CommitReader(str(path), None)) as reader:
+        branch = reader.meta.records.root_page * PAGESIZE
+    content = bytearray(path.read_bytes())
+    # The digits of the second node's key follow the node's header and "key".
+    at = branch + struct.unpack_from("=H", content, branch + 18)[0] + 8 + 3
+    content[at : at + 3] = b"%03d" % (int(content[at : at + 3]) - 1)
+    path.write_bytes(content)
+
+    with pytest.raises(Corruption, match="in the next page"):
+        read_all(path)

@@ -349,3 +349,11 @@ def test_kill_in_the_middle_of_a_busy_run_keeps_every_promise(tmp_path: Path, pr
     assert replica.reopen() >= promised[-1]
     replica.verify()
     replica.store.close()
+
+
+def test_snapshot_reopens_an_idle_environment(home: Home) -> None:
+    """The checkpoint of a state that was closed for being idle can be copied for a follower."""
+    replica = Replica(home).bootstrap()
+    assert [False, True] == [records_of(replica).suspend_if_idle() for _ in range(2)]
+
+    assert FIRST == replica.snapshot().meta

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from raftcache.errors import StorageFull, Unavailable
-from raftcache.storage.state.manifest import SyncFailed
+from raftcache.storage.state.manifest import SyncFailed, manifest_paths
 from raftcache.storage.state.snapshot_file import SYNC_EVERY_BYTES
 from raftcache.storage.state.store import StateLost
 from tests.framework.fakes.disk import SimulatedDisk, SimulatedFile
@@ -161,3 +161,35 @@ def test_error_that_says_nothing_about_the_file_is_no_damage(disk: SimulatedDisk
     with pytest.raises(Unavailable):
         replica.store.open()
     assert replica.store.open() is not None
+
+
+def test_failed_checkpoint_pins_nothing(disk: SimulatedDisk, replica: Replica) -> None:
+    """After a checkpoint has failed, later ones still let the file reuse its pages."""
+    disk.inject("pwrite", errno.ENOSPC, path_part="checkpoint.json.tmp")
+    assert isinstance(replica.try_checkpoint(), StorageFull)
+    sizes = []
+    for number in range(12):
+        replica.put(b"a", b"%02d" % number)
+        replica.checkpoint()
+        sizes.append(disk.size_of(replica.store.data_path))
+
+    assert sizes[-1] <= 1.2 * sizes[3]
+
+
+def test_repair_of_the_manifest_does_not_undo_a_running_checkpoint(home: Home, replica: Replica) -> None:
+    """A manifest that is on the disk before the event loop has heard of it is not taken for damage and rewritten."""
+    results = replica.begin_checkpoint()
+    assert home.loop.result_of(replica.store.begin_manifest_repair) is None
+
+    assert ([None], 2) == (results, replica.reopen())
+
+
+def test_repair_on_a_full_disk_never_deletes_both_manifests(disk: SimulatedDisk, home: Home, replica: Replica) -> None:
+    """Without any manifest, the next start would take the replica for one that never had a state."""
+    paths = manifest_paths(home.directory(1))
+    for path in paths:
+        disk.flip_bit(path, 20, 0)
+    disk.inject("pwrite", errno.ENOSPC, times=2)
+
+    assert isinstance(home.loop.result_of(replica.store.begin_manifest_repair), StorageFull)
+    assert all(map(disk.exists, paths))

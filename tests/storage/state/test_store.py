@@ -334,3 +334,36 @@ def test_destroyed_replica_leaves_no_files(home: Home, replica: Replica) -> None
     home.loop.run_until(lambda: home.disk.listdir(f"{home.root}/replicas") == [])
     replica.store.destroy()
     home.loop.drain()
+
+
+def test_store_verifies_again_after_its_database_was_in_use(home: Home, replica: Replica) -> None:
+    """An earlier verification does not vouch for a file that was open since, when the same store opens it again."""
+    replica.install(replica.snapshot())
+    replica.store.close()
+    flip(home, replica.store.data_path, VALUE)
+
+    with pytest.raises(Corruption, match="cannot be used"):
+        replica.store.open()
+
+
+def test_manifest_after_a_restart_is_newer_than_those_before_it(home: Home, replica: Replica) -> None:
+    """A copy of the manifest that an earlier process has written loses against the first one of its successor."""
+    path = manifest_paths(home.directory(1))[0]
+    stale = read_file(home.disk, path)
+    replica.reopen()
+    rewrite(replica, 1)
+    replica.checkpoint()
+    write_file_atomically(home.disk, path, stale)
+
+    assert 3 == replica.reopen()
+
+
+def test_verification_of_a_replaced_checkpoint_has_no_result(home: Home, replica: Replica) -> None:
+    """Its pages may have been reused while they were read, so the outcome is neither success nor damage."""
+    results: list[RaftCacheError | None] = []
+    replica.store.begin_verification(results.append)
+    rewrite(replica, 1)
+    replica.store.checkpoint_now()
+    home.loop.run_until(lambda: bool(results))
+
+    assert isinstance(results[0], Unavailable)

@@ -1,19 +1,23 @@
 """The scripts and transactions that wait for a slot commit together, and each still behaves as if it were alone."""
 
 import random
+from collections import deque
 from dataclasses import replace
 
 import pytest
 
 from raftcache.gateway.gateway import GatewaySettings
-from raftcache.gateway.redis.execution.batch import BATCH_CALLS_MAX, BATCH_NS
-from raftcache.gateway.redis.execution.leader_call import TOPIC
+from raftcache.gateway.redis.execution.batch import BATCH_CALLS_MAX, BATCH_KEYS, BATCH_NS, CallBatch
+from raftcache.gateway.redis.execution.leader_call import TOPIC, LeaderCall
+from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.ids import Slot
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put, TimeToLive
 from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisServers, script
+from tests.framework.nodes.cluster import SHARD
 
 INCR = script(COUNT, "n")
 SET = "redis.call('set', KEYS[1], %s) return 1"
@@ -241,3 +245,37 @@ def test_a_call_sees_the_default_ttl_of_a_key_that_an_earlier_one_has_created(se
             shares[namespace], namespace=replace(shares[namespace].namespace, default_ttl_ms=9000)
         )
     assert [1, 9] == servers.together([INCR], [script("return redis.call('ttl', KEYS[1])", "n")])
+
+
+def batch_of(servers: RedisServers, *retries: bool) -> CallBatch:
+    """Returns an empty batch whose queue has one call for each of `retries`, which says whether that call is a retry."""
+    gateway = servers.by_node[servers.nodes.lead()].env.gateway
+    call = LeaderCall(SHARD, Slot(0), 0, 2, 0, False, None, [], [], 0)
+    runs = [RunningCall(gateway, replace(call, is_retry=each), lambda _: None) for each in retries]
+    return CallBatch(call, deque(runs))
+
+
+def test_a_retry_shares_its_batch_with_no_call_before_or_behind_it(servers: RedisServers) -> None:
+    """Only the log knows whether its earlier attempt has committed, so no other call may see its writes."""
+    batch, sizes = batch_of(servers, False, False, True, False), []
+    while batch.queue:
+        batch.take_calls()
+        sizes.append(len(batch.unfinished))
+        batch.unfinished.clear()
+    assert [2, 1, 1] == sizes
+
+
+def test_postponed_calls_keep_their_order(servers: RedisServers) -> None:
+    """They return to the queue before the calls that the batch has not taken."""
+    batch = batch_of(servers, False, False, True)
+    arrived = list(batch.queue)
+    batch.take_calls()
+    batch.postpone_unfinished()
+    assert arrived == list(batch.queue)
+
+
+def test_keys_that_are_only_read_fill_a_batch_too(servers: RedisServers) -> None:
+    """Every replica compares them in one step, so the call behind them gets a commit of its own."""
+    many = " ".join(f"{{n}}{number}" for number in range(BATCH_KEYS))
+    assert [[0, 1], 2] == servers.together(["MULTI", f"EXISTS {many}", "INCR n", "EXEC"], [INCR])
+    assert 2 == servers.nodes.lead().replica().machine.table.get(b"n", namespace_of(servers)).version
