@@ -213,7 +213,7 @@ def test_replicas_leave_a_disk_that_fills_and_stay_away() -> None:
     """Just enough replicas move off a nearly full disk, and none moves back."""
     cluster = ModelCluster(5, 9)
     cluster.sizes = Counter(dict.fromkeys(range(10), 100 * MIB))
-    cluster.disks[4] = 1_300 * MIB
+    cluster.disks[4] = STATE_COPIES * 433 * MIB
     assert ["the disk of node n4 is nearly full"] * 2 == [move.reason for move in moves(cluster.settle())]
 
 

@@ -96,7 +96,12 @@ def test_reads_of_many_shards_leave_in_one_flush(monkeypatch: pytest.MonkeyPatch
         nodes.make_leader(nodes[1 + 2 * (shard % 2)], ShardId(shard))
     network, flushes = nodes[FOLLOWER].network, []
     flush = network.flush
-    monkeypatch.setattr(network, "flush", lambda: (flushes.append(len(network._waiting)), flush()))
+
+    def counting_flush() -> None:
+        flushes.append(len(network._waiting))
+        flush()
+
+    monkeypatch.setattr(network, "flush", counting_flush)
     keys = [b"k%d" % number for number in range(100)]
     assert 8 == len({nodes[FOLLOWER].engine.owner(slot_of(key)) for key in keys})
     asked = [nodes.get(nodes[FOLLOWER], key, run=False) for key in keys]
