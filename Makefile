@@ -39,12 +39,12 @@ demo: native-tree ## Start three nodes, kill them under load, and check every ac
 test: setup $(EXAMPLES_NODE) ## Run the quick tests, which cover every feature (under five minutes).
 	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python $(PYTEST) -m "not slow and not long" $(PYTEST_ARGS)
 
-# The compiler uses only one core for its first minutes, so the static checks run beside it.
+# The compiler uses only one core for its first minutes, so the static checks run beside it. The tests that start processes
+# leave a core idle too, so the slow tests of the interpreted build run beside them.
 check: setup ## Run everything that CI runs (half an hour).
 	@$(MAKE) --jobs=2 --output-sync=target native lint types contracts proto-drift
 	@$(MAKE) test
-	@$(MAKE) test-native
-	$(BIN)/python $(PYTEST) -m "slow and interpreted and not long"
+	@$(MAKE) --jobs=2 --output-sync=target test-native test-interpreted
 	@$(MAKE) other-python
 
 setup: $(STAMP) ## Create .venv and install the project. The other targets do this first.
@@ -108,6 +108,9 @@ test-native: native-tree $(EXAMPLES_NODE) ## Run the quick and slow tests, and a
 	@scripts/compare_traces.sh $(BIN)/python $(NATIVE_TREE)
 	$(RUN) $(PYTEST) -m "not long and not interpreted" $(addprefix --ignore=,$(TESTS_OF_SOURCES)) $(PYTEST_ARGS)
 	$(FAULT_SUITE) run $(RUNS) --minutes 1 --seed 1 --workload register,counter,bank --nemesis kill-leader,partition-leader,failpoint
+
+test-interpreted: setup ## Run the slow tests that replace compiled code, at a low priority.
+	nice $(BIN)/python $(PYTEST) -m "slow and interpreted and not long" $(PYTEST_ARGS)
 
 test-long: setup $(EXAMPLES_NODE) .venv-redis/.installed examples/redis/express/node_modules/.installed ## Run the tests that take too long for CI.
 	@for group in kubernetes s3 plots; do $(PIP) install --require-hashes -r requirements/$$group.txt; done

@@ -453,7 +453,7 @@ def test_nodes_ignore_a_package_in_the_working_directory(shell: Shell, tmp_path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("count", [pytest.param(1, marks=pytest.mark.long), 3])
 def test_the_suggestions_work_in_the_order_shown(tmp_path: Path, count: int) -> None:
     """Every command that `dev` suggests works in the order shown, including its Python program and the final stop."""
     shell = Shell(tmp_path)

@@ -64,7 +64,7 @@ def test_cluster_is_upgraded_node_by_node_and_back(cluster: Cluster) -> None:
     assert [] == lost(cluster, client.acknowledged | plain.acknowledged)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster) -> None:
     """Refused while a node runs the older release; afterwards that release refuses to start on any node's data."""
     first, second, last = cluster.nodes
@@ -89,7 +89,7 @@ def test_feature_level_is_raised_when_no_old_node_is_left(cluster: Cluster) -> N
         assert b"kept" == client.get("before").value
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_command_leads_through_an_upgrade_and_back(cluster: Cluster) -> None:
     """`raftcache upgrade` raises the level only at the end of the way forward."""
     ways = (NEXT, ["--keep-level"], NEWEST), (VERSION, [], NEWEST), (NEXT, [], NEXT_LEVEL)
