@@ -101,8 +101,10 @@ def test_damaged_state_of_a_founder_that_never_was_is_written_again(monkeypatch:
     monkeypatch.setattr(founder.engine.wal, "create", ends)
     create_shard(nodes, nodes[1], [2, 1, 3])
     nodes.until(lambda: founder.server is None, "the founder's node to end")
-    (header,) = [path for path in founder.disk.paths() if path.endswith("/7/checkpoints/1-1/header.json")]
-    founder.disk.flip_bit(header, 100, 3)
+    manifests = [path for path in founder.disk.paths() if "/7/checkpoint.json" in path]
+    assert 2 == len(manifests)
+    for path in manifests:
+        founder.disk.flip_bit(path, 100, 3)
     founder.start()
     nodes.until(lambda: grown(nodes), "the shard to be complete")
 
