@@ -17,13 +17,13 @@ SEED = 20_261_123
 @pytest.mark.parametrize(
     ("workload", "nemesis", "grpc_server"),
     [
-        ("register", "kill-leader", "http2"),
+        pytest.param("register", "kill-leader", "http2", marks=pytest.mark.long),
         ("append", "kill-all", "grpcio"),
         ("counter", "lost-replies", "http2"),
         ("sessions", "partition-leader", "grpcio"),
         pytest.param("set", "partition-in", "http2", marks=pytest.mark.long),
         pytest.param("stale", "pause-leader", "grpcio", marks=pytest.mark.long),
-        ("bank", "failpoint", "http2"),
+        pytest.param("bank", "failpoint", "http2", marks=pytest.mark.long),
     ],
 )
 def test_clients_see_nothing_that_must_not_be(tmp_path: Path, workload: str, nemesis: str, grpc_server: str) -> None:
