@@ -258,10 +258,12 @@ class InvariantChecker:
         if log.commit > seen.commit:
             self._on_commit(replica, committed, seen.commit)
         machine = replica.machine
+        if machine is not None:
+            # Also in the middle of an entry: that entry is committed, and reads already go by its time.
+            self.clocks_ms[replica.shard] = max(self.clocks_ms.get(replica.shard, 0), machine.clock_ms)
         between_entries = machine is not None and not machine.mid_entry and machine.applied_index == log.applied
         if machine is not None and between_entries and log.applied != seen.applied:
             # Raft §5.4.3, State Machine Safety: at an equal index equal states.
-            self.clocks_ms[replica.shard] = max(self.clocks_ms.get(replica.shard, 0), machine.clock_ms)
             for check in self.on_applied:
                 check(machine)
             state = (machine.state_hash, machine.revision, machine.clock_ms, machine.session_count)
