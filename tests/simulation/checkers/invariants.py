@@ -218,6 +218,9 @@ class InvariantChecker:
         keys = self._keys
         for replica_id, replica in server.engine.replicas.items():
             node.checkpoints.look(replica)
+            if (machine := replica.machine) is not None:
+                # Also in the middle of an entry: that entry is committed, and reads already go by its time.
+                self.clocks_ms[replica.shard] = max(self.clocks_ms.get(replica.shard, 0), machine.clock_ms)
             raft = replica.raft
             log = raft.log
             key = (log.commit, log.last_index, log.last_term, log.applied, raft, raft.term, raft.role, replica.stopped)
@@ -258,9 +261,6 @@ class InvariantChecker:
         if log.commit > seen.commit:
             self._on_commit(replica, committed, seen.commit)
         machine = replica.machine
-        if machine is not None:
-            # Also in the middle of an entry: that entry is committed, and reads already go by its time.
-            self.clocks_ms[replica.shard] = max(self.clocks_ms.get(replica.shard, 0), machine.clock_ms)
         between_entries = machine is not None and not machine.mid_entry and machine.applied_index == log.applied
         if machine is not None and between_entries and log.applied != seen.applied:
             # Raft §5.4.3, State Machine Safety: at an equal index equal states.
