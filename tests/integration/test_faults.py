@@ -84,10 +84,10 @@ def test_follower_that_was_down_for_long_catches_up_by_snapshot(cluster: Cluster
         # For some time after the follower's death its leader keeps the log for it. Then a snapshot is not needed: write for longer.
         assert count <= 8_000, "the follower never needs a snapshot"
         follower.kill()
-        taken = len(checkpoints_of(leader, shard=1))
+        taken = checkpoints_taken(leader)
         acknowledged |= fill(cluster, leader, count=count, value_bytes=4096)
         count *= 2
-        wait_until(lambda taken=taken: len(checkpoints_of(leader, shard=1)) > taken, "a checkpoint")  # type: ignore[misc]
+        wait_until(lambda taken=taken: checkpoints_taken(leader) > taken, "a checkpoint")  # type: ignore[misc]
         follower.start()
         wait_until(cluster.caught_up, "the follower to be level")
     # Whatever it has now it must have on disk: alone with one other, it is needed for every write.
@@ -97,9 +97,9 @@ def test_follower_that_was_down_for_long_catches_up_by_snapshot(cluster: Cluster
     assert [] == lost(cluster, acknowledged)
 
 
-def checkpoints_of(node: Node, *, shard: int) -> list[dict[str, object]]:
-    """Those that the node took of one shard."""
-    return [event for event in node.events("checkpoint_taken") if event["shard"] == shard]
+def checkpoints_taken(node: Node) -> float:
+    """Returns how many checkpoints the node's process has taken. Its log cannot tell, because it limits repeats."""
+    return node.metric("raftcache_checkpoints_total", outcome="ok")
 
 
 def fill(cluster: Cluster, node: Node, *, count: int, value_bytes: int) -> dict[bytes, bytes]:
@@ -116,21 +116,14 @@ def fill(cluster: Cluster, node: Node, *, count: int, value_bytes: int) -> dict[
 def test_stale_read_says_how_old_it_is(cluster: Cluster) -> None:
     """Any replica serves a stale read from its own state, with its applied index and its age."""
     leader = cluster.leader_of(1)
-    cluster.kv(leader).Put(kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=60)
+    index = cluster.kv(leader).Put(kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=60).header.index
     follower = next(node for node in cluster.nodes if node is not leader)
     request = kv_pb2.GetRequest(key=b"k", consistency=types_pb2.CONSISTENCY_STALE)
-
-    def has_it() -> bool:
-        try:
-            return cluster.kv(follower).Get(request, timeout=60, wait_for_ready=True).entry.value == b"v"
-        except grpc.RpcError as refusal:
-            # Until its first message from the leader a follower does not say that a key is absent.
-            assert grpc.StatusCode.UNAVAILABLE is refusal.code(), refusal
-            return False
-
-    # A follower learns with the next message of its leader that the write is committed.
-    wait_until(has_it, "the follower to have the write")
-    response = cluster.kv(follower).Get(request, timeout=60)
+    # A node that is still verifying its replica after a start would forward the read, so a response proves nothing.
+    wait_until(
+        lambda: follower.metric("raftcache_raft_applied_index", shard="1") >= index, "the follower to apply the write"
+    )
+    response = cluster.kv(follower).Get(request, timeout=60, wait_for_ready=True)
     assert b"v" == response.entry.value
     assert response.header.index > 0
     assert response.header.age_ms < 5_000
@@ -172,7 +165,7 @@ def test_restart_from_checkpoint_needs_only_the_log_after_it(alone: Cluster) -> 
     """After checkpoints the log is compacted, and a killed node opens at the checkpoint and replays the rest."""
     [node] = alone.nodes
     acknowledged = fill(alone, node, count=200, value_bytes=2048)
-    wait_until(lambda: bool(checkpoints_of(node, shard=1)), "a checkpoint")
+    wait_until(lambda: any(event["shard"] == 1 for event in node.events("checkpoint_taken")), "a checkpoint")
     alone.kv(node).Put(kv_pb2.PutRequest(key=b"after", value=b"the checkpoint"), timeout=60)
     acknowledged[b"after"] = b"the checkpoint"
     node.kill()

@@ -176,7 +176,7 @@ class Node:
         return found
 
     def events(self, name: str) -> list[dict[str, object]]:
-        """Returns the logged events with this name."""
+        """Returns the logged events with this name. The log limits repeats, so only a metric counts frequent events."""
         return [record for record in self.history() if record.get("event") == name]
 
     def http(self, path: str) -> tuple[int, str]:
