@@ -327,7 +327,7 @@ class Engine:
         Returns that `Ready`, or None if there was no output.
         """
         ready: Ready | None = None
-        if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
+        if not self.registry.is_running(replica):
             return None
         try:
             if replica.is_quiesced:
@@ -379,7 +379,7 @@ class Engine:
         All replicas share limits on how much is applied and read in one event-loop iteration. Returns False if this
         replica had such work, and the limit was used up before it could begin.
         """
-        if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
+        if not self.registry.is_running(replica):
             return True
         served = True
         try:
@@ -454,7 +454,7 @@ class Engine:
         if self._closed:
             return
         for replica, ready in group:
-            if replica.stopped or self.replicas.get(replica.replica_id) is not replica:
+            if not self.registry.is_running(replica):
                 continue
             try:
                 replica.raft.persisted(ready)

@@ -120,7 +120,7 @@ class Evictor:
 
     def _is_evicting(self, replica: Replica, namespace: int) -> bool:
         """Returns whether `replica` is still a leader on this node, and the namespace has an eviction policy."""
-        here = replica.is_leader and self._registry.replicas.get(replica.replica_id) is replica
+        here = replica.is_leader and self._registry.is_running(replica)
         return here and replica.machine is not None and namespace in replica.machine.namespaces.evicting
 
     def on_reads_served(self, replica: Replica) -> None:

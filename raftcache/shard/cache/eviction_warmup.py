@@ -140,7 +140,7 @@ class EvictionWarmup:
     def _is_wanted(self, task: WarmupTask) -> bool:
         """Returns whether the replica still runs here and still uses the eviction order that this task fills."""
         replica, table = task.replica, task.table
-        if replica.stopped or replica.machine is None or self._registry.replicas.get(replica.replica_id) is not replica:
+        if replica.machine is None or not self._registry.is_running(replica):
             return False
         return replica.machine.table is table and table.eviction_policies.get(task.namespace) is task.policy
 

@@ -360,8 +360,11 @@ class LeaderTransfers:
         """Handles the health that `peer`'s node has reported. It transfers the leadership to `peer` if that node is a
         better place, and otherwise asks the next of `others`.
         """
-        here = self._registry.replicas.get(replica.replica_id) is replica
-        if not here or not replica.is_leader or replica.raft.lead_transferee != NO_REPLICA:
+        if (
+            not self._registry.is_running(replica)
+            or not replica.is_leader
+            or replica.raft.lead_transferee != NO_REPLICA
+        ):
             return
         there = response if isinstance(response, PeerHealth) else ASSUMED_HEALTH
         if there.accepts_leadership and self._is_better_node(there) and replica.raft.is_transfer_candidate(peer):

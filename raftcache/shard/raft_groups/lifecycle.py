@@ -308,8 +308,7 @@ class ReplicaLifecycle:
         """
 
         def reopen() -> None:
-            current = self._registry.replicas.get(replica.replica_id) is replica and not replica.stopped
-            if current and replica.is_verifying:
+            if self._registry.is_running(replica) and replica.is_verifying:
                 self._stop_for_rebuild(replica, "its checkpoint has been verified")
                 self._reopen(replica)
 

@@ -129,6 +129,13 @@ class ReplicaRegistry:
         found = [self._by_shard.get(ShardId(shard)) for shard in range(-tick % every, self._shards_end, every)]
         return [replica for replica in found if replica is not None]
 
+    def is_running(self, replica: Replica) -> bool:
+        """Returns whether this `Replica` object still runs on this node: it was not stopped, removed or replaced.
+
+        Work that ends in a later iteration of the event loop must check this before it touches its replica.
+        """
+        return not replica.stopped and self.replicas.get(replica.replica_id) is replica
+
     def to_visit(self, *, ticks_ago: int = 0) -> list[Replica]:
         """Returns the replicas that periodic work should look at in this tick: all active ones, and a rotating 25th of
         the quiesced ones (those of idle groups, which get no ticks). `ticks_ago` selects the 25th of an earlier tick.

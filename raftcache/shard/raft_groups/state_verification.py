@@ -30,7 +30,7 @@ class VerificationQueue:
         damaged.
         """
         self._env = env
-        self._replicas = registry.replicas
+        self._registry = registry
         self._on_verdict = on_verdict
         self._waiting: deque[Replica] = deque()
         self._failed: list[Replica] = []
@@ -80,4 +80,4 @@ class VerificationQueue:
 
     def _is_waiting(self, replica: Replica) -> bool:
         """Returns whether this `Replica` object still runs on this node, and has not got a snapshot meanwhile."""
-        return self._replicas.get(replica.replica_id) is replica and not replica.stopped and replica.is_verifying
+        return self._registry.is_running(replica) and replica.is_verifying

@@ -112,7 +112,7 @@ class ConsistencyCheck:
             missing.discard(member)
             if isinstance(summary, StateSummary) and summary.index == index:
                 states[member] = summary
-            if not missing and self._registry.replicas.get(replica.replica_id) is replica and replica.is_leader:
+            if not missing and self._registry.is_running(replica) and replica.is_leader:
                 self._compare(replica, index, states)
 
         for member in members:

@@ -112,7 +112,7 @@ class LogRefill:
             if offer_due and replica.raft.snapshot_wanted and replica.raft.may_repair_log() and not replica.stopped:
                 self._offer_log(replica)
         for replica_id, refill in list(self._refills.items()):
-            if not self._is_running(refill.replica) or not self._step(refill):
+            if not self._registry.is_running(refill.replica) or not self._step(refill):
                 del self._refills[replica_id]
 
     def problem(self, replica: Replica) -> str:
@@ -235,7 +235,7 @@ class LogRefill:
         """Passes entries that were fetched to repair a damaged log to the replica's Raft core, which appends them if
         they continue its log.
         """
-        if entries and self._is_running(replica):
+        if entries and self._registry.is_running(replica):
             try:
                 replica.raft.repair_log(fetch.span.previous_term, entries, fetch.target)
             except Exception as error:  # noqa: BLE001 - the supervisor of replicas
@@ -335,14 +335,8 @@ class LogRefill:
         """Writes the replica's current vote floor (the log position that it must regain after disk damage, or None) to
         the write-ahead log, so that it survives a restart.
         """
-        if self._is_running(replica):
+        if self._registry.is_running(replica):
             self._wal.set_floor(replica.replica_id, replica.raft.vote_floor)
-
-    def _is_running(self, replica: Replica) -> bool:
-        """Returns whether this `Replica` object still runs on this node: it has not been stopped, removed or
-        replaced.
-        """
-        return not replica.stopped and self._registry.replicas.get(replica.replica_id) is replica
 
 
 def _stateless_ahead(refill: _Refill) -> dict[ReplicaId, LogEnd]:

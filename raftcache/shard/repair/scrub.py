@@ -104,6 +104,7 @@ class Scrubber:
     ) -> None:
         self._env = env
         self._clock, self._scheduler, self._observer = env.clock, env.scheduler, env.observer
+        self._registry = registry
         self._replicas = registry.replicas
         self._log = log
         self._lifecycle = lifecycle
@@ -307,7 +308,7 @@ class Scrubber:
         """Returns whether `replica` still runs on this node, with `machine` as its state machine and an open
         database.
         """
-        running = not replica.stopped and self._replicas.get(replica.replica_id) is replica
+        running = self._registry.is_running(replica)
         return running and machine is not None and replica.machine is machine and replica.state.is_open
 
     # --- Rate limit and findings --------------------------------------------------------------------------------------

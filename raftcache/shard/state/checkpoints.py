@@ -248,7 +248,7 @@ class Checkpointer:
         """Makes the replica's state, which has just been flushed to its database, the next checkpoint, unless the flush
         failed or the replica has stopped.
         """
-        if replica.machine is None or replica.machine.flushed is None or not self._is_running(replica):
+        if replica.machine is None or replica.machine.flushed is None or not self._registry.is_running(replica):
             self._set_running(NO_REPLICA)
             return
         try:
@@ -270,7 +270,7 @@ class Checkpointer:
         self._set_running(NO_REPLICA)
         if isinstance(error, SyncFailed):
             self._lifecycle.on_error(replica, error)
-        if self._closed or not self._is_running(replica):
+        if self._closed or not self._registry.is_running(replica):
             return
         if error is not None:
             self._not_before[replica.replica_id] = self._timers.now + RETRY_TICKS
@@ -321,10 +321,6 @@ class Checkpointer:
         """
         self._running = replica_id
         self._log.checkpoint_running = self.running or self._syncing
-
-    def _is_running(self, replica: Replica) -> bool:
-        """Returns whether this `Replica` object still runs on this node: it was not stopped, removed or replaced."""
-        return not replica.stopped and self._replicas.get(replica.replica_id) is replica
 
     # --- Compacting the log -------------------------------------------------------------------------------------------
 

@@ -74,6 +74,7 @@ class Flusher:
 
     def __init__(self, env: Env, registry: ReplicaRegistry, lifecycle: ReplicaLifecycle) -> None:
         self._env = env
+        self._registry = registry
         self._replicas = registry.replicas
         self._active = registry.active
         self._lifecycle = lifecycle
@@ -199,7 +200,7 @@ class Flusher:
             return
         replica = next(iter(self._storing.values()))
         machine = replica.machine
-        if machine is None or replica.stopped or self._replicas.get(replica.replica_id) is not replica:
+        if machine is None or not self._registry.is_running(replica):
             self._end(replica)
         else:
             try:

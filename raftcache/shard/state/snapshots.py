@@ -274,7 +274,7 @@ class SnapshotTransfers:
             done(False)
             return
         raft = replica.raft
-        if self._registry.replicas.get(replica.replica_id) is replica and not replica.stopped:
+        if self._registry.is_running(replica):
             self.received += 1
             if message.term < raft.term and raft.leader != NO_REPLICA:
                 # Its content is committed, whoever leads by now. The new leader need not send it again.
