@@ -46,13 +46,13 @@ def write_mirrored(files: SmallFiles, path: str, document: object) -> None:
         files.write(copy, data)
 
 
-def read_mirrored(disk: Disk, path: str, document_type: type[Document]) -> tuple[list[Document], list[str]]:
+def read_copies(disk: Disk, path: str, document_type: type[Document]) -> tuple[list[Document], list[str]]:
     """Reads the file at `path` and its mirror copy as `document_type`.
 
     Returns the content of the intact copies, the main file's first, and the paths of the damaged ones. Both lists are
     empty if neither file exists.
 
-    Raises: `Corruption` if a copy is damaged and none is intact; `OSError`.
+    Raises: `OSError`.
     """
     intact, damaged = [], []
     for copy in filter(disk.exists, (path, path + MIRROR)):
@@ -60,6 +60,15 @@ def read_mirrored(disk: Disk, path: str, document_type: type[Document]) -> tuple
             intact.append(unseal(read_file(disk, copy), document_type))
         except (ValueError, Corruption):
             damaged.append(copy)
+    return intact, damaged
+
+
+def read_mirrored(disk: Disk, path: str, document_type: type[Document]) -> tuple[list[Document], list[str]]:
+    """Returns the intact contents and the damaged paths of a mirrored file that the node cannot start without.
+
+    Raises: `Corruption` if a copy is damaged and none is intact; `OSError`.
+    """
+    intact, damaged = read_copies(disk, path, document_type)
     if damaged and not intact:
         raise Corruption(
             f"{path} is damaged, and has no intact mirror: this node must be replaced (docs/operating/node-lost.md)",

@@ -21,8 +21,8 @@ from raftcache.raft.configuration import decode_configuration
 from raftcache.raft.messages import SnapshotMeta
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState, StoredConfiguration
-from raftcache.storage.fs.disk import Disk, read_file
-from raftcache.storage.fs.mirrored import MIRROR, seal, unseal
+from raftcache.storage.fs.disk import Disk
+from raftcache.storage.fs.mirrored import MIRROR, read_copies, seal
 from raftcache.storage.fs.small_files import differs
 
 MANIFEST_FILE = "checkpoint.json"
@@ -124,12 +124,7 @@ def read_manifest(disk: Disk, directory: str) -> tuple[CheckpointManifest | None
 
     Raises: `OSError`.
     """
-    intact, damaged = [], []
-    for path in filter(disk.exists, manifest_paths(directory)):
-        try:
-            intact.append(unseal(read_file(disk, path), CheckpointManifest))
-        except (ValueError, Corruption):
-            damaged.append(path)
+    intact, damaged = read_copies(disk, f"{directory}/{MANIFEST_FILE}", CheckpointManifest)
     return max(intact, key=lambda each: (each.generation, each.sequence), default=None), damaged
 
 
@@ -191,7 +186,10 @@ def fatal_on_error(path: str) -> Iterator[None]:
 
 
 def _replace(disk: Disk, directory: str, path: str, content: bytes) -> None:
-    """Replaces the file `path` in `directory` by `content`, atomically and durably. Raises: `OSError`, `SyncFailed`."""
+    """Replaces the file `path` in `directory` by `content`, atomically and durably.
+
+    Unlike `write_file_atomically`, it tells a failed sync from other errors. Raises: `OSError`, `SyncFailed`.
+    """
     with closing(disk.open(f"{path}.tmp", create=True)) as file:
         file.truncate(0)
         file.pwrite(content, 0)
