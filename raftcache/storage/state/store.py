@@ -140,8 +140,8 @@ class StateStore:
         self._sync_failure: SyncFailed | None = None
         """The first failed sync. It must be remembered, because the next sync would succeed without the data."""
         self._checkpointing = self._copying = self._swept = False
-        self._live_readers = 0
-        """The number of backups and verifications that pin a commit of their own."""
+        self._readers = 0
+        """The number of background copies and verifications that each keep a commit pinned."""
         self._drafts = 0
         """The number of snapshot files that were begun, which makes their names unique."""
         self._incoming: IncomingSnapshotFile | None = None
@@ -337,7 +337,7 @@ class StateStore:
 
         It is 0 while a copy or a verification pins a commit, which may keep any of them. Raises: `StateLost`.
         """
-        if self._records is None or self._copying or self._live_readers:
+        if self._records is None or self._readers:
             return 0
         return max(0, self._live.unused_bytes() - self.pinned_bytes())
 
@@ -525,14 +525,7 @@ class StateStore:
             self._tasks.post(partial(on_done, storage_error(error, action=f"the verification of {self.directory}")))
             return
         state = Checkpoint.of(self._records, format=self._live.format, root=pin.root)
-        self._live_readers += 1
-
-        def done(error: RaftCacheError | None) -> None:
-            pin.release()
-            self._live_readers -= 1
-            on_done(error)
-
-        self._start("verification", partial(self._verify, self.data_path, state), done)
+        self._start_reader("verification", pin, partial(self._verify, self.data_path, state), on_done)
 
     def file_check(self) -> FileCheck:
         """Returns a new pass that compares the database's file on the disk with its pages in the page cache."""
@@ -608,7 +601,6 @@ class StateStore:
             return found
 
         def copied(error: RaftCacheError | None) -> None:
-            pin.release()
             self._copying = False
             if error is None:
                 self._complete(draft, verify, on_done)
@@ -616,7 +608,7 @@ class StateStore:
                 self._discard(draft)
                 on_done(error)
 
-        self._start("snapshot", copy, copied)
+        self._start_reader("snapshot", pin, copy, copied)
 
     def begin_backup_copy(self, on_done: Callable[[BackupCopy | str], None]) -> None:
         """Copies the replica's database to a temporary file for a backup, in the background.
@@ -635,16 +627,14 @@ class StateStore:
             # After a `StateLost`, the replica meets the same error at its next step.
             self._tasks.post(partial(on_done, str(error)))
             return
-        self._live_readers += 1
 
         def copied(error: RaftCacheError | None) -> None:
-            pin.release()
-            self._live_readers -= 1
             if error is not None:
                 target.close()
             on_done(target if error is None else error.message)
 
-        self._start("backup copy", partial(self._stream, pin, target.append, self._config.free_bytes_min), copied)
+        copy = partial(self._stream, pin, target.append, self._config.free_bytes_min)
+        self._start_reader("backup copy", pin, copy, copied)
 
     def _stream(self, pin: PinnedCommit, write: Callable[[bytes], None], reserve: int, task: BackgroundTask) -> None:
         """Passes a copy of the commit `pin` to `write` at the configured rate, in a background task.
@@ -805,6 +795,21 @@ class StateStore:
             return do_nothing
 
         self._tasks.start("removal", work, do_nothing)
+
+    def _start_reader(
+        self, name: str, pin: PinnedCommit, read: Callable[[BackgroundTask], None], on_done: OnDone
+    ) -> None:
+        """Runs `read`, which reads the commit `pin`, as the background task `name`. When it has ended, however that
+        happens, the pin is released and `on_done` is called.
+        """
+        self._readers += 1
+
+        def done(error: RaftCacheError | None) -> None:
+            pin.release()
+            self._readers -= 1
+            on_done(error)
+
+        self._start(name, read, done)
 
     def _start(
         self, name: str, work: Callable[[BackgroundTask], _Result], on_done: Callable[[_Result | RaftCacheError], None]
