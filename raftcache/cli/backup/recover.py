@@ -95,15 +95,20 @@ def _loss_text(recovery: "UnsafeRecovery", finding: "RecoveredShard") -> str:
     """Returns the paragraph that names the keys which damage to a shard's state has cost, or "" if there are none."""
     lost, lines = finding.lost, []
 
-    def name(key: bytes | None, otherwise: str = "") -> str:
+    def name(key: bytes | None) -> str:
         found = _split_key(recovery, key)
-        return otherwise if found is None else f"'{printable(found[1])}' in {found[0]}"
+        return "" if found is None else f"'{printable(found[1])}' in {found[0]}"
+
+    def gap(after: str, before: str) -> str:
+        if after and before:
+            return f"between {after} and {before}"
+        return f"after {after}" if after else f"before {before}" if before else "anywhere among its keys"
 
     if finding.refused:
         lines += [f"its only usable state was refused by its node, so values may be wrong: {finding.refused}"]
     if lost.slots:
         slots = [str(lo) if hi == lo + 1 else f"{lo}-{hi - 1}" for lo, hi in _slot_ranges(lost.slots)]
-        gaps = [f"between {name(after, 'the start')} and {name(before, 'the end')}" for after, before in lost.gaps]
+        gaps = [gap(name(after), name(before)) for after, before in lost.gaps]
         lines += [f"keys of its checkpoint that are lost, unless they were written again later: {lost.count}"]
         lines += [f"  {line}" for line in (*_shortened(gaps), f"in the slots {', '.join(_shortened(slots))}")]
     if lost.unproven_keys:

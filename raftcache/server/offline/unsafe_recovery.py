@@ -180,9 +180,9 @@ def _rebuild_from(
         clock = None if salvaged.has_metadata else _entry_with_time(pieces, checkpoint.index)
         replay(records, salvaged, entries_after(pieces, checkpoint.index, checkpoint.term), clock=clock)
         applied, lost = AppliedState.load(records), salvaged.loss
-        index = applied.applied_index
+        index, lost_keys = applied.applied_index, lost.count + len(lost.keys)
         missing = [
-            f"up to {lost.count + len(lost.keys)} keys" if lost.count or lost.keys else "",
+            {0: "", 1: "up to 1 key"}.get(lost_keys, f"up to {lost_keys} keys"),
             "certainty: values may be wrong" if state.refused else "",
             _describe_missing((applied.applied_term, index), StoredConfiguration.load(records).data, replicas),
         ]

@@ -140,7 +140,7 @@ def test_only_state_is_damaged_and_the_lost_key_is_named(disks: list[Path]) -> N
     assert VALUES[:EARLY] == recovered(disks[2])[0]
     shutil.rmtree(disks[2] / "log")
     values, missing = recovered(disks[2])
-    assert ([*VALUES[:2], *VALUES[3:EARLY]], "up to 1 keys") == (values, missing.partition(";")[0])
+    assert ([*VALUES[:2], *VALUES[3:EARLY]], "up to 1 key") == (values, missing.partition(";")[0])
     report = run(disks[2], "--dry-run").stdout
     assert "between 'k1' in default and 'k3' in default" in report
     assert f"in the slots {slot_of(b'k2')}\n" in report
