@@ -63,6 +63,8 @@ class ClientCall:
     """
     repeatable: bool = False
     """Whether the request may safely be sent again. If so, the call fails as soon as its connection misses a PING."""
+    read_only: bool = False
+    """Whether the request changes no key, so that an unknown outcome costs nothing but a retry."""
     recheck: "Callable[[ClientCall], Flow[bool]] | None" = None
     """Creates a flow that the driver runs periodically while the call is slow. If that flow returns False, the call
     fails as timed out.

@@ -166,6 +166,7 @@ def make_attempt(
     routes = core.routes
     seconds = retry.start_attempt(writes=bool(written))
     call = ClientCall(endpoint, method, message, seconds, routes.cluster, routes.has_other_endpoints)
+    call.read_only = not written
     call.repeatable = not written or core.sessions is not None
     if written and call.repeatable:
         call.recheck = partial(has_same_leaders, core, {shard: routes.leaders.get(shard) for shard in written})

@@ -11,6 +11,7 @@ import uuid
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,7 +29,7 @@ from raftcache.client.transport.http2.blocking_transport import BlockingTranspor
 from raftcache.errors import Unavailable
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
-from tests.framework.client.transport_calls import NO_EFFECT, OPTIONS, TIMEOUT_SECONDS, call, outcome
+from tests.framework.client.transport_calls import NO_EFFECT, OPTIONS, TIMEOUT_SECONDS, WHO_KNOWS, call, outcome
 from tests.framework.network.raw_http2_node import (
     OK_BODY,
     On,
@@ -116,6 +117,21 @@ async def test_an_idle_connection_that_the_node_has_closed_is_not_used() -> None
         await until(lambda: blocking_connection.poll_sockets([pool._idle[0].socket], (), 0))
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
         assert 2 == len(node.peers)
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_only_a_read_trusts_a_connection_that_was_used_a_moment_ago(read_only: bool) -> None:
+    """A read may meet the closed connection, and can be retried. A write gets a new one, however recent the old is."""
+    async with both() as (node, transport):
+        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
+        pool = transport._pools[node.endpoint]
+        await until(lambda: pool._idle)
+        node.peers[0].hang_up()
+        await until(lambda: blocking_connection.poll_sockets([pool._idle[0].socket], (), 0))
+        # However slowly this test runs, the last response has just arrived.
+        pool._idle[0].last_received_ns += 3600 * 10**9
+        result = await asyncio.to_thread(transport.call, replace(call(node.endpoint), read_only=read_only))
+        assert (WHO_KNOWS == outcome(result)) if read_only else (OK_BODY == result)
 
 
 async def test_a_connection_that_was_idle_for_long_is_not_used() -> None:

@@ -36,7 +36,7 @@ from raftcache.client.transport.http2.blocking_connection import (
     poll_sockets,
 )
 from raftcache.client.transport.http2.exchange import Exchange
-from raftcache.clock import NS_PER_SECOND, Clock
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
 
 if TYPE_CHECKING:
     import ssl
@@ -54,6 +54,10 @@ wait.
 IDLE_SECONDS_MAX: Final = 60.0
 """A connection that was idle for this long is not used again. It acknowledges no PING while idle, so the node closes it
 20 s later.
+"""
+RECENT_NS: Final = 10 * NS_PER_MS
+"""A read uses a connection on which bytes arrived this recently without first checking that it is still open. The check
+is a system call, and a read that meets a closed connection is simply retried.
 """
 _CLIENT_CLOSED: Final = "the client was closed"
 
@@ -98,9 +102,9 @@ class BlockingPool:
 
     # --- Checked-out connections --------------------------------------------------------------------------------------
 
-    def checkout(self, now_ns: int) -> BlockingConnection | None:
+    def checkout(self, now_ns: int, *, read_only: bool = False) -> BlockingConnection | None:
         """Returns an idle connection for the exclusive use of the calling thread, which must return it with `checkin`.
-        `now_ns` is the monotonic time.
+        `now_ns` is the monotonic time, and `read_only` says that the connection is wanted for one read.
 
         Returns None if no connection is idle or too many are checked out. The caller then uses `submit`.
         """
@@ -110,6 +114,8 @@ class BlockingPool:
                     return None
                 connection = self._idle.pop()
                 self._checked_out.add(connection)
+            if read_only and connection.waiting_since_ns is None and now_ns - connection.last_received_ns < RECENT_NS:
+                return connection
             usable = False
             try:
                 usable = self._is_usable(connection, now_ns)

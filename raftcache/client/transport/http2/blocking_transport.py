@@ -57,7 +57,7 @@ class BlockingTransport:
         """
         now_ns = self._clock.monotonic_ns()
         pool = self._pool(call.endpoint)
-        connection = pool.checkout(now_ns) if call.timeout > 0 else None
+        connection = pool.checkout(now_ns, read_only=call.read_only) if call.timeout > 0 else None
         if connection is None:
             return self.call_all([call], run)[0]
         # Nearly all calls are alone on their connection, and need none of the bookkeeping of `call_all`.
