@@ -52,6 +52,7 @@ _INTEGER_KEYS: Final = 8
 _NO_SUBDIRECTORY: Final = 0x4000
 DEPTH_MAX: Final = 32
 PAGE_SIZES: Final = tuple(1 << shift for shift in range(12, 16))
+_LITTLE_ENDIAN: Final = sys.byteorder == "little"
 _PAGES_MAX: Final = 1 << 34
 """The most pages that a meta page may claim (64 TiB). More is damage, and would exhaust the memory of the check."""
 
@@ -205,7 +206,8 @@ class CommitReader:
         """
         tally = _PageTally(self.meta.page_count) if not lo and hi is None else None
         for records in self._leaves(self.meta.records, lo, hi, tally):
-            yield from records
+            for record in records:  # noqa: UP028 - compiled, `yield from` is slower
+                yield record
         if tally is not None:
             tally.check_totals(self.meta.records)
             self._read_free_list(tally)
@@ -276,7 +278,7 @@ class CommitReader:
                 continue
             waiting = len(stack)
             for at in range(stop - 1, max(0, bisect_right(keys, lo) - 1) - 1, -1):
-                low, high, _ = NODE.unpack_from(page, offsets[at])
+                low, high, _ = _node(page, offsets[at])
                 stack.append((low | high << 32, level - 1, keys[at], keys[at + 1] if at + 1 < len(keys) else end))
             if tally is not None:
                 self._prefetch(sorted([child[0] for child in stack[waiting:]]))
@@ -296,28 +298,28 @@ class CommitReader:
 
     def _read_nodes(
         self, tree: BTree, number: int, level: int, first: bytes, end: bytes | None
-    ) -> tuple[bytes, tuple[int, ...], list[bytes]]:
+    ) -> tuple[bytes, list[int], list[bytes]]:
         """Reads the branch or leaf page `number` of `tree`, and returns its bytes and its nodes' offsets and keys.
 
         The keys must ascend within `[first, end)`. The first key of a branch page is not stored, and is returned as
         `first`. The keys of the free list, which are numbers, are returned in big-endian order.
         """
         page = self._read(number, 0, self._page_bytes)
-        found, _, flags, lower, upper = PAGE_HEADER.unpack_from(page)
-        count: int = (lower - HEADER_BYTES) // 2
+        found = _u64(page, 0)
+        flags, lower, upper = _u16(page, 10), _u16(page, 12), _u16(page, 14)
+        count = (lower - HEADER_BYTES) // 2
         count_min = 2 if level > 1 and not tree.is_free_list else 1
         expected = LEAF if level == 1 else BRANCH
         if found != number or flags != expected or lower % 2 or count < count_min or not lower <= upper <= len(page):
             raise Corruption(f"the header of page {number} is damaged")
-        offsets = struct.unpack_from(f"={count}H", page, HEADER_BYTES)
-        if min(offsets) != upper or max(offsets) + NODE_BYTES > len(page):
+        offsets = [_u16(page, at) for at in range(HEADER_BYTES, lower, 2)]
+        if upper not in offsets or any(offset < upper or offset + NODE_BYTES > len(page) for offset in offsets):
             raise Corruption(f"page {number} has a node outside its bounds")
-        reverse = tree.is_free_list and sys.byteorder == "little"
+        reverse = tree.is_free_list and _LITTLE_ENDIAN
         keys: list[bytes] = []
         nodes_bytes = 0
         for offset in offsets:
-            node: tuple[int, int, int] = NODE.unpack_from(page, offset)
-            size, node_flags, key_bytes = node
+            size, node_flags, key_bytes = _node(page, offset)
             value_bytes = 0 if level > 1 else 8 if node_flags == LARGE_VALUE else size
             nodes_bytes += (NODE_BYTES + key_bytes + value_bytes + 1) & ~1
             key_end = offset + NODE_BYTES + key_bytes
@@ -341,8 +343,8 @@ class CommitReader:
 
         A large value is read from its overflow pages, which are counted in `tally` if there is one.
         """
-        size, flags, key_bytes = NODE.unpack_from(page, offset)
-        start: int = offset + NODE_BYTES + key_bytes
+        size, flags, key_bytes = _node(page, offset)
+        start = offset + NODE_BYTES + key_bytes
         if flags == 0 and start + size <= len(page):
             return page[start : start + size]
         if flags != LARGE_VALUE or start + 8 > len(page):
@@ -371,3 +373,28 @@ class CommitReader:
         if len(data) != size:
             raise Corruption(f"the file ends before the end of page {number}")
         return data
+
+
+# Compiled, these functions take a fraction of the time of `struct`, which a start would call for every record.
+
+
+def _u16(page: bytes, at: int) -> int:
+    """Returns the 16-bit number at the offset `at` of `page`, in the host's byte order."""
+    return page[at] + (page[at + 1] << 8) if _LITTLE_ENDIAN else (page[at] << 8) + page[at + 1]
+
+
+def _u32(page: bytes, at: int) -> int:
+    """Returns the 32-bit number at the offset `at` of `page`, in the host's byte order."""
+    first, second = _u16(page, at), _u16(page, at + 2)
+    return first + (second << 16) if _LITTLE_ENDIAN else (first << 16) + second
+
+
+def _u64(page: bytes, at: int) -> int:
+    """Returns the 64-bit number at the offset `at` of `page`, in the host's byte order."""
+    first, second = _u32(page, at), _u32(page, at + 4)
+    return first + (second << 32) if _LITTLE_ENDIAN else (first << 32) + second
+
+
+def _node(page: bytes, offset: int) -> tuple[int, int, int]:
+    """Returns the value size, the flags and the key size of the node at `offset` of `page`."""
+    return _u32(page, offset), _u16(page, offset + 4), _u16(page, offset + 6)
