@@ -300,11 +300,11 @@ class Engine:
                 break
             touched, ready_queue.now = ready_queue.now, {}
             now_ns = self._clock.monotonic_ns()
-            self._unapplied_bytes = sum([each.unapplied_bytes for each in (touched | ready_queue.next_turn).values()])
-            readies = [self._step_replica(replica, now_ns) for replica in touched.values()]
+            self._count_unapplied_bytes(touched)
+            stepped = [(replica, self._step_replica(replica, now_ns)) for replica in touched.values()]
             self.log.persist()
             # Apply last: disks and followers work on the new entries meanwhile.
-            for replica, ready in zip(touched.values(), readies, strict=True):
+            for replica, ready in stepped:
                 if ready is not None or replica.unapplied or replica.reads.can_serve():
                     if self._apply_and_read(replica, ready, now_ns, READ_BYTES_PER_TURN // len(touched)):
                         served[replica.replica_id] = replica
@@ -319,6 +319,15 @@ class Engine:
             ready_queue.next_turn = {}
         if ready_queue.now:
             ready_queue.schedule_turn()
+
+    def _count_unapplied_bytes(self, touched: dict[ReplicaId, Replica]) -> None:
+        """Adds up the entries that wait to be applied in the replicas `touched`, and in those that continue later."""
+        self._unapplied_bytes = 0
+        for replica in touched.values():
+            self._unapplied_bytes += replica.unapplied_bytes
+        for replica in self.ready_queue.next_turn.values():
+            if replica.replica_id not in touched:
+                self._unapplied_bytes += replica.unapplied_bytes
 
     def _step_replica(self, replica: Replica, now_ns: int) -> Ready | None:
         """Lets one replica propose its queued writes and start its reads. Then it takes the output of its Raft core (a
