@@ -104,10 +104,10 @@ def needs_attention(shard: admin_pb2.Shard) -> bool:
 
 def _tolerance_text(tolerance: int) -> str:
     """Returns a phrase that says how many more node failures the cluster survives. A negative `tolerance` means that a
-    majority is already lost.
+    shard has already lost its majority, or the state of all its running replicas.
     """
     if tolerance < 0:
-        return "a shard has lost its majority"
+        return "a shard is unavailable"
     if tolerance == 0:
         return "tolerates no node failure"
     return f"tolerates {plural(tolerance, 'node failure')}"

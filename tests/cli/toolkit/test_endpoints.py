@@ -34,7 +34,7 @@ def cut_off() -> Iterator[FakeAdmin]:
 def test_status_shows_the_view_of_the_majority(run: Run, cut_off: FakeAdmin, admin: FakeAdmin) -> None:
     """The view of the node that is cut off would send the operator to `raftcache recover`."""
     result = run("status", "--endpoints", f"{cut_off.address},{admin.address}")
-    assert (ExitCode.OK, False) == (result.exit_code, "lost its majority" in result.stdout)
+    assert (ExitCode.OK, False) == (result.exit_code, "a shard is unavailable" in result.stdout)
 
 
 def test_status_shows_the_widest_view_if_a_majority_is_lost(run: Run, cut_off: FakeAdmin, admin: FakeAdmin) -> None:
