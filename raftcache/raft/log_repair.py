@@ -57,7 +57,9 @@ class RepairFetch:
     holder: ReplicaId
     span: TermSpan
     target: LogEnd | None = None
-    """The term and index of the entry to which this step and the following ones lead. `next_fetch` sets it."""
+    """The term and index of the entry up to which the log is being refilled, by this fetch and the following ones.
+    `next_fetch` sets it.
+    """
 
 
 @dataclass(slots=True)

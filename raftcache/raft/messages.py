@@ -274,7 +274,9 @@ class ReadState:
     context: int
     index: Index
     time_ms: int = 0
-    """On a follower, the `time_ms` of the leader's `ReadIndexReply`. It is 0 on a leader."""
+    """On a follower, the shard time in milliseconds that the leader sent with the read index, by which the read judges
+    expiry. It is 0 on a leader.
+    """
 
 
 class Role(IntEnum):

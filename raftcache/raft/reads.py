@@ -144,7 +144,7 @@ class ForwardedReads:
 
     def __init__(self, *, first_position: int) -> None:
         self.highest_index = Index(0)
-        """The highest read index that any leader has sent. `Raft` raises it."""
+        """The highest read index that any leader has sent to this follower. `Raft` updates it."""
         self._position = first_position
         self._waiting: list[int] = []
         self._batches: deque[_ForwardedBatch] = deque()

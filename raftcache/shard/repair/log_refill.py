@@ -53,8 +53,8 @@ from raftcache.storage.wal.replica_log import ReplicaLog, read_span, spans_in
 
 QUERY_EVERY_TICKS = 3
 HELP_TICKS = 10 * QUERY_EVERY_TICKS
-"""For how many ticks an intact replica joins in the refill after one with an incomplete log has queried it, or one
-without a state has offered its log.
+"""For how many ticks a replica with an intact log also fetches missing entries from its peers, after a peer with an
+incomplete log has queried it, or one without a state has offered its log.
 """
 OFFER_EVERY_TICKS = 5
 """The ticks between two offers of its log by a replica that has neither a state nor a leader."""

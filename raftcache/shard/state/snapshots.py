@@ -42,13 +42,13 @@ class _OutgoingSnapshot:
 
     replica: Replica
     index: Index
-    """The index of the last log entry that the copy includes."""
+    """The index of the last log entry that the snapshot includes."""
     file: SnapshotFile | None = None
-    """The finished copy, or None while it is being made."""
+    """The snapshot's finished file, or None while the checkpoint is still being copied."""
     receivers: dict[ReplicaId, InstallSnapshot] = field(default_factory=dict)
-    """The followers that wait for this copy or are receiving it, each with the Raft message that asked for it."""
+    """The followers that wait for the snapshot or are receiving it, each with the Raft message that asked for it."""
     used_tick: int = 0
-    """The tick at which the last transfer of this copy ended."""
+    """The tick at which the last transfer of the snapshot to a follower ended."""
 
 
 class SnapshotTransfers:

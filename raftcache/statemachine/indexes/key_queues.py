@@ -36,11 +36,13 @@ class KeyQueues:
 
     def __init__(self, queues: int) -> None:
         self.count = 0
-        """The number of keys in all queues."""
+        """The number of keys that the eviction policy tracks, in all of its queues together."""
         self.lengths = [0] * queues
-        """The number of keys in each queue."""
+        """The number of keys in each of the eviction policy's queues, by queue number."""
         self.marks = array("B", bytes(queues))
-        """One byte for each handle, which the eviction policy uses as it likes. It is 0 for a new key."""
+        """One byte for each tracked key, indexed by the key's handle, which the eviction policy uses as it likes. It is
+        0 for a new key.
+        """
         self._queues = array("B", range(queues))
         self._older = array("I", range(queues))
         self._newer = array("I", range(queues))

@@ -25,7 +25,7 @@ class ScoredKeySet:
 
     def __init__(self) -> None:
         self.count = 0
-        """The number of keys in the set."""
+        """The number of keys that are stored here with a score."""
         self._blocks = [SEPARATOR]
         self._borders: list[bytes] = []
         """The first possible item of each block after the first.
@@ -33,7 +33,7 @@ class ScoredKeySet:
         Invariant: block `n` holds the items in `[_borders[n - 1], _borders[n])`.
         """
         self._score_min = 0
-        """A number that no score in the set is below. It lets `first` find out cheaply that no key is due."""
+        """A lower bound of all stored scores. It lets `first` find out cheaply that no key is due."""
 
     def has(self, score: int, key: bytes) -> bool:
         """Returns whether the set contains `key` with this score."""

@@ -60,7 +60,7 @@ class CallBatch:
         self.slot = first.slot
         self.namespace = first.namespace
         self.writes = first.stamp is not None
-        """Whether the calls may write."""
+        """Whether the Redis commands in this batch may write."""
         self.queue = queue
         """The calls that wait for a later batch of the slot, oldest first."""
         self.unfinished: deque[RunningCall] = deque()

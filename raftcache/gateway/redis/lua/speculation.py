@@ -40,9 +40,13 @@ from raftcache.gateway.redis.protocol.packing import unpack
 from raftcache.gateway.redis.protocol.replies import EncodedReply
 
 SCRIPTS_MAX: Final = 64
-"""The most scripts in a group. A message takes no further group once it has this many, which take about 2 ms."""
+"""The most Lua scripts of one slot that are sent to the Lua process together. A message takes no further `ScriptGroup`
+once it has this many scripts, which run for about 2 ms.
+"""
 MESSAGE_BYTES: Final = 256 << 10
-"""A group takes no further script, and a message no further group, once it has this many bytes."""
+"""A `ScriptGroup` takes no further script, and a message to the Lua process no further group, once it has this many
+bytes.
+"""
 WAITING_BYTES_MAX: Final = 4 << 20
 """While the groups that wait for a message have this many bytes, further scripts get ordinary runs. No other limit
 counts the memory of their values.
@@ -71,7 +75,7 @@ class ScriptGroup:
         self.deadline_ns = deadline_ns
         """The monotonic time by which the first script must have ended."""
         self.keys: set[bytes] = set()
-        """The keys whose values have been added."""
+        """The keys whose values are sent to the Lua process with the group's scripts."""
         self.sources: list[bytes] = []
         """The source of each script, in order."""
         self.size = 0
