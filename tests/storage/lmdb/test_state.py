@@ -5,6 +5,7 @@ import struct
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,8 +14,9 @@ import pytest
 from raftcache.errors import Corruption, RaftCacheError, StorageFull, Unavailable
 from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.fs.disk import OsDisk
+from raftcache.storage.lmdb import verify_checkpoint
 from raftcache.storage.lmdb.open_envs import OpenEnvironments
-from raftcache.storage.lmdb.pages import MetaPage, read_root
+from raftcache.storage.lmdb.pages import CommitReader, MetaPage, read_root
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbPin, LmdbRecords
 from raftcache.storage.lmdb.state import QUICK_BYTES_MAX, LmdbEngine
 from raftcache.storage.state.store import StateConfig, StateLost
@@ -116,6 +118,24 @@ def test_verifier_ends_when_its_node_is_killed(tmp_path: Path) -> None:
             assert 1 == child.wait(30)
         finally:
             child.kill()
+
+
+def test_verifier_first_requests_the_whole_file_in_order(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a cold page cache, the disk gets few large requests instead of one for each page."""
+    replica = Replica(home).bootstrap()
+    for number in range(10):
+        replica.put(b"large %d" % number, bytes(100_000))
+    replica.checkpoint()
+    path, requests = replica.store.data_path, list[tuple[int, int, int]]()
+    with closing(CommitReader(path, None)) as reader:
+        meta = reader.meta
+    monkeypatch.setattr(os, "nice", lambda increment: 0)
+    monkeypatch.setattr(os, "posix_fadvise", lambda _, *request: requests.append(request))
+    verify_checkpoint.main([path, meta.root.hex()])
+    step = verify_checkpoint.REQUEST_BYTES
+    expected = [(at, step, os.POSIX_FADV_WILLNEED) for at in range(0, meta.page_count * meta.page_bytes, step)]
+    assert len(expected) > 5
+    assert expected == [each for each in requests if each[2] == os.POSIX_FADV_WILLNEED][: len(expected)]
 
 
 def test_map_grows_with_the_state(home: Home) -> None:
