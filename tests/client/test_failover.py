@@ -171,7 +171,10 @@ class Storm:
                 assert error.definite, error
 
 
-@pytest.fixture(scope="module", params=TRANSPORTS)
+@pytest.fixture(
+    scope="module",
+    params=[pytest.param(each, marks=[pytest.mark.slow] if each == "grpcio" else []) for each in TRANSPORTS],
+)
 def storm(request: pytest.FixtureRequest, cluster: Cluster) -> Storm:
     """After the storm: the leader was killed under load, and is back. By each transport."""
     found = Storm(cluster, request.param)

@@ -3,6 +3,7 @@
 import ast
 import subprocess
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 TOP = Path(__file__).parents[2]
@@ -21,6 +22,11 @@ class Module:
     def name(self) -> str:
         """Its path from the top of the repository."""
         return self.path.relative_to(TOP).as_posix()
+
+    @cached_property
+    def nodes(self) -> list[ast.AST]:
+        """All nodes of its syntax tree. Several rules read them, and walking the trees of the package takes a second."""
+        return list(ast.walk(self.tree))
 
 
 def tracked(*patterns: str) -> list[Path]:

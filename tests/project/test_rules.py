@@ -151,8 +151,8 @@ def banned_calls(modules: list[Module]) -> tuple[list[str], set[str]]:
     found, used = [], set()
     for module in modules:
         # A parameter `random: random.Random` is what the style asks for; only the module of that name is meant.
-        imported = {alias.asname or alias.name for node in ast.walk(module.tree) for alias in _imported(node)}
-        for node in ast.walk(module.tree):
+        imported = {alias.asname or alias.name for node in module.nodes for alias in _imported(node)}
+        for node in module.nodes:
             if not isinstance(node, ast.Call):
                 continue
             call = ".".join(dotted(node.func).split(".")[-2:])
@@ -216,7 +216,7 @@ def test_tasks_have_names(modules: list[Module]) -> None:
     nameless = [
         f"{module.name}:{node.lineno}"
         for module in modules
-        for node in ast.walk(module.tree)
+        for node in module.nodes
         if isinstance(node, ast.Call)
         and isinstance(node.func, ast.Attribute)
         and node.func.attr == "create_task"
@@ -230,7 +230,7 @@ def test_every_broad_except_says_why(modules: list[Module]) -> None:
     silent = []
     for module in modules:
         lines = module.path.read_text().splitlines()
-        for node in ast.walk(module.tree):
+        for node in module.nodes:
             if isinstance(node, ast.ExceptHandler) and (
                 node.type is None or dotted(node.type) in ("Exception", "BaseException")
             ):
@@ -257,7 +257,7 @@ def test_no_test_sleeps_for_a_fixed_time() -> None:
     """A test waits for a condition. `asyncio.sleep` below 20 ms is the pause of such a loop."""
     sleepers = []
     for path in tracked("*.py"):
-        if not path.is_relative_to(TOP / "tests"):
+        if not path.is_relative_to(TOP / "tests") or ".sleep" not in path.read_text():
             continue
         for node in ast.walk(ast.parse(path.read_text())):
             if not isinstance(node, ast.Call) or dotted(node.func) not in ("time.sleep", "asyncio.sleep"):

@@ -127,10 +127,7 @@ def module_of(name: str, source: str) -> Module:
 def classes(modules: Iterable[Module]) -> list[tuple[str, Module]]:
     """Returns the name of every class, without leading underscores, and its module."""
     return [
-        (node.name.lstrip("_"), module)
-        for module in modules
-        for node in ast.walk(module.tree)
-        if isinstance(node, ast.ClassDef)
+        (node.name.lstrip("_"), module) for module in modules for node in module.nodes if isinstance(node, ast.ClassDef)
     ]
 
 
@@ -140,7 +137,7 @@ def imports(module: Module) -> set[str]:
     `from a import b` gives "a.b", whether `b` is a module or a definition.
     """
     found: set[str] = set()
-    for node in ast.walk(module.tree):
+    for node in module.nodes:
         if isinstance(node, ast.Import):
             found.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):

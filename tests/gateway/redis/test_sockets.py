@@ -85,7 +85,9 @@ def test_a_client_that_never_reads_is_evicted(cluster: Cluster) -> None:
     wait_until(lambda: "of limits.in_flight_bytes_max" in node.tail(), "the log to name the limit")
 
 
-@pytest.mark.parametrize("count", [2_000, pytest.param(100_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize(
+    "count", [pytest.param(2_000, marks=pytest.mark.slow), pytest.param(100_000, marks=pytest.mark.long)]
+)
 def test_a_pipeline_is_sent_whole_before_a_reply_is_read(cluster: Cluster, count: int) -> None:
     """A client may send a whole pipeline and half-close before it reads, even if the replies overflow the socket buffers."""
     value = b"%0300d"

@@ -8,6 +8,7 @@ import math
 from hashlib import sha256
 from pathlib import Path
 
+import pytest
 from redis import Redis
 
 from raftcache import Client
@@ -22,6 +23,7 @@ LAST_TOKEN = 55
 """The fencing token of the lock `job`, which was held when the backup was saved."""
 
 
+@pytest.mark.slow
 def test_backup_of_release_0_3_0_is_restored(tmp_path: Path) -> None:
     """Values, versions, TTLs, namespaces, Redis databases, cluster settings and the order of fencing tokens survive."""
     port = free_port()
