@@ -17,6 +17,7 @@ The packages, from the top layer down. Imports point only down this list.
 - `storage`: the write-ahead log, the stored state and backups.
 - `transport`: connections and RPCs between nodes.
 - `statemachine`: the deterministic key-value state machine.
+- `auth`: users, roles and tokens, and the decision who may do what.
 - `raft`: the Raft algorithm, without I/O.
 - `config`: the settings of a node.
 - `telemetry`: logs, metrics and traces.

@@ -224,14 +224,16 @@ class QuotaExceeded(RaftCacheError):
 
 
 class Unauthenticated(RaftCacheError):
-    """Authentication failed: the client has no valid certificate, or does not trust the node's certificate."""
+    """Authentication failed: the client's password, token or certificate is missing, wrong or revoked, or the client does
+    not trust the node's certificate.
+    """
 
     reason = "UNAUTHENTICATED"
     definite = True
 
 
 class PermissionDenied(RaftCacheError):
-    """The caller is not permitted to do this."""
+    """The user is signed in, but none of its roles allows the request. The message names the missing right."""
 
     reason = "PERMISSION_DENIED"
     definite = True

@@ -35,6 +35,14 @@ Index = NewType("Index", int)
 Revision = NewType("Revision", int)
 """A shard's counter of the commands that changed its keys. 0 means never written."""
 
+UserId = NewType("UserId", int)
+"""The id of a user of access control. Ids start at 1, fit into 32 bits, and are never reused in a cluster."""
+
+NO_USER = UserId(0)
+"""The user id of a client that names no user while access control is off."""
+NODE_ADMIN = UserId(0xFFFF_FFFF)
+"""The user id of a client that has signed in with a secret of the node itself, and so is no user of the cluster."""
+
 CATALOG_SHARD = ShardId(0)
 """The shard that holds the cluster metadata instead of users' keys."""
 NO_REPLICA = ReplicaId(0)

@@ -15,6 +15,7 @@ Support for the tests of one part:
 - `network`: peers, HTTP/2 clients and servers that a test controls frame by frame.
 - `statemachine`: one shard's state machine in memory, and generated commands for it.
 - `storage`: drivers and models for the write-ahead log and the stored state.
+- `auth`: users, roles and logins, and an authorizer whose table a test changes.
 - `deploy_tools`: the paths of `deploy/`, and a way to run its linters.
 - `documents`: runs the code blocks of a document.
 - `sources`: the project's own files, for the tests that check its rules.

@@ -1,0 +1,102 @@
+"""The audit log: who did what, from where, and with which result, as one JSON object on each line.
+
+Rules of this file:
+- A line never holds a password, a token, a key or a value.
+- Recording never blocks and never raises. Lines beyond a rate limit are counted, and a later line reports the count.
+- Each kind of record has its own limit, so a flood of failed sign-ins cannot hide a change of the cluster. Within a
+  kind, one client that repeats itself does not use up the limit of the others.
+"""
+
+import json
+from collections.abc import Callable
+from datetime import UTC, datetime
+from enum import StrEnum
+from typing import Final
+
+from raftcache.auth.password_verifier import host_of
+from raftcache.clock import NS_PER_SECOND, Clock
+
+WINDOW_NS: Final = 10 * NS_PER_SECOND
+"""The period for which the rate limits count lines, and after which suppressed lines are reported."""
+LINES_PER_KIND_MAX: Final = 1_000
+"""The most lines of one `AuditKind` in one window. A flood of one kind thus writes about 20 kB a second."""
+REPEATS_MAX: Final = 10
+"""The most sign-ins or refusals with the same user, host, action and result that are written in one window."""
+TEXT_LENGTH_MAX: Final = 512
+"""The most characters of one field of a line. Clients choose some of them, so the rest is cut off."""
+
+
+class AuditKind(StrEnum):
+    """What a line of the audit log records. The value is the line's field `event`."""
+
+    SIGN_IN = "sign_in"
+    """A client presented valid credentials."""
+    SIGN_IN_FAILED = "sign_in_failed"
+    """A client presented credentials that are wrong, or that have since been revoked."""
+    REFUSAL = "refusal"
+    """A request was refused, because its client is not signed in or lacks a right."""
+    CHANGE = "change"
+    """An admitted request to change the cluster, a namespace or access control, or to make a backup, has ended."""
+
+
+class AuditLog:
+    """Formats audit records as JSON lines, limits their rate, and passes them to a writer that does not block."""
+
+    def __init__(self, write: Callable[[str], None], clock: Clock, node: str = "") -> None:
+        """Creates the log of the node named `node`. `write` takes one line without its newline."""
+        self._write = write
+        self._clock = clock
+        self._node = node
+        self._window_ends_ns = clock.monotonic_ns() + WINDOW_NS
+        self._written = dict.fromkeys(AuditKind, 0)
+        """The number of lines of each kind in the current window."""
+        self._repeats: dict[tuple[AuditKind, str, str, str, str], int] = {}
+        """How often each combination of kind, user, host, action and result has occurred in the current window."""
+        self._dropped = dict.fromkeys(AuditKind, 0)
+        """The number of records of each kind that the current window had no room for."""
+
+    def record(self, kind: AuditKind, *, user: str, address: str, action: str, result: str, detail: str = "") -> None:
+        """Writes that `user`, connected from `address`, tried `action`, unless a rate limit suppresses the line.
+
+        `result` is `ok`, or the reason of the error, such as `PERMISSION_DENIED`. `detail` says what was changed or
+        which right was missing. No argument may hold a secret, a key or a value.
+        """
+        self.tick()
+        repeat = (kind, user[:TEXT_LENGTH_MAX], host_of(address), action, result)
+        count = self._repeats.get(repeat, 0)
+        if count >= REPEATS_MAX:
+            self._repeats[repeat] = count + 1
+        elif self._written[kind] >= LINES_PER_KIND_MAX:
+            self._dropped[kind] += 1
+        else:
+            self._written[kind] += 1
+            if kind is not AuditKind.CHANGE:
+                self._repeats[repeat] = count + 1
+            self._emit(kind, user=user, address=address, action=action, result=result, detail=detail)
+
+    def tick(self) -> None:
+        """Reports the suppressed records if the current rate-limit window has ended. Call it about once a second."""
+        if self._clock.monotonic_ns() >= self._window_ends_ns:
+            self.flush()
+
+    def flush(self) -> None:
+        """Writes how many records the rate limits have suppressed, and begins a new window."""
+        for (kind, user, host, action, result), count in self._repeats.items():
+            if count > REPEATS_MAX:
+                self._emit(kind, count - REPEATS_MAX, user=user, address=host, action=action, result=result)
+        for kind, count in self._dropped.items():
+            if count:
+                self._emit(kind, count)
+        self._window_ends_ns = self._clock.monotonic_ns() + WINDOW_NS
+        self._written, self._dropped, self._repeats = dict.fromkeys(AuditKind, 0), dict.fromkeys(AuditKind, 0), {}
+
+    def _emit(self, kind: AuditKind, suppressed: int = 0, **fields: str) -> None:
+        """Writes one line with the time, the node and `fields`. `suppressed` is the number of records that it stands
+        for, if it is a summary.
+        """
+        time = datetime.fromtimestamp(self._clock.wall_ms() / 1000, UTC).isoformat(timespec="milliseconds")
+        line: dict[str, str | int] = {"time": time.replace("+00:00", "Z"), "event": kind.value, "node": self._node}
+        line |= {name: text[:TEXT_LENGTH_MAX] for name, text in fields.items() if text or name == "user"}
+        if suppressed:
+            line["suppressed"] = suppressed
+        self._write(json.dumps(line, separators=(",", ":")))

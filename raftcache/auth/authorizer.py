@@ -1,0 +1,438 @@
+"""`Authorizer`: the one place on a node that decides who a client is and what it may do, for every protocol.
+
+A protocol server keeps a `Login` for each client, and asks in two steps:
+
+    if not authorizer.is_ready(login):          # rare: a password must be hashed, or its host is delayed
+        authorizer.when_ready(login, go_on)     # the request waits meanwhile
+    authorizer.require_key(login, "redis.get", "redis-0", key, reads=True, writes=False)
+
+Whatever outlives a request, such as a watch or a subscription, asks again when `subscribe` says that rights may have
+changed.
+
+Rules of this file:
+- Deciding is synchronous. While nothing changes, it costs one comparison and, for a user with prefixes, one search.
+- While access control is off, everybody may do everything. Credentials are kept unchecked until it is switched on.
+- When in doubt, refuse: without a table, or with one that the catalog has not confirmed for too long.
+- A refusal depends only on the request and the user's rights, never on what the cluster holds.
+"""
+
+from collections.abc import Callable, Sequence
+from enum import Enum
+from functools import partial
+from typing import Final
+
+from raftcache.auth.audit import AuditKind, AuditLog
+from raftcache.auth.hashing import SECRET_BYTES_MAX, TOKEN_PREFIX, token_id_of, token_matches
+from raftcache.auth.login import Login
+from raftcache.auth.password_verifier import HashScheduler, PasswordVerifier
+from raftcache.auth.permissions import Permissions
+from raftcache.auth.roles import ADMIN_ROLE, BUILTIN_ROLES, NAME_LENGTH_MAX, Privilege
+from raftcache.auth.table import AuthTable
+from raftcache.clock import Clock, SystemClock
+from raftcache.errors import Overloaded, PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
+from raftcache.ids import NO_USER, NODE_ADMIN, UserId
+
+DEFAULT_USER: Final = "default"
+"""The user that a Redis client names when it gives only a password."""
+NODE_ADMIN_NAME: Final = "(node admin)"
+"""The name under which a client appears that signed in with a secret of the node itself. No user can have it."""
+
+_NOT_SIGNED_IN: Final = (
+    "access control is on, and the request has no credentials: give a user and password, a token or a client "
+    "certificate (for the command line: `raftcache login`)"
+)
+_WRONG_PASSWORD: Final = "the user name or the password is wrong"
+_WRONG_TOKEN: Final = "the token is incomplete, unknown or revoked"
+_NEVER: Final = 1 << 62
+
+
+class TableState(Enum):
+    """How far a node can rely on its copy of the table of users and roles."""
+
+    CURRENT = "current"
+    """The catalog has confirmed the copy within the grace period, or access control is off."""
+    EXPIRED = "expired"
+    """The copy is unconfirmed since the node started, or for longer than the grace period. It may lack revocations, so
+    it admits users only to look at the cluster's status.
+    """
+    MISSING = "missing"
+    """The node has lost its copy, and does not even know whether access control is on."""
+
+
+class Authorizer:
+    """Authenticates the clients of one node, and checks their requests against their rights. It records sign-ins and
+    refusals in the audit log. All methods run on the event loop.
+
+    The `require_*` methods return normally if the request is allowed. Their argument `action` names the request for the
+    audit log, such as `redis.get`. They raise `Unauthenticated` if the client is not signed in, `PermissionDenied` if it
+    lacks the right, and `Unavailable` if this node cannot tell at the moment.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        verifier: PasswordVerifier,
+        audit: AuditLog,
+        *,
+        node_secret_digests: Sequence[str] = (),
+        always_enabled: bool = False,
+    ) -> None:
+        """Creates an authorizer with an empty table; `set_table` gives it the cluster's.
+
+        `node_secret_digests` are the hashes of tokens that sign in as an administrator at this node, whatever the table
+        says. With `always_enabled`, clients must sign in even if the table says that access control is off.
+        """
+        self.audit = audit
+        self.node_secret_digests: tuple[str, ...] = tuple(node_secret_digests)
+        self.always_enabled = always_enabled
+        self.enabled: bool = always_enabled
+        """Whether clients must sign in at this node."""
+        self.generation = 0
+        """A number that grows whenever the rights of any client may have changed."""
+        self.state = TableState.CURRENT
+        self.table = AuthTable()
+        self._clock = clock
+        self._verifier = verifier
+        self._permissions: dict[str, Permissions] = {}
+        """The permissions of the users who have signed in since the table last changed, by name."""
+        self._users_by_certificate: dict[str, str] = {}
+        self._next_expiry_ms = _NEVER
+        """The wall-clock time at which the first of the tokens in use expires."""
+        self._subscribers: dict[Callable[[], None], None] = {}
+        self._announced_generation = 0
+        self._anonymous = _unrestricted("", NO_USER)
+        self._node_admin = _unrestricted(NODE_ADMIN_NAME, NODE_ADMIN)
+
+    # --- Following the table ------------------------------------------------------------------------------------------
+
+    def set_table(self, table: AuthTable, state: TableState = TableState.CURRENT) -> None:
+        """Decides by `table` from the next request on. It is cheap if neither the table nor its `state` has changed."""
+        if table is self.table and state is self.state:
+            return
+        if table is not self.table:
+            users = table.users
+            self._users_by_certificate = {u.certificate_name: name for name, u in users.items() if u.certificate_name}
+            self._verifier.forget_all_but({each for user in users.values() for each in user.password_hashes})
+        self.table, self.state = table, state
+        self.enabled = table.enabled or self.always_enabled or state is TableState.MISSING
+        self._permissions = {}
+        self.generation += 1
+
+    def set_node_secrets(self, digests: Sequence[str]) -> None:
+        """Replaces the hashes of the tokens that sign in as an administrator at this node, whatever the table says."""
+        if tuple(digests) != self.node_secret_digests:
+            self.node_secret_digests = tuple(digests)
+            self.generation += 1
+
+    def tick(self) -> None:
+        """Ends the sign-ins whose tokens have expired, and tells the subscribers if rights may have changed since the
+        last tick. Call it about ten times a second.
+        """
+        self.audit.tick()
+        if self._clock.wall_ms() >= self._next_expiry_ms:
+            self._next_expiry_ms = _NEVER
+            self.generation += 1
+        if self._announced_generation != self.generation:
+            self._announced_generation = self.generation
+            for callback in list(self._subscribers):
+                if callback in self._subscribers:
+                    callback()
+
+    def subscribe(self, callback: Callable[[], None]) -> None:
+        """Has `callback` called, at the next `tick`, whenever the rights of any client may have changed."""
+        self._subscribers[callback] = None
+
+    def unsubscribe(self, callback: Callable[[], None]) -> None:
+        """Stops the calls that `subscribe` has arranged for `callback`, if there are any."""
+        self._subscribers.pop(callback, None)
+
+    # --- Who is the client? -------------------------------------------------------------------------------------------
+
+    def is_ready(self, login: Login) -> bool:
+        """Returns whether the client's requests can be decided at once, be it with a yes or a no. If not, its password
+        must be checked first: see `when_ready`.
+        """
+        if login.generation != self.generation:
+            self._resolve(login)
+        return not login.unverified
+
+    def when_ready(self, login: Login, done: Callable[[], None]) -> None:
+        """Checks the client's password if that is necessary, and then calls `done`, possibly before it returns.
+
+        `done` is also called if too many attempts of the client's host are waiting. `permissions` then raises
+        `Overloaded`, and the client may try again.
+        """
+        if self.is_ready(login):
+            done()
+            return
+        hashes = self._password_hashes(login.user)
+        on_verified = partial(self._on_verified, login, hashes, done)
+        if not self._verifier.verify(login.address, _claimed_name(login), login.secret, hashes, on_verified):
+            self._audit_sign_in(login, "password", Overloaded.reason, "too many attempts are waiting")
+            done()
+
+    def _on_verified(self, login: Login, hashes: tuple[str, ...], done: Callable[[], None], matched: str) -> None:
+        """Records in `login` which of the stored `hashes` its password has `matched`, and calls `done`. If the user's
+        passwords have changed meanwhile, it checks again first.
+        """
+        if matched:
+            login.matched_hash = matched
+        else:
+            login.rejected_hashes = hashes
+        login.generation = -1
+        self.when_ready(login, done)
+
+    def permissions(self, login: Login, action: str) -> Permissions:
+        """Returns what the client may do. While access control is off, that is everything.
+
+        Raises: `Unauthenticated` if it is not signed in; `Unavailable` if this node's table is missing or has expired;
+        `Overloaded` if its password has not been checked yet.
+        """
+        if login.generation != self.generation:
+            self._resolve(login)
+        permissions = login.permissions
+        if permissions is None:
+            raise self._not_signed_in(login, action)
+        if self.state is not TableState.CURRENT and permissions is not self._node_admin:
+            raise self._table_unusable()
+        return permissions
+
+    def is_signed_in(self, login: Login) -> bool:
+        """Returns whether the client's credentials are known to be valid, or none are needed. It records no refusal."""
+        return self.is_ready(login) and login.permissions is not None
+
+    def _resolve(self, login: Login) -> None:
+        """Decides by the current table who the client is, and stores the result in `login`."""
+        login.generation, login.permissions, login.unverified = self.generation, None, False
+        secret = login.secret
+        if not self.enabled:
+            login.permissions = self._claimed_permissions(login)
+        elif self._is_node_secret(secret):
+            login.permissions = self._node_admin
+            self._audit_sign_in(login, "node secret", "ok", "")
+        elif self.state is TableState.MISSING:
+            return
+        elif secret.startswith(TOKEN_PREFIX) or (secret and not login.user):
+            self._resolve_token(login)
+        elif login.user:
+            self._resolve_password(login)
+        elif name := self._user_of_certificate(login):
+            self._admit(login, "certificate", name, "")
+        else:
+            login.refusal = _NOT_SIGNED_IN
+
+    def _is_node_secret(self, secret: bytes) -> bool:
+        """Returns whether `secret` is one of the tokens that sign in as an administrator at this node alone."""
+        return bool(secret) and any(token_matches(secret, digest) for digest in self.node_secret_digests)
+
+    def _resolve_token(self, login: Login) -> None:
+        """Signs the client in as the user of its API token, or stores why it cannot. A user name that it gave with the
+        token must be that user's, or `default`.
+        """
+        token_id = token_id_of(login.secret)
+        token = self.table.tokens.get(token_id)
+        if token is None or not token_matches(login.secret, token.digest):
+            self._reject(login, "token", _WRONG_TOKEN)
+        elif login.user not in ("", DEFAULT_USER, token.user):
+            self._reject(login, "token", f"the token {token_id} belongs to another user")
+        elif self._clock.wall_ms() >= token.expires_ms:
+            self._reject(login, "token", f"the token {token_id} has expired: `raftcache token create` makes a new one")
+        else:
+            self._next_expiry_ms = min(self._next_expiry_ms, token.expires_ms)
+            self._admit(login, "token", token.user, f"token {token_id}")
+
+    def _resolve_password(self, login: Login) -> None:
+        """Signs the client in by its password, or stores why it cannot, or marks it as `unverified` if the password
+        must be hashed first.
+        """
+        hashes = self._password_hashes(login.user)
+        matched: str | None
+        if login.matched_hash in hashes:
+            matched = login.matched_hash
+        elif login.matched_hash or login.rejected_hashes == hashes or len(login.secret) > SECRET_BYTES_MAX:
+            # A password that was removed stops working at once, without waiting for a check against the others.
+            matched = ""
+        else:
+            matched = self._verifier.recall(login.address, _claimed_name(login), login.secret, hashes)
+        if matched is None:
+            login.unverified = True
+        elif matched:
+            login.matched_hash = matched
+            self._admit(login, "password", login.user, "")
+        else:
+            login.matched_hash, login.rejected_hashes = "", hashes
+            self._reject(login, "password", _WRONG_PASSWORD)
+
+    def _password_hashes(self, name: str) -> tuple[str, ...]:
+        """Returns the stored password hashes of the user `name`, or none if there is no such user."""
+        user = self.table.users.get(name)
+        return () if user is None else user.password_hashes
+
+    def _user_of_certificate(self, login: Login) -> str:
+        """Returns the name of the user as whom the client's certificate signs in, or "" if there is none."""
+        for name in login.certificate_names:
+            if name in self._users_by_certificate:
+                return self._users_by_certificate[name]
+        return ""
+
+    def _claimed_permissions(self, login: Login) -> Permissions:
+        """Returns the unrestricted permissions of a client while access control is off, with the id of the user that it
+        claims to be. So its sessions and leases remain its own when access control is switched on.
+        """
+        token = self.table.tokens.get(token_id_of(login.secret))
+        name = token.user if token is not None else login.user or self._user_of_certificate(login)
+        if name not in self.table.users:
+            return self._anonymous
+        if name not in self._permissions:
+            self._permissions[name] = _unrestricted(name, self.table.users[name].id)
+        return self._permissions[name]
+
+    def _admit(self, login: Login, method: str, name: str, detail: str) -> None:
+        """Gives `login` the permissions of the user `name`, who has signed in by `method`, such as `password`."""
+        if name not in self._permissions:
+            user = self.table.users[name]
+            self._permissions[name] = Permissions(name, user.id, self.table.rights_of(user))
+        login.permissions = self._permissions[name]
+        self._audit_sign_in(login, method, "ok", detail)
+
+    def _reject(self, login: Login, method: str, refusal: str) -> None:
+        """Stores in `login` the message `refusal`, which says why signing in by `method` has failed."""
+        login.refusal = refusal
+        self._audit_sign_in(login, method, Unauthenticated.reason, refusal)
+
+    def _audit_sign_in(self, login: Login, method: str, result: str, detail: str) -> None:
+        """Writes the result of signing in by `method` to the audit log, unless it is the same as this login's last."""
+        if login.audited != result:
+            login.audited = result
+            kind = AuditKind.SIGN_IN if result == "ok" else AuditKind.SIGN_IN_FAILED
+            user = self.user_name(login)
+            self.audit.record(kind, user=user, address=login.address, action=method, result=result, detail=detail)
+
+    def user_name(self, login: Login) -> str:
+        """Returns the name by which logs may refer to the client: that of its user, also if signing in has failed.
+
+        It is "" unless the user exists, because a name that is not one may be a password in the wrong field.
+        """
+        if login.permissions is not None:
+            return login.permissions.user
+        return login.user if login.user in self.table.users else ""
+
+    def _not_signed_in(self, login: Login, action: str) -> RaftCacheError:
+        """Returns the error for the request `action` of a client that is not signed in, and records the refusal."""
+        if self.state is TableState.MISSING:
+            return self._table_unusable()
+        if login.unverified:
+            return Overloaded("too many passwords from this address are waiting to be checked; try again in a moment")
+        self.audit.record(
+            AuditKind.REFUSAL,
+            user=self.user_name(login),
+            address=login.address,
+            action=action,
+            result=Unauthenticated.reason,
+        )
+        return Unauthenticated(login.refusal)
+
+    def _table_unusable(self) -> Unavailable:
+        """Returns the error for a request that this node cannot decide, because its table is missing or has expired."""
+        if self.state is TableState.MISSING:
+            return Unavailable("this node has lost its copy of the users and roles, and waits for another node's")
+        return Unavailable(
+            "this node cannot reach the catalog (shard 0), so its copy of the users and roles may be out of date; "
+            "try another node"
+        )
+
+    # --- What may the client do? --------------------------------------------------------------------------------------
+
+    def require_key(self, login: Login, action: str, namespace: str, key: bytes, *, reads: bool, writes: bool) -> None:
+        """Requires the right to read `key` in the named namespace if `reads`, and the right to write it if `writes`."""
+        permissions = self.permissions(login, action)
+        if permissions.all_keys:
+            return
+        allowed = permissions.in_namespace(namespace)
+        if writes and not allowed.writable.contains(key):
+            raise self.deny(login, action, f"write this key in namespace {_quoted(namespace)}")
+        if reads and not allowed.readable.contains(key):
+            raise self.deny(login, action, f"read this key in namespace {_quoted(namespace)}")
+
+    def require_range(
+        self, login: Login, action: str, namespace: str, lo: bytes, hi: bytes | None, *, reads: bool, writes: bool
+    ) -> None:
+        """Requires the right to read (if `reads`) and to write (if `writes`) every key of `[lo, hi)` in the named
+        namespace. A `hi` of None means no upper bound.
+        """
+        permissions = self.permissions(login, action)
+        if permissions.all_keys:
+            return
+        allowed = permissions.in_namespace(namespace)
+        keys = "this key" if hi == lo + b"\0" else "all these keys"
+        if writes and not allowed.writable.covers(lo, hi):
+            raise self.deny(login, action, f"write {keys} in namespace {_quoted(namespace)}")
+        if reads and not allowed.readable.covers(lo, hi):
+            raise self.deny(login, action, f"read {keys} in namespace {_quoted(namespace)}")
+
+    def require_namespace_admin(self, login: Login, action: str, namespace: str) -> None:
+        """Requires the right to administer the named namespace, which need not exist."""
+        if not self.permissions(login, action).in_namespace(namespace).admin:
+            raise self.deny(login, action, f"administer namespace {_quoted(namespace)}")
+
+    def require_privilege(self, login: Login, action: str, privilege: Privilege) -> None:
+        """Requires a right that concerns no particular key, such as running scripts or changing the cluster.
+
+        `Privilege.MONITOR` is granted even by a table that has expired, so that operators can see what is wrong.
+        """
+        permissions = login.permissions if privilege is Privilege.MONITOR and self.is_ready(login) else None
+        if not (permissions or self.permissions(login, action)).has(privilege):
+            raise self.deny(login, action, f"do this without the privilege {privilege.value}")
+
+    def deny(self, login: Login, action: str, forbidden: str) -> PermissionDenied:
+        """Records a refusal of the request `action` in the audit log, and returns its error for the caller to raise.
+
+        `forbidden` completes the message "user NAME may not ...". It names the missing right, and no key or value.
+        """
+        user = self.user_name(login)
+        message = f"user {user} may not {forbidden}"
+        self.audit.record(
+            AuditKind.REFUSAL,
+            user=user,
+            address=login.address,
+            action=action,
+            result=PermissionDenied.reason,
+            detail=message,
+        )
+        return PermissionDenied(message, metadata={"user": user})
+
+
+def _unrestricted(user: str, user_id: UserId) -> Permissions:
+    """Returns permissions that allow everything, under the given name and id."""
+    return Permissions(user, user_id, BUILTIN_ROLES[ADMIN_ROLE])
+
+
+def _claimed_name(login: Login) -> str:
+    """Returns the user name that the client gave, cut off just beyond the length of the longest valid name."""
+    return login.user[: NAME_LENGTH_MAX + 1]
+
+
+def _quoted(namespace: str) -> str:
+    """Returns a namespace name that a client has chosen, shortened and quoted for an error message."""
+    return repr(namespace[:64])
+
+
+class _InlineHashScheduler:
+    """A `HashScheduler` that needs no event loop: it skips every delay, and hashes in the calling thread."""
+
+    def call_later(self, delay_ns: int, callback: Callable[[], None]) -> None:
+        """Calls `callback` at once."""
+        callback()
+
+    def run_in_thread(self, work: Callable[[], str], done: Callable[[str], None]) -> None:
+        """Runs `work` at once, and calls `done` with its result."""
+        done(work())
+
+
+def standalone_authorizer() -> Authorizer:
+    """Returns an authorizer that is attached to no node, event loop or audit file. It allows everything until it is
+    given a table.
+    """
+    clock = SystemClock()
+    scheduler: HashScheduler = _InlineHashScheduler()
+    return Authorizer(clock, PasswordVerifier(clock, scheduler), AuditLog(lambda _: None, clock))

@@ -1,0 +1,238 @@
+"""Checks passwords without blocking the event loop, and slows down those who guess.
+
+Rules of this file:
+- A password is hashed once. Connection pools sign in at every connect, so a password that has matched is remembered as a
+  keyed digest, and clients that present the same password at the same time share one check.
+- Failures are counted per pair of host and user, so guessing from one host never delays a user on another, nor another
+  user on the same host. After a few failures every attempt of the pair waits, the right password too. Otherwise a
+  guesser would not wait for answers, and take the lack of a quick one as a no.
+- The same wrong password counts once. So a program with an old password does not delay its neighbours.
+- Hosts take turns at the one thread that hashes.
+- An unknown user is refused after about the same time as a wrong password, and costs no hashing.
+
+Caveat: a guesser who shares both host and user name with a client cannot be told from it. It can delay that client's
+new connections by `DELAY_NS_MAX`, or have them refused while it keeps `ATTEMPTS_WAITING_MAX` guesses waiting.
+"""
+
+import hashlib
+import hmac
+import ipaddress
+import secrets
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, Protocol
+
+from raftcache.auth.hashing import matching_hash
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND, Clock
+
+FAILURES_WITHOUT_DELAY: Final = 3
+"""How many different wrong passwords a host may try for one user before its attempts are delayed."""
+DELAY_NS_MAX: Final = NS_PER_SECOND
+"""The longest that an attempt is delayed. It stays well below the connect timeouts of client libraries."""
+FORGET_FAILURES_NS: Final = 60 * NS_PER_SECOND
+"""How long after its last failure a pair of host and user is no longer delayed."""
+ATTEMPTS_WAITING_MAX: Final = 64
+"""The most different passwords that one host may have waiting for one user. With `DELAY_NS_MAX` it limits guesses to 64
+a second, however many connections the host opens.
+"""
+WRONG_PASSWORDS_KEPT: Final = 8
+"""How many wrong passwords are remembered per pair of host and user, so that repeating one does not count again."""
+PAIRS_MAX: Final = 10_000
+"""The most pairs of host and user whose failures are remembered, for users that exist and again for those that do not."""
+ATTEMPTS_PER_HOST_MAX: Final = 4_096
+"""The most attempts that one host may have waiting for all users together. Hashing that many takes two minutes."""
+
+
+class HashScheduler(Protocol):
+    """The timers and the thread that `PasswordVerifier` needs. All callbacks run on the event loop."""
+
+    def call_later(self, delay_ns: int, callback: Callable[[], None]) -> None:
+        """Calls `callback` after `delay_ns` nanoseconds."""
+
+    def run_in_thread(self, work: Callable[[], str], done: Callable[[str], None]) -> None:
+        """Runs `work` in a thread, and then calls `done` with its result."""
+
+
+@dataclass(slots=True, eq=False)
+class _PasswordAttempt:
+    """One password that is being checked for one host and user, with the callbacks of all clients that gave it."""
+
+    host: str
+    pair: "_Pair"
+    password: bytes = field(repr=False)
+    digest: bytes
+    hashes: tuple[str, ...]
+    """The user's stored password hashes when the attempt began."""
+    callbacks: list[Callable[[str], None]]
+
+
+@dataclass(slots=True, eq=False)
+class _Pair:
+    """The recent failures and the waiting attempts of one host at signing in as one user."""
+
+    failures: int = 0
+    failed_ns: int = 0
+    """The monotonic time of the last failure."""
+    wrong: dict[bytes, tuple[str, ...]] = field(default_factory=dict)
+    """The digests of the last wrong passwords, each with the stored hashes that it did not match."""
+    waiting: dict[tuple[bytes, tuple[str, ...]], _PasswordAttempt] = field(default_factory=dict)
+    """The attempts without a result yet, by the password's digest and the stored hashes."""
+
+    def suspicion(self, now_ns: int) -> int:
+        """Returns the number of recent failures plus that of the waiting attempts, any of which may be a guess."""
+        if now_ns - self.failed_ns > FORGET_FAILURES_NS:
+            self.failures = 0
+            self.wrong.clear()
+        return self.failures + len(self.waiting)
+
+
+class PasswordVerifier:
+    """Finds out which of a user's stored hashes a password matches. It hashes in a thread, remembers passwords that have
+    matched, and delays hosts that have guessed wrong. All methods run on the event loop.
+    """
+
+    def __init__(self, clock: Clock, scheduler: HashScheduler) -> None:
+        self._clock = clock
+        self._scheduler = scheduler
+        self._key = secrets.token_bytes(32)
+        self._remembered: dict[str, bytes] = {}
+        """For each stored hash that a password has matched, the keyed digest of that password."""
+        self._pairs: dict[bool, dict[tuple[str, str], _Pair]] = {True: {}, False: {}}
+        """The pairs of host and user name, least recently used first, by whether the user has a password. Keeping them
+        apart stops a guesser from clearing its record by trying made-up names.
+        """
+        self._waiting_by_host: dict[str, int] = {}
+        self._hash_queues: dict[str, deque[_PasswordAttempt]] = {}
+        """The attempts that wait for the hashing thread, by host. The first host is next."""
+        self._hashing = False
+        self._hash_ns = 30 * NS_PER_MS
+        """How long the last hashing took, which is how long a refusal without hashing is made to take."""
+
+    def recall(self, address: str, user: str, password: bytes, hashes: tuple[str, ...]) -> str | None:
+        """Answers at once if it can: returns the one of `hashes` that `password` is remembered to match, or "" if this
+        host has tried it in vain before. Returns None if `verify` must decide, as it must for a host that is delayed.
+        """
+        digest = self._digest(password)
+        pair = self._pairs[bool(hashes)].get((host_of(address), user))
+        if pair is not None:
+            suspicion = pair.suspicion(self._clock.monotonic_ns())
+            if pair.wrong.get(digest) == hashes:
+                return ""
+            if suspicion >= FAILURES_WITHOUT_DELAY:
+                return None
+        return self._remembered_hash(digest, hashes) or None
+
+    def verify(
+        self, address: str, user: str, password: bytes, hashes: tuple[str, ...], done: Callable[[str], None]
+    ) -> bool:
+        """Begins to check the `password` that a client at `address` gave for `user`, whose stored `hashes` are empty if
+        it does not exist. `done` is called later with the hash that matches, or "".
+
+        Returns False, and never calls `done`, if too many attempts of this host are waiting.
+        """
+        host, digest = host_of(address), self._digest(password)
+        pair = self._pair(host, user, has_password=bool(hashes))
+        if (same := pair.waiting.get((digest, hashes))) is not None:
+            same.callbacks.append(done)
+            return True
+        if len(pair.waiting) >= ATTEMPTS_WAITING_MAX or self._waiting_by_host.get(host, 0) >= ATTEMPTS_PER_HOST_MAX:
+            return False
+        excess = pair.suspicion(self._clock.monotonic_ns()) - FAILURES_WITHOUT_DELAY
+        delay_ns = 0 if excess < 0 else DELAY_NS_MAX >> max(0, 3 - excess)
+        attempt = pair.waiting[digest, hashes] = _PasswordAttempt(host, pair, password, digest, hashes, [done])
+        self._waiting_by_host[host] = self._waiting_by_host.get(host, 0) + 1
+        self._scheduler.call_later(delay_ns, partial(self._enqueue, attempt))
+        return True
+
+    def forget_all_but(self, hashes: set[str]) -> None:
+        """Forgets the remembered passwords whose stored hashes are not among `hashes`, because they were removed."""
+        self._remembered = {each: digest for each, digest in self._remembered.items() if each in hashes}
+
+    def _digest(self, password: bytes) -> bytes:
+        """Returns a quick digest of `password` under a random key that never leaves this process."""
+        return hashlib.blake2b(password, key=self._key, digest_size=32).digest()
+
+    def _remembered_hash(self, digest: bytes, hashes: tuple[str, ...]) -> str:
+        """Returns the one of `hashes` that the password with this digest has matched before, or ""."""
+        return next((each for each in hashes if hmac.compare_digest(self._remembered.get(each, b""), digest)), "")
+
+    def _pair(self, host: str, user: str, *, has_password: bool) -> _Pair:
+        """Returns the record of this host's attempts as `user`, creating it and dropping the oldest if necessary."""
+        pairs = self._pairs[has_password]
+        pair = pairs[host, user] = pairs.pop((host, user), _Pair())
+        if len(pairs) > PAIRS_MAX:
+            del pairs[next(iter(pairs))]
+        return pair
+
+    def _enqueue(self, attempt: _PasswordAttempt) -> None:
+        """Queues an attempt whose delay has passed for the hashing thread, unless remembered passwords decide it."""
+        if not self._maybe_finish_without_hashing(attempt):
+            self._hash_queues.setdefault(attempt.host, deque()).append(attempt)
+            self._hash_next()
+
+    def _maybe_finish_without_hashing(self, attempt: _PasswordAttempt) -> bool:
+        """Finishes the attempt if its password is remembered, or if all the user's passwords are and it is none of
+        them. Returns whether it did.
+        """
+        if matched := self._remembered_hash(attempt.digest, attempt.hashes):
+            self._finish(attempt, matched)
+        elif all(each in self._remembered for each in attempt.hashes):
+            self._scheduler.call_later(self._hash_ns, partial(self._finish, attempt, ""))
+        else:
+            return False
+        return True
+
+    def _hash_next(self) -> None:
+        """Gives the hashing thread, if it is idle, the oldest attempt of the host whose turn it is."""
+        while self._hash_queues and not self._hashing:
+            host = next(iter(self._hash_queues))
+            queue = self._hash_queues.pop(host)
+            attempt = queue.popleft()
+            if queue:
+                self._hash_queues[host] = queue
+            if not self._maybe_finish_without_hashing(attempt):
+                self._hashing = True
+                done = partial(self._on_hashed, attempt, self._clock.monotonic_ns())
+                self._scheduler.run_in_thread(partial(matching_hash, attempt.password, attempt.hashes), done)
+
+    def _on_hashed(self, attempt: _PasswordAttempt, started_ns: int, matched: str) -> None:
+        """Finishes an attempt with the result of the hashing thread, remembers a match, and starts the next attempt."""
+        self._hashing, self._hash_ns = False, min(self._clock.monotonic_ns() - started_ns, DELAY_NS_MAX)
+        if matched:
+            self._remembered[matched] = attempt.digest
+        try:
+            self._finish(attempt, matched)
+        finally:
+            self._hash_next()
+
+    def _finish(self, attempt: _PasswordAttempt, matched: str) -> None:
+        """Records whether the attempt failed, and tells all its clients which stored hash `matched`, if any."""
+        pair = attempt.pair
+        del pair.waiting[attempt.digest, attempt.hashes]
+        self._waiting_by_host[attempt.host] -= 1
+        if not self._waiting_by_host[attempt.host]:
+            del self._waiting_by_host[attempt.host]
+        # A success clears no failures: a guesser would otherwise profit from every sign-in of the real user.
+        if not matched:
+            pair.failures, pair.failed_ns = pair.failures + 1, self._clock.monotonic_ns()
+            pair.wrong[attempt.digest] = attempt.hashes
+            if len(pair.wrong) > WRONG_PASSWORDS_KEPT:
+                del pair.wrong[next(iter(pair.wrong))]
+        for done in attempt.callbacks:
+            done(matched)
+
+
+def host_of(address: str) -> str:
+    """Returns the host of the socket address `host:port`, as one party: an IPv4 address, or the /64 network of an IPv6
+    address, because a single machine usually owns all of that.
+    """
+    host = address.rpartition(":")[0] or address
+    if not host.startswith("["):
+        return host
+    try:
+        ip = ipaddress.IPv6Address(host.strip("[]"))
+    except ValueError:
+        return host
+    return str(ip.ipv4_mapped or ipaddress.IPv6Network((int(ip), 64), strict=False))

@@ -1,0 +1,128 @@
+"""The rights of one user, merged from all its roles into a form in which a check costs one binary search."""
+
+from bisect import bisect_right
+from typing import Final
+
+from raftcache.auth.roles import Access, Privilege, Role
+from raftcache.ids import UserId
+
+NAMESPACES_CACHED_MAX: Final = 128
+"""The most namespaces for which a user's merged rights are cached. A cluster has half as many, but a client can name
+any.
+"""
+
+KeyRange = tuple[bytes, bytes | None]
+"""The keys `[lo, hi)`. A `hi` of None means that there is no upper bound."""
+
+
+def prefix_end(prefix: bytes) -> bytes | None:
+    """Returns the smallest key that sorts after all keys with this prefix, or None if there is no such key."""
+    stem = prefix.rstrip(b"\xff")
+    return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+
+
+class PrefixSet:
+    """The set of all keys, or channel names, that begin with any of some prefixes."""
+
+    def __init__(self, prefixes: list[bytes]) -> None:
+        self.everything: bool = b"" in prefixes
+        """Whether the set holds every key."""
+        self.ranges: list[KeyRange] = []
+        """The set as ascending ranges, of which no two overlap or touch."""
+        for prefix in sorted(prefixes):
+            end = prefix_end(prefix)
+            if self.ranges and not _ends_before(self.ranges[-1][1], prefix):
+                lo, hi = self.ranges[-1]
+                self.ranges[-1] = (lo, None if hi is None or end is None else max(hi, end))
+            else:
+                self.ranges.append((prefix, end))
+        self._starts: list[bytes] = [each[0] for each in self.ranges]
+
+    def contains(self, key: bytes) -> bool:
+        """Returns whether `key` begins with one of the prefixes."""
+        if self.everything:
+            return True
+        at = self._last_starting_at_or_before(key)
+        if at < 0:
+            return False
+        hi = self.ranges[at][1]
+        return hi is None or key < hi
+
+    def covers(self, lo: bytes, hi: bytes | None) -> bool:
+        """Returns whether `lo` and every other key of the range `[lo, hi)` is in the set. A `hi` of None means no upper
+        bound.
+        """
+        if not self.contains(lo):
+            return False
+        end = self.ranges[self._last_starting_at_or_before(lo)][1]
+        return end is None or (hi is not None and hi <= end)
+
+    def covers_prefix(self, prefix: bytes) -> bool:
+        """Returns whether every key that begins with `prefix` is in the set."""
+        return self.covers(prefix, prefix_end(prefix))
+
+    def intersect(self, lo: bytes, hi: bytes | None) -> list[KeyRange]:
+        """Returns the parts of the range `[lo, hi)` that are in the set, as ascending ranges that are not empty."""
+        parts: list[KeyRange] = []
+        for start, end in self.ranges:
+            first = max(lo, start)
+            last = end if hi is None else hi if end is None else min(hi, end)
+            if last is None or first < last:
+                parts.append((first, last))
+        return parts
+
+    def _last_starting_at_or_before(self, key: bytes) -> int:
+        """Returns the position in `ranges` of the last range that does not start after `key`, or -1 if all do."""
+        return bisect_right(self._starts, key) - 1
+
+
+def _ends_before(hi: bytes | None, key: bytes) -> bool:
+    """Returns whether a range with the exclusive upper bound `hi` leaves a gap before `key`."""
+    return hi is not None and hi < key
+
+
+class NamespacePermissions:
+    """What one user may do in one namespace: which keys it may read, which it may write, and whether it administers the
+    namespace.
+    """
+
+    def __init__(self, rights: Role, namespace: str) -> None:
+        grants = [grant for grant in rights.keys if grant.matches(namespace)]
+        self.readable = PrefixSet([grant.prefix for grant in grants if grant.access is not Access.WRITE])
+        self.writable = PrefixSet([grant.prefix for grant in grants if grant.access is not Access.READ])
+        self.admin: bool = any(grant.access is Access.ADMIN for grant in grants)
+        """Whether the user may create, change and drop the namespace."""
+
+
+class Permissions:
+    """Everything that one user may do, as of one version of the table of users and roles. It never changes."""
+
+    def __init__(self, user: str, user_id: UserId, rights: Role) -> None:
+        self.user = user
+        """The user's name, or "" for a client that has named no user while access control is off."""
+        self.user_id = user_id
+        self.rights = rights
+        """The grants and privileges of all the user's roles together."""
+        self.subscribable = PrefixSet([grant.prefix for grant in rights.channels if grant.access is Access.READ])
+        """The pub/sub channels to which the user may subscribe."""
+        self.publishable = PrefixSet([grant.prefix for grant in rights.channels if grant.access is Access.WRITE])
+        """The pub/sub channels to which the user may publish."""
+        # Only grants for all namespaces match a name that no namespace can have.
+        everywhere = NamespacePermissions(rights, "")
+        self.all_keys: bool = everywhere.readable.everything and everywhere.writable.everything
+        """Whether the user may read and write every key of every namespace, so that keys need no check."""
+        self._namespaces: dict[str, NamespacePermissions] = {}
+
+    def has(self, privilege: Privilege) -> bool:
+        """Returns whether one of the user's roles grants `privilege`."""
+        return privilege in self.rights.privileges
+
+    def in_namespace(self, name: str) -> NamespacePermissions:
+        """Returns what the user may do in the namespace with this name, which need not exist."""
+        found = self._namespaces.get(name)
+        if found is None:
+            if len(self._namespaces) >= NAMESPACES_CACHED_MAX:
+                self._namespaces.clear()
+            found = NamespacePermissions(self.rights, name)
+            self._namespaces[name] = found
+        return found
