@@ -14,7 +14,7 @@ Rules of this file:
 The entries are frozen dataclasses, whose `replace` mypy checks. Job specs and shard changes are msgspec Structs, because
 msgspec tells the members of a union apart by their tags.
 
-Caveat: the whole document is one value in the catalog, of about 250 bytes per shard.
+Caveat: the whole document is one value in the catalog, of about 250 bytes per shard, and about as many per user.
 """
 
 from dataclasses import dataclass, field, replace
@@ -23,6 +23,7 @@ from itertools import pairwise
 
 from msgspec import Struct, convert, json, structs
 
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.jobs import Job, JobState, with_ended_job
 from raftcache.catalog.namespaces import NamespaceList, StoredNamespaces, initial_namespaces
 from raftcache.catalog.placement import Locality, place_groups
@@ -147,7 +148,7 @@ class ShardMetadata:
 
 @dataclass(slots=True, frozen=True)
 class ClusterMetadata:
-    """One immutable version of the cluster metadata: the nodes, shards, settings, namespaces and jobs of a cluster."""
+    """One immutable version of the cluster metadata: the nodes, shards, settings, namespaces, jobs and users."""
 
     cluster: ClusterId
     epoch: int
@@ -174,6 +175,8 @@ class ClusterMetadata:
     namespaces: NamespaceList = field(default_factory=initial_namespaces)
     jobs: dict[int, Job] = field(default_factory=dict)
     """The open jobs and the most recently ended ones, by id. A job is the record of one change of the cluster."""
+    auth: AuthTable = field(default_factory=AuthTable)
+    """The users, roles and tokens, and whether access control is on. It holds hashes of secrets: never show it whole."""
 
     @property
     def restore_job(self) -> Job | None:
@@ -256,6 +259,7 @@ class ClusterMetadata:
             shards=[self.shards[shard] for shard in sorted(self.shards)],
             jobs=[self.jobs[job_id] for job_id in sorted(self.jobs)],
             namespaces=StoredNamespaces.from_list(self.namespaces) if self.namespaces.epoch else None,
+            auth=self.auth,
         )
         return json.encode(document, order="deterministic")
 
@@ -287,6 +291,7 @@ class ClusterMetadata:
             feature_level=level,
             namespaces=document.namespaces.to_list() if document.namespaces else initial_namespaces(),
             jobs={job.id: job for job in document.jobs},
+            auth=document.auth,
         )
 
 
@@ -312,6 +317,7 @@ class _Document(_Header):
     jobs: list[Job]
     namespaces: StoredNamespaces | None
     """The list of namespaces, or None while it is that of a new cluster."""
+    auth: AuthTable
 
 
 # --- Changes of the document ---------------------------------------------------------------------------------------

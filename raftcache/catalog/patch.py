@@ -4,19 +4,20 @@
 
 The first part names the fields that changed, each with the keys that were removed from it. The second part is a
 metadata document that holds only what is new: the changed entries of a dict field, and the value of any other field. So
-a new field of `ClusterMetadata` needs no code here.
+a new field of `ClusterMetadata` needs no code here. The table of users, which may be large, is patched in the same
+way, field by field.
 
 Applying a patch keeps the objects that it does not change, which makes the next comparison cheap.
 """
 
 import json
 from dataclasses import fields, replace
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.metadata import ClusterMetadata
 
-_FIELDS: Final = [each.name for each in fields(ClusterMetadata) if each.name != "epoch"]
-
+Document = TypeVar("Document", ClusterMetadata, AuthTable)
 K = TypeVar("K")
 V = TypeVar("V")
 
@@ -31,18 +32,29 @@ def changed_keys(old: dict[K, V], new: dict[K, V]) -> list[K]:
 
 def patch_between(old: ClusterMetadata, new: ClusterMetadata) -> bytes:
     """Returns the encoded patch that `apply_patch` needs to turn the cluster metadata `old` into `new`."""
-    lost: dict[str, list[Any]] = {}
+    lost, part = _difference(old, new, ClusterMetadata(new.cluster, 0, feature_level=new.feature_level))
+    return json.dumps(lost, separators=(",", ":")).encode() + b"\t" + part.encode()
+
+
+def _difference(old: Document, new: Document, empty: Document) -> tuple[dict[str, Any], Document]:
+    """Returns the two parts of the patch from `old` to `new`: the names of the changed fields with the keys that each has
+    lost, and a copy of `empty` that holds what was written.
+    """
+    lost: dict[str, Any] = {}
     written: dict[str, Any] = {}
-    for name in _FIELDS:
+    for name in (each.name for each in fields(new) if each.name != "epoch"):
         before, after = getattr(old, name), getattr(new, name)
         if isinstance(after, dict):
             if keys := changed_keys(before, after):
                 lost[name] = [key for key in keys if key not in after]
                 written[name] = {key: after[key] for key in keys if key in after}
-        elif before is not after and before != after:
+        elif before is after or before == after:
+            continue
+        elif isinstance(after, AuthTable):
+            lost[name], written[name] = _difference(before, after, AuthTable())
+        else:
             lost[name], written[name] = [], after
-    part = replace(ClusterMetadata(new.cluster, 0, feature_level=new.feature_level), **written)
-    return json.dumps(lost, separators=(",", ":")).encode() + b"\t" + part.encode()
+    return lost, replace(empty, **written)
 
 
 def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetadata:
@@ -56,10 +68,20 @@ def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetada
     part = ClusterMetadata.decode(document, epoch)
     if part.cluster != old.cluster:
         raise ValueError(f"a patch of the metadata of cluster {part.cluster}")
-    values: dict[str, Any] = {"epoch": epoch}
-    for name, lost in json.loads(head).items():
+    return replace(_patched(old, json.loads(head), part), epoch=epoch)
+
+
+def _patched(old: Document, lost: dict[str, Any], part: Document) -> Document:
+    """Returns `old` with the fields that `lost` names updated from `part`, which are the two results of `_difference`."""
+    values: dict[str, Any] = {}
+    for name, keys in lost.items():
         written = getattr(part, name)
-        values[name] = _merge(getattr(old, name), written, lost) if isinstance(written, dict) else written
+        if isinstance(written, dict):
+            values[name] = _merge(getattr(old, name), written, keys)
+        elif isinstance(written, AuthTable):
+            values[name] = _patched(getattr(old, name), keys, written)
+        else:
+            values[name] = written
     return replace(old, **values)
 
 
