@@ -260,6 +260,19 @@ class TlsSection:
 
 
 @dataclass(frozen=True, slots=True)
+class AuthSection:
+    """The settings of access control on this node. Users, roles and tokens belong to the cluster: see `raftcache auth`."""
+
+    grace_ms: int = _duration_ms(
+        900_000,
+        2_000,
+        7 * 86_400_000,
+        description="How long a node that cannot reach the catalog goes on with its copy of the users and roles. It hears "
+        "of no revocation meanwhile, and refuses clients afterwards. The default outlasts the reboot of a host.",
+    )
+
+
+@dataclass(frozen=True, slots=True)
 class StorageSection:
     """The settings of the write-ahead log, the stored state, and their disk."""
 
@@ -753,6 +766,7 @@ class Config:
     node: NodeSection = field(default_factory=NodeSection)
     listen: ListenSection = field(default_factory=ListenSection)
     tls: TlsSection = field(default_factory=TlsSection)
+    auth: AuthSection = field(default_factory=AuthSection)
     storage: StorageSection = field(default_factory=StorageSection)
     raft: RaftSection = field(default_factory=RaftSection)
     limits: LimitsSection = field(default_factory=LimitsSection)

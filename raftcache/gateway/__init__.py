@@ -8,7 +8,6 @@ Modules that both share:
 - `gateway`: `Gateway`, with the node, the limits and the checks that every operation passes.
 - `listener`: the client ports, and the limits on the connections, calls and memory of all clients.
 - `caller`: the client that made a call, and the names in its certificate.
-- `authorization`: the hook that decides whether a client may run an operation.
 - `routes`: which shard owns a slot, and which node leads it.
 - `fanout`: the building blocks of calls that read from all shards.
 

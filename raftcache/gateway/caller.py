@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Protocol
 
+from raftcache.auth.login import Login
+
 NO_DEADLINE = (1 << 63) - 1
 """The `deadline_ns` of a call whose client set no deadline. It is later than any clock reading."""
 
@@ -23,6 +25,11 @@ class Peer(Protocol):
     @property
     def identities(self) -> Sequence[str]:
         """The names in the client's verified certificate, or none without mutual TLS."""
+        ...
+
+    @property
+    def login(self) -> Login:
+        """The credentials that the client has given, for the `Authorizer`."""
         ...
 
     @property

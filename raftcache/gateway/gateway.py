@@ -5,6 +5,7 @@ operation passes before it is submitted to the node.
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
+from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.clock import NS_PER_MS, Clock, SystemClock
 from raftcache.errors import (
     BatchTooLarge,
@@ -17,7 +18,6 @@ from raftcache.errors import (
     ValueTooLarge,
     error_from_reason,
 )
-from raftcache.gateway.authorization import ALLOW_ALL, Authorizer
 from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.routes import Routes
 from raftcache.shard.request import Consistency, Reply, Request, Submitter
@@ -92,7 +92,7 @@ def _unlimited_budget() -> SharedBudget:
 @dataclass(frozen=True, slots=True)
 class Gateway:
     """What the gRPC services and the Redis server need to serve clients: the node to which they submit requests, the
-    routing information, the limits and the authorization hook.
+    routing information, the limits and the authorizer.
     """
 
     node: Submitter
@@ -101,7 +101,8 @@ class Gateway:
     clock: Clock
     kv_limits: KvLimits
     settings: GatewaySettings
-    authorizer: Authorizer = ALLOW_ALL
+    authorizer: Authorizer = field(default_factory=standalone_authorizer)
+    """Decides who a client is and what it may do. The default allows everything."""
     in_flight: InFlightBytes = field(default_factory=InFlightBytes)
     """The memory that unfinished requests of all clients hold."""
     tracing: bool = False
@@ -159,12 +160,19 @@ class Gateway:
         return str(peer.metadata.get("traceparent", "")) if self.tracing else ""
 
     def authorize(self, peer: Peer, method: str, operation: Operation) -> None:
-        """Checks with the authorization hook that `peer` may run `operation` through the gRPC `method`.
+        """Checks that `peer` may read and write all keys that `operation` does. `method` names the gRPC method for the
+        audit log.
 
-        Raises: `Unauthenticated`, `PermissionDenied`.
+        Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`.
         """
-        if self.authorizer is not ALLOW_ALL:
-            self.authorizer.authorize(peer, method, operation.accesses())
+        authorizer, login = self.authorizer, peer.login
+        if authorizer.permissions(login, method).all_keys:
+            return
+        for access in operation.accesses():
+            name = self.routes.namespace_name(access.namespace)
+            authorizer.require_range(
+                login, method, name, access.lo, access.hi, reads=access.reads, writes=access.writes
+            )
 
     def check_request_size(self, method: str, message: bytes) -> None:
         """Raises `InvalidRequest` if the serialized request `message` is larger than `limits.batch_bytes_max`."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.namespaces import NamespaceList
 from raftcache.errors import Unavailable
 from raftcache.ids import ClusterId, NodeId, ShardId, cluster_id_in_realm
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
@@ -108,6 +109,10 @@ class Routes(Protocol):
         """
         ...
 
+    def namespace_name(self, number: int) -> str:
+        """Returns the name of the namespace with this number, or "" if there is none any more."""
+        ...
+
 
 class MetadataRoutes:
     """Tells the gRPC and Redis servers which shard owns a slot and which node leads a shard, from this node's copy of
@@ -129,6 +134,9 @@ class MetadataRoutes:
         self._this_node = this_node
         self._table: tuple[ClusterMetadata, list[NodeId | None], RoutingTable] | None = None
         """The last routing table, after the metadata and the leaders from which it was built."""
+        self._named: NamespaceList | None = None
+        """The list of namespaces from which `_names` was built."""
+        self._names: dict[int, str] = {}
 
     def cluster(self) -> str:
         """Returns the id of this node's cluster as clients write it, or "" while the node belongs to none."""
@@ -203,3 +211,10 @@ class MetadataRoutes:
         if not metadata.epoch:
             raise Unavailable("this node knows no namespaces: the cluster is not initialised, or it has not joined yet")
         return metadata.namespaces.named(name).number
+
+    def namespace_name(self, number: int) -> str:
+        """Returns the name of the namespace with this number, or "" if there is none any more."""
+        listed = self._metadata().namespaces
+        if listed is not self._named:
+            self._named, self._names = listed, {each.number: name for name, each in listed.by_name.items()}
+        return self._names.get(number, "")

@@ -7,5 +7,6 @@ talk to.
 - `relay`: carries messages between the protocol servers, such as the Redis server, of different nodes.
 - `leader_reader`: lets a protocol server read the keys of a shard that this node leads, without waiting.
 - `namespaces`: lets a protocol server change the list of namespaces for its clients.
+- `auth_sync`: gives the authorizer the current users and roles, and notices when they may be out of date.
 - `admin`: the calls of operators, which any node answers for the whole cluster.
 """

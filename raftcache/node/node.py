@@ -148,6 +148,10 @@ class Node:
         self._init_running = False
         self.address_changed = False
         """Whether this process started with another peer address than the cluster metadata lists for the node."""
+        self.metadata_subscribers: list[Callable[[], None]] = []
+        """The functions that are called when this node's replicas have started, and whenever it gets newer cluster
+        metadata afterwards.
+        """
         self.entry = entry
         self.siblings = tuple(siblings)
         self._version = version
@@ -207,6 +211,9 @@ class Node:
         )
         yield from engine.start()
         self.engine = engine
+        engine.metadata_cache.subscribers = self.metadata_subscribers
+        for subscriber in self.metadata_subscribers:
+            subscriber()
 
     def tick(self) -> None:
         """Advances all replicas and the periodic work of this node by one Raft tick. An exception that no single

@@ -3,6 +3,7 @@
 - `process`: the composition root, which builds, starts and stops everything.
 - `settings`: derives each component's limits from the configuration.
 - `listeners`: the client ports (gRPC and Redis) and the gateway behind them.
+- `access_control`: the authorizer, the thread that hashes passwords, and the audit log.
 - `peer_handler`: connects the peer network to the node.
 - `address_book`: remembers the addresses and boot ids of other nodes across restarts.
 - `node_files`: the node's copy of the cluster metadata on disk, and the opening of its log.

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
+from raftcache.auth.authorizer import Authorizer
 from raftcache.catalog.metadata import ClusterMetadata
-from raftcache.clock import Clock
 from raftcache.config.settings import Config, ListenSection
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.server.grpcio_server import GrpcioServer
@@ -113,7 +113,7 @@ class ListenerGroup:
 def build_listeners(
     config: Config,
     node: Node,
-    clock: Clock,
+    authorizer: Authorizer,
     telemetry: NodeTelemetry,
     health: HealthService,
     *,
@@ -125,13 +125,14 @@ def build_listeners(
     top of it: those on the node's own addresses, and those on the addresses that it shares with the other nodes of its
     machine. Client connections may use file descriptors below `descriptors_max`.
     """
-    tracer = telemetry.tracer
+    clock, tracer = node.clock, telemetry.tracer
     gateway = Gateway(
         node=TracingSubmitter(submit, tracer) if tracer.active else submit,
         routes=build_routes(node, config.node.realm),
         clock=clock,
         kv_limits=kv_limits(config),
         settings=gateway_settings(config),
+        authorizer=authorizer,
         tracing=tracer.active,
         budget=SharedBudget(clock, asyncio.get_running_loop().call_soon),
     )

@@ -37,6 +37,7 @@ from raftcache.node.admin.event_replication import EventReplicator
 from raftcache.node.admin.model import EXAMINE_NODE
 from raftcache.node.node import Node
 from raftcache.node.status import ProcessFindings
+from raftcache.server.access_control import AccessControl
 from raftcache.server.http import server
 from raftcache.server.http.console import WebConsole
 from raftcache.server.http.console_access import ConsoleAccess
@@ -329,14 +330,16 @@ class NodeProcess:
         examine = partial(collector.on_request, node, lambda: render(telemetry.metrics.registry)[1])
         env.rpc.serve(EXAMINE_NODE, examine)
         self._event_replicator = EventReplicator(node, telemetry.journal)
+        self._access = AccessControl(config, node)
         return node
 
     def _findings(self, telemetry: NodeTelemetry) -> ProcessFindings:
         """Returns the problems and notices that this process adds to `raftcache status`, with their codes and start
-        times: expiring certificates, and set-aside (quarantined) files of an earlier node.
+        times: expiring certificates, users and roles that may be out of date, and set-aside (quarantined) files of an
+        earlier node.
         """
         certificates = self._certificates.notices()
-        problems = dict.fromkeys(certificates["problems"], "certificate_expired")
+        problems = dict.fromkeys(certificates["problems"], "certificate_expired") | self._access.sync.problems()
         notices = dict.fromkeys(certificates["notices"], "certificate_expires")
         notices |= dict.fromkeys(self._quarantine_gc.notices(), "quarantined_data")
         since = telemetry.problem_times.since_ms | {"certificate_expired": self._certificates.first_expiry_ms()}
@@ -395,11 +398,19 @@ class NodeProcess:
             health = HealthService(SERVICES)
             of_host = self._hosted.host.listen if self._hosted else None
             listeners, shared = build_listeners(
-                config, node, clock, telemetry, health, submit=sampler, descriptors_max=for_clients, shared=of_host
+                config,
+                node,
+                self._access.authorizer,
+                telemetry,
+                health,
+                submit=sampler,
+                descriptors_max=for_clients,
+                shared=of_host,
             )
+            ticker.start()
+            await self._access.start()
             addresses = await listeners.start(self._certificates.client)
             await self._update_shared_listeners(node, shared)
-            ticker.start()
             sweeper.start()
             lag.start()
             windows.start()
@@ -413,6 +424,7 @@ class NodeProcess:
             await self._shut_down(node, health, listeners, observer, shared=shared)
         finally:
             self._certificates.stop()
+            self._access.close()
             ticker.stop()
             sweeper.stop()
             lag.stop()

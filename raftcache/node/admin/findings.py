@@ -28,6 +28,8 @@ PROBLEMS: Final = {
     "members_differ": "wait; if it lasts: docs/operating/stuck-change.md",
     "uneven_timeouts": "`raftcache doctor` lists the settings that differ",
     "certificate_expired": "renew it before any node restarts: docs/operating/certificates.md",
+    "auth_table_unconfirmed": "restore its connection to the catalog's replicas: docs/operating/access-control.md",
+    "auth_table_expired": "restore its connection to the catalog's replicas: docs/operating/access-control.md",
     "restoring": "run `raftcache backup restore LOCATION`, or wait if it is running: docs/operating/restore.md",
     "node_problem": "`raftcache events` and the node's log say more",
 }

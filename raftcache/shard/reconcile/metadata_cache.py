@@ -33,6 +33,8 @@ class MetadataCache:
         self._lifecycle = lifecycle
         self._save = save
         self._saved = True
+        self.subscribers: list[Callable[[], None]] = []
+        """The functions that are called whenever newer metadata has been put into effect."""
 
     @property
     def newest(self) -> ClusterMetadata:
@@ -59,6 +61,8 @@ class MetadataCache:
             self._observer.event("left_cluster", cluster=document.cluster, epoch=document.epoch)
         self._saved = self._save(document)
         self._lifecycle.match_metadata_soon()
+        for subscriber in self.subscribers:
+            subscriber()
 
     def decode(self, data: bytes, epoch: int) -> ClusterMetadata:
         """Decodes the whole cluster metadata of the given epoch."""

@@ -40,6 +40,7 @@ class KeyAccess:
     hi: bytes | None
     reads: bool
     writes: bool
+    namespace: int = DEFAULT_NAMESPACE
 
 
 class Operation:
@@ -167,7 +168,7 @@ class KeyOperation(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one key range that covers just the operation's key, and says whether it is read, written or both."""
-        return (KeyAccess(self.key, self.key + b"\0", self.reads(), self.writes()),)
+        return (KeyAccess(self.key, self.key + b"\0", self.reads(), self.writes(), self.namespace),)
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its key and a fixed overhead."""

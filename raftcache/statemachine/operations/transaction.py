@@ -140,7 +140,10 @@ class Transaction(Operation):
         """Returns the key ranges that the conditions read, followed by those that the operations of both branches read
         or write.
         """
-        accesses = [KeyAccess(each.key, each.key + b"\0", reads=True, writes=False) for each in self.conditions]
+        accesses = [
+            KeyAccess(each.key, each.key + b"\0", reads=True, writes=False, namespace=self.namespace)
+            for each in self.conditions
+        ]
         for operation in self.then + self.otherwise:
             accesses += operation.accesses()
         return accesses

@@ -6,6 +6,7 @@ It replies at once. If `hold` is set, it replies only on `release`, so that a te
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from raftcache.auth.login import Login
 from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
 from raftcache.catalog.metadata import split_slots
 from raftcache.catalog.namespaces import initial_namespaces
@@ -150,6 +151,9 @@ class MemoryNode:
     def namespace(self, name: str) -> int:
         return self.namespaces.named(name or "default").number
 
+    def namespace_name(self, number: int) -> str:
+        return next((name for name, each in self.namespaces.by_name.items() if each.number == number), "")
+
     def leader_hint(self, shard: ShardId) -> LeaderHint | None:
         return LeaderHint(OTHER_ADDRESS, EPOCH) if shard in self.led_elsewhere else None
 
@@ -186,6 +190,7 @@ class NobodyPeer:
 
     address = "nowhere"
     identities: Sequence[str] = ()
+    login = Login("nowhere")
     cluster = ""
     metadata: dict[str, str | bytes] = {}  # noqa: RUF012 # never written
 

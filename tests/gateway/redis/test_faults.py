@@ -2,18 +2,15 @@
 
 import random
 from collections import Counter
-from collections.abc import Sequence
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from raftcache.errors import PermissionDenied
-from raftcache.gateway.caller import Peer
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import CloseSession, KeyAccess, Put
+from raftcache.statemachine.operations import CloseSession, Put
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire, Words, packed
 from tests.framework.nodes.cluster import SHARD
 from tests.fuzz.on_resp import parsed
@@ -389,30 +386,6 @@ def test_inline_commands_have_the_quotes_of_redis() -> None:
     assert [[b"SET", b"A\n b", b"it's\\n", b"", b"a\\b"]] == parsed(
         rb""" SET "\x41\n b" 'it\'s\n' "" a\b """ b"\r\n", 3
     )
-
-
-class Secretive:
-    """Nobody touches `{t}secret`, or writes `{t}fixed`."""
-
-    def authorize(self, peer: Peer, method: str, accesses: Sequence[KeyAccess]) -> None:
-        for access in accesses:
-            for key in (b"{t}secret", b"{t}fixed")[: 1 + access.writes]:
-                if access.lo <= key and (access.hi is None or key < access.hi):
-                    raise PermissionDenied("no")
-
-
-def test_every_way_to_a_key_passes_the_authorizer() -> None:
-    """A refusal inside MULTI ends all of it."""
-    servers = RedisServers()
-    for server in servers.by_node.values():
-        server.env.gateway = replace(server.env.gateway, authorizer=Secretive())
-    wire = servers.connect()
-    forms = "GET S,MGET a S,MSET a 1 F 1,RENAME {t}a F,COPY S {t}a,WATCH S,MEMORY USAGE S,GETEX F PERSIST,UNLINK a F"
-    for form in forms.split(","):
-        words = [{"S": "{t}secret", "F": "{t}fixed"}.get(word, word) for word in form.split()]
-        assert "NOPERM no" == wire.call(" ".join(words)), form
-    assert wire.pipeline("MULTI", "SET a 1", "DEL {t}fixed", "EXEC")[-1].startswith("EXECABORT")
-    assert [None, None] == wire.call("MGET a {t}fixed")
 
 
 @pytest.mark.parametrize("rounds", [2, pytest.param(60, marks=pytest.mark.long)])

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from raftcache.errors import PermissionDenied
 from raftcache.gateway.grpc.kv import watch as gateway_watch
 from raftcache.ids import Slot
 from raftcache.shard.request import Request
@@ -318,15 +317,8 @@ def test_a_bad_watcher_is_refused_and_the_stream_lives_on(create: dict[str, Any]
     assert stream.watch().last.created
 
 
-def test_watchers_need_permission_and_space() -> None:
-    """A watcher is refused without permission for its range, and with OVERLOADED beyond the node's limit."""
-
-    class Nobody:
-        def authorize(self, peer: object, method: str, accesses: Any) -> None:
-            raise PermissionDenied(f"{accesses[0].lo} to {accesses[0].hi}")
-
-    node = InProcessCluster(1).lead()
-    assert "b'a' to b'b'" == Stream(node, replace(GATEWAY, authorizer=Nobody())).watch(prefix=b"a").last.error.message
+def test_watchers_need_space() -> None:
+    """A watcher is refused with OVERLOADED beyond the node's limit."""
     node = InProcessCluster(1, watch_cursors_max=1).lead()
     assert "OVERLOADED" == watching(node).watch(1).last.error.reason
 

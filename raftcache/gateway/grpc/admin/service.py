@@ -13,6 +13,7 @@ from typing import Generic, TypeVar
 from google.protobuf.message import Message
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.auth.roles import Privilege
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin.backup import BackupService
@@ -61,7 +62,7 @@ class _AdminMethod(Generic[AnyRequest]):
         """
         try:
             self._gateway.check_cluster(call.peer.cluster)
-            self._gateway.authorizer.authorize(call.peer, call.method, ())
+            self._gateway.authorizer.require_privilege(call.peer.login, call.method, Privilege.ADMIN)
             if len(call.message) > REQUEST_BYTES_MAX and not call.method.endswith("/RestoreKeys"):
                 raise InvalidRequest(
                     f"the request has {len(call.message)} bytes; at most {REQUEST_BYTES_MAX} are allowed"

@@ -33,7 +33,6 @@ from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     DeleteMany,
     IncrementResult,
-    KeyAccess,
     Operation,
     PickKey,
     Scan,
@@ -75,7 +74,8 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
         request.lo, request.hi or None, keys_max, bytes_max, namespace=gateway.routes.namespace(request.namespace)
     )
     scan.check(limits)
-    gateway.authorizer.authorize(call.peer, call.method, [KeyAccess(scan.lo, scan.hi, reads=False, writes=True)])
+    name = gateway.routes.namespace_name(scan.namespace)
+    gateway.authorizer.require_range(call.peer.login, call.method, name, scan.lo, scan.hi, reads=False, writes=True)
 
     if not request.token:
         replies = yield dict.fromkeys(all_shards(gateway), replace(scan, limit=1, count_only=True))

@@ -92,9 +92,9 @@ class ScanCall:
         entries_each = min(self._limit, max(SHARE_ENTRIES_MIN, -(-2 * self._limit // len(start_keys))))
         bytes_each = min(self._bytes_max, max(SHARE_BYTES_MIN, 2 * self._bytes_max // len(start_keys)))
         hi = request.hi or None
-        gateway.authorize(call.peer, call.method, Scan(request.lo, hi))
         consistency = consistency_of(request.consistency)
         namespace = gateway.routes.namespace(request.namespace)
+        gateway.authorize(call.peer, call.method, Scan(request.lo, hi, namespace=namespace))
         requests, traceparent = [], gateway.traceparent(self._call.peer)
         for shard, lo in start_keys.items():
             scan = Scan(lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace=namespace)

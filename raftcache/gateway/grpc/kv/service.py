@@ -311,7 +311,7 @@ class _UnaryHandler:
         """
         gateway = self._gateway
         parse(shard_map_pb2.ShardMapRequest.FromString, call.message)
-        gateway.authorizer.authorize(call.peer, call.method, ())
+        gateway.authorizer.permissions(call.peer.login, call.method)
         table = gateway.routes.table()
         if table is not self._table:
             self._table, self._shard_map_bytes = table, _encode_shard_map(table)

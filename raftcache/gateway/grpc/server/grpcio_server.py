@@ -27,6 +27,7 @@ from typing import Any, TypeAlias
 
 import grpc
 
+from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.caller import BUG, NO_DEADLINE
 from raftcache.gateway.grpc.server.call_queue import CallQueue
@@ -82,6 +83,11 @@ class GrpcioPeer:
     def identities(self) -> Sequence[str]:
         """The subject alternative names in the client's certificate, or else its common name."""
         return [identity.decode("utf-8", "replace") for identity in self._context.peer_identities() or ()]
+
+    @property
+    def login(self) -> Login:
+        """The credentials that the client has given with this call."""
+        return Login(self.address)
 
     @property
     def cluster(self) -> str:

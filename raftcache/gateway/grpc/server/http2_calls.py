@@ -20,6 +20,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
+from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.gateway.caller import BUG, NO_DEADLINE
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamHandler
@@ -94,6 +95,11 @@ class Http2Call:
     def identities(self) -> Sequence[str]:
         """The subject alternative names in the client's certificate, or else its common name."""
         return self.connection.identities
+
+    @property
+    def login(self) -> Login:
+        """The credentials that the client has given with this call."""
+        return self.connection.login
 
     @property
     def cluster(self) -> str:

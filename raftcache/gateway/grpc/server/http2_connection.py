@@ -20,6 +20,7 @@ import ssl
 from collections import deque
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
+from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.gateway.caller import certificate_names
@@ -102,6 +103,7 @@ class GrpcConnection(asyncio.Protocol):
         self.held_bytes = 0
         """The bytes of buffered requests and unsent responses, as last reported to the `ClientLimiter`."""
         self.address = "?"
+        self.login = Login(self.address)
         self.error_status: ErrorStatus | None = None
         """The error that all calls get if this connection exceeds the connection limit, or None. Such a connection
         stays open for a moment: if it closed at once, gRPC clients would assume a restart and reconnect without

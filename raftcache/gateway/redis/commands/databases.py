@@ -31,7 +31,7 @@ from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import CountKeys, IncrementResult, KeyAccess, TransactionResult
+from raftcache.statemachine.operations import CountKeys, IncrementResult, TransactionResult
 
 
 class _RunningFlush:
@@ -155,7 +155,9 @@ def _flush(client: RedisClient, arguments: list[bytes]) -> object:
     if [keyword(word) for word in arguments[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX_ERROR)
     command = client.table.find(arguments)
-    client.env.gateway.authorizer.authorize(client.connection, command.method, [KeyAccess(b"", None, False, True)])
+    client.env.gateway.authorizer.require_range(
+        client.connection.login, command.method, client.namespace, b"", None, reads=False, writes=True
+    )
     names = (
         [client.namespace]
         if command.name == "flushdb"

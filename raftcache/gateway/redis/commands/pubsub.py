@@ -23,7 +23,6 @@ from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, EncodedReply, keyword, refusal, text
 from raftcache.gateway.redis.state.subscriptions import KEYSPACE_PREFIX, PATTERN, PLAIN, SHARDED, TOO_MANY, encode_push
 from raftcache.statemachine.model.limits import KvLimits, check_value
-from raftcache.statemachine.operations import KeyAccess
 
 NAME_BYTES_MAX: Final = 1024
 """The maximum length of a channel name or pattern, which bounds the time of a match. It is enough for the longest key
@@ -50,7 +49,9 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
     if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
         return env.pacer.deferred_reply(_add_subscriptions(client, kind, names))
     # Keyspace events reveal all keys, so they need the permission of a scan.
-    env.gateway.authorizer.authorize(client.connection, "redis.subscribe", [KeyAccess(b"", None, True, False)])
+    env.gateway.authorizer.require_range(
+        client.connection.login, "redis.subscribe", client.namespace, b"", None, reads=True, writes=False
+    )
 
     def entered(done: Callable[[object], None], reply: object) -> None:
         client.services.pubsub.keyspace_subscriptions -= 1

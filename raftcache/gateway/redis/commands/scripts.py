@@ -19,7 +19,6 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import BatchTooLarge, RaftCacheError
-from raftcache.gateway.authorization import ALLOW_ALL
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -188,7 +187,7 @@ class ScriptCommands:
         elif lookahead.speculates and (speculative := self._speculate(view, code)) is not None:
             return speculative
         # The client's node has authorized only the declared keys.
-        allowed = None if self._gateway.authorizer is ALLOW_ALL else set(_eval_keys(arguments))
+        allowed = set(_eval_keys(arguments)) if self._gateway.authorizer.enabled else None
         writes = len(arguments[0]) == len(b"EVAL") and b"no-writes" not in flags
         bridge = _ScriptBridge(self._table, view, arguments[1], allowed, writes=writes)
         if transcript is None:

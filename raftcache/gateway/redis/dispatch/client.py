@@ -12,7 +12,6 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import Overloaded, RaftCacheError
-from raftcache.gateway.authorization import ALLOW_ALL
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
@@ -39,7 +38,6 @@ from raftcache.gateway.redis.state.multi import MultiState, execabort_error
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.shard.request import Consistency
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import KeyAccess
 
 PIPELINE_BYTES_MAX: Final = 4 << 20
 """A client that holds more bytes than this starts no further command until those in flight have finished. It is the
@@ -234,9 +232,10 @@ class RedisClient(ClientState):
         call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.kv_limits))
         if len(call.keys) > 1 and command.split is None and len(slots_of([call])) > 1:
             raise refusal(CROSSSLOT)
-        if gateway.authorizer is not ALLOW_ALL:
-            accesses = [KeyAccess(key, key + b"\0", True, command.writes) for key in call.keys]
-            gateway.authorizer.authorize(self.connection, command.method, accesses)
+        authorizer, login = gateway.authorizer, self.connection.login
+        if not authorizer.permissions(login, command.method).all_keys:
+            for key in call.keys:
+                authorizer.require_key(login, command.method, self.namespace, key, reads=True, writes=command.writes)
         for command_filter in self.filters:
             command_filter(self, call)
         # Only commands on keys are refused. If MULTI or EXEC were, the commands between them would run singly or stay

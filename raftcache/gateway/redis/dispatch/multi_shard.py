@@ -22,7 +22,7 @@ from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import KeyAccess, Operation
+from raftcache.statemachine.operations import Operation
 
 ShardOperations = list[tuple[ShardId, Operation]]
 """One round of reads: each operation with the shard that is to run it."""
@@ -38,7 +38,9 @@ def fan_out(client: RedisClient, method: str, begin: Callable[[], FanoutRounds])
 
     The client must be authorized to read its whole database under the name `method`. Raises: `PermissionDenied`.
     """
-    client.env.gateway.authorizer.authorize(client.connection, method, [KeyAccess(b"", None, True, False)])
+    client.env.gateway.authorizer.require_range(
+        client.connection.login, method, client.namespace, b"", None, reads=True, writes=False
+    )
     return DeferredReply(lambda done: RedisFanout(client, begin, done, client.env.settings.deadline_ms).attempt())
 
 

@@ -7,6 +7,8 @@ connection. It is a base class and not a `Protocol`, because compiled code calls
 import asyncio
 from typing import Any
 
+from raftcache.auth.login import Login
+
 
 class ClientSocket(asyncio.Protocol):
     """A Redis client's network connection as commands see it: its addresses and buffers, and the ways to close it.
@@ -18,6 +20,8 @@ class ClientSocket(asyncio.Protocol):
         self.address = ""
         self.local_address = ""
         """The address that the client has connected to."""
+        self.login = Login(self.address)
+        """The credentials that the client has given."""
         self.descriptor = -1
         self.cluster = ""
         self.opened_ns: int = now_ns

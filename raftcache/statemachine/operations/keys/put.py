@@ -180,7 +180,7 @@ class PutMany(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one written key range for each key of the batch."""
-        return [KeyAccess(key, key + b"\0", reads=False, writes=True) for key in self.keys]
+        return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys]
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: all keys and values, and an overhead for each

@@ -64,7 +64,7 @@ class DeleteMany(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one written key range for each key to delete."""
-        return [KeyAccess(key, key + b"\0", reads=False, writes=True) for key in self.keys]
+        return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys]
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its keys and their overhead."""

@@ -197,7 +197,7 @@ class PickKey(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one read range that covers all keys, because any of them may be picked."""
-        return (KeyAccess(b"", None, reads=True, writes=False),)
+        return (KeyAccess(b"", None, reads=True, writes=False, namespace=self.namespace),)
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the namespace and the random number that selects a key to `writer`, for another node."""

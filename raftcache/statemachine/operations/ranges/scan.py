@@ -77,7 +77,7 @@ class Scan(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns the one key range `[lo, hi)` that the scan reads."""
-        return (KeyAccess(self.lo, self.hi, reads=True, writes=False),)
+        return (KeyAccess(self.lo, self.hi, reads=True, writes=False, namespace=self.namespace),)
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: the two bounds of its range and a fixed overhead."""

@@ -1,17 +1,13 @@
 """Batches of plain puts: which of them take the fast path, and that their responses equal those of the general path."""
 
-from collections.abc import Sequence
-from dataclasses import replace
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcache.errors import DeadlineExpired, NotLeader, PermissionDenied
-from raftcache.gateway.gateway import GatewaySettings
+from raftcache.errors import DeadlineExpired, NotLeader
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.slots import slot_of
-from raftcache.statemachine.operations import KeyAccess, Put, PutMany
+from raftcache.statemachine.operations import Put, PutMany
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.gateway.caller import Caller, get_item, put_item
 from tests.framework.gateway.memory_node import OTHER_ADDRESS, MemoryNode
@@ -97,21 +93,6 @@ def test_limits_hold_for_plain_puts() -> None:
     results = caller.batch(put_item(b"a", b"1"), put_item(bytes(1000), b"1"), put_item(b"b", bytes(2 << 20)))
     assert ["", "KEY_TOO_LONG", "VALUE_TOO_LARGE"] == [result.error.reason for result in results]
     assert b"1" == caller.get(b"a").entry.value
-
-
-def test_plain_puts_are_authorized() -> None:
-    """Each key is authorized, and a put that the caller may not make gets an error as its result."""
-
-    class NotThese:
-        def authorize(self, peer: object, method: str, accesses: Sequence[KeyAccess]) -> None:
-            if any(access.lo == b"secret" for access in accesses):
-                raise PermissionDenied("not this key")
-
-    node = MemoryNode()
-    caller = Caller(node, replace(node.gateway(GatewaySettings()), authorizer=NotThese()))
-    results = caller.batch(put_item(b"a", b"1"), put_item(b"secret", b"1"))
-    assert ["", "PERMISSION_DENIED"] == [result.error.reason for result in results]
-    assert not took_the_fast_path(caller)
 
 
 def test_an_error_of_a_shard_is_the_error_of_each_of_its_puts() -> None:

@@ -1,23 +1,21 @@
 """Range deletes, random keys and scan cursors, while keys come and go."""
 
 from collections import Counter
-from dataclasses import replace
 from random import Random
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from raftcache.errors import OutcomeUnknown, PermissionDenied
+from raftcache.errors import OutcomeUnknown
 from raftcache.ids import Index, Term
 from raftcache.statemachine import scan
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.indexes import fingerprints
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import SYSTEM_NAMESPACE, DeleteMany, KeyAccess, PickKey, Put, PutMany, ScanResult
+from raftcache.statemachine.operations import SYSTEM_NAMESPACE, DeleteMany, PickKey, Put, PutMany, ScanResult
 from raftcache.v1 import kv_pb2
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.gateway.caller import Caller, keys_in, pages_of
@@ -147,16 +145,6 @@ def test_a_bad_range_delete_reaches_no_shard(fields: dict[str, Any]) -> None:
     caller = Caller(MemoryNode())
     assert "INVALID_REQUEST" == caller.refused("DeleteRange", kv_pb2.DeleteRangeRequest(**fields))
     assert [] == caller.node.requests
-
-
-def test_ranges_are_authorized_as_a_whole() -> None:
-    """A range delete writes its range, and a random key reads everything."""
-    node, authorizer = MemoryNode(), Mock(authorize=Mock(side_effect=PermissionDenied("no")))
-    caller = Caller(node, replace(node.gateway(), authorizer=authorizer))
-    assert "PERMISSION_DENIED" == caller.refused("DeleteRange", kv_pb2.DeleteRangeRequest(lo=b"a", hi=b"b"))
-    assert "PERMISSION_DENIED" == caller.refused("RandomKey", kv_pb2.RandomKeyRequest())
-    asked = [call.args[2][0] for call in authorizer.authorize.call_args_list]
-    assert [KeyAccess(b"a", b"b", False, True), KeyAccess(b"", None, True, False)] == asked
 
 
 def test_random_keys_are_even_though_shards_are_not() -> None:

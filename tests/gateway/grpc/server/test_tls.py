@@ -5,7 +5,6 @@ import contextlib
 import errno
 import socket
 import ssl
-from collections.abc import Sequence
 
 import grpc
 import pytest
@@ -17,7 +16,6 @@ from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.net import tls_server
 from raftcache.net.http2.frames import PREFACE, settings
 from raftcache.net.tls import ClientPortTls
-from raftcache.statemachine.operations import KeyAccess
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.gateway.grpc_server import ServerHarness, serving
 from tests.framework.gateway.memory_node import MemoryNode
@@ -25,14 +23,14 @@ from tests.framework.network.certificates import Authority
 
 
 class Witness:
-    """An authorizer that lets everybody pass and remembers who it was."""
+    """A wrapper of the key-value service that remembers who made the last call."""
 
     def __init__(self) -> None:
         self.identities: list[str] = []
         self.metadata: dict[str, str | bytes] = {}
         self.address = ""
 
-    def authorize(self, peer: Peer, method: str, accesses: Sequence[KeyAccess]) -> None:
+    def remember(self, peer: Peer) -> None:
         self.identities = list(peer.identities)
         self.metadata = dict(peer.metadata)
         self.address = peer.address
@@ -41,7 +39,12 @@ class Witness:
 async def witnessed(kind: str, tls: ClientPortTls | None) -> tuple[ServerHarness, Witness]:
     """A gRPC server, and who sees its callers."""
     node, witness = MemoryNode(clock=SystemClock()), Witness()
-    gateway = Gateway(node, node, node.clock, node.limits, GatewaySettings(), witness)
+
+    class WitnessedGateway(Gateway):
+        def authorize(self, peer: Peer, method: str, operation: object) -> None:
+            witness.remember(peer)
+
+    gateway = WitnessedGateway(node, node, node.clock, node.limits, GatewaySettings())
     return await serving(kind, tls=tls, node=node, gateway=gateway), witness
 
 

@@ -1,0 +1,135 @@
+"""Keeps a node's `Authorizer` supplied with the cluster's users and roles, and judges whether they are still current.
+
+The table arrives with the cluster metadata, normally within a tick of a change. But silence proves nothing: a node that
+is cut off hears of no revocation. So while access control is on, every node reads the catalog once a second.
+
+    a read succeeded within `auth.grace_ms`  ─►  the node decides by its table
+    none did, or none since the node started ─►  it refuses everything but a look at the status
+
+A restarted node gets no grace period, because its table may be of any age.
+"""
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import Final
+
+from raftcache.auth.authorizer import Authorizer, TableState
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
+from raftcache.errors import RaftCacheError
+from raftcache.ids import NodeId
+from raftcache.node.admin.peer_client import PeerClient
+from raftcache.node.node import Node
+from raftcache.shard.rpc.messages import PULL_METADATA
+
+CONFIRM_EVERY_NS: Final = NS_PER_SECOND
+"""How often a node reads the catalog while access control is on. A revocation whose push was lost holds after this time,
+which leaves room within the promised 2 s.
+"""
+RETRY_EVERY_NS: Final = 200 * NS_PER_MS
+"""How often a node that refuses its clients for want of a confirmed table tries to read the catalog."""
+CUT_OFF_AFTER_NS: Final = 5 * NS_PER_SECOND
+"""After how long without a successful read a node reports that it is cut off. An election takes less."""
+START_WAIT_SECONDS: Final = 5.0
+"""How long a starting node with access control keeps its client ports closed while the catalog does not answer. Clients
+then use other nodes, instead of being refused by this one.
+"""
+PEERS_WAIT_SECONDS: Final = 1.0
+"""How long a starting node waits for the other nodes to say whether it has missed changes of the cluster metadata."""
+
+
+class AuthSync:
+    """Passes each new version of the users and roles to a node's `Authorizer`, and has the catalog confirm regularly
+    that no newer one exists. Without confirmation for longer than `grace_ms`, the authorizer refuses clients.
+    """
+
+    def __init__(self, node: Node, authorizer: Authorizer, *, grace_ms: int) -> None:
+        self._node = node
+        self._authorizer = authorizer
+        self._grace_ns = grace_ms * NS_PER_MS
+        self._confirmed_ns: int | None = None
+        """The monotonic time at which the table was last known to be current, or None if it has not been since the node
+        started.
+        """
+        self._next_read_ns = 0
+        self._was_member_at_start = node.cluster is not None
+        node.metadata_subscribers.append(self._update)
+        self._update()
+
+    def tick(self) -> None:
+        """Reads the catalog if that is due, lets the table expire when its grace period is over, and gives the
+        authorizer its tick. Call it about ten times a second.
+        """
+        engine, now_ns = self._node.engine, self._node.clock.monotonic_ns()
+        if engine is not None and self._authorizer.enabled and now_ns >= self._next_read_ns:
+            is_current = self._authorizer.state is TableState.CURRENT
+            self._next_read_ns = now_ns + (CONFIRM_EVERY_NS if is_current else RETRY_EVERY_NS)
+            engine.replicated_metadata.update(lambda metadata: metadata, partial(self._on_read, now_ns))
+        self._update()
+        self._authorizer.tick()
+
+    async def catch_up(self) -> None:
+        """Learns what has changed while this node was down, before it opens its client ports. It gives up after a few
+        seconds. `tick` must be running.
+        """
+        engine = self._node.engine
+        if engine is None:
+            return
+        # The node may believe that access control is off, and then it would not ask the catalog.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(PEERS_WAIT_SECONDS), asyncio.TaskGroup() as tasks:
+                for peer in engine.metadata.nodes.keys() - {self._node.node}:
+                    tasks.create_task(self._pull_from(peer), name=f"pull metadata from {peer}")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(START_WAIT_SECONDS):
+                while self._authorizer.state is not TableState.CURRENT:  # noqa: ASYNC110 - `tick` changes it
+                    await asyncio.sleep(0.02)
+
+    async def _pull_from(self, peer: NodeId) -> None:
+        """Adopts the cluster metadata of the node `peer` if that answers and has a newer version."""
+        engine = self._node.engine
+        assert engine is not None, "only a member of a cluster has peers"
+        with contextlib.suppress(RaftCacheError):
+            changes = await PeerClient(self._node).call(peer, PULL_METADATA, engine.metadata.epoch)
+            if changes is not None:
+                engine.replicated_metadata.apply_changes(changes)
+
+    def problems(self) -> dict[str, str]:
+        """Returns, for `raftcache status`, a message with its finding code if this node cannot confirm its users and
+        roles, and otherwise nothing.
+        """
+        if self._node.engine is None or not self._authorizer.enabled:
+            return {}
+        if self._authorizer.state is not TableState.CURRENT or self._confirmed_ns is None:
+            message = "it refuses clients, because the catalog (shard 0) has not confirmed its users and roles"
+            return {message: "auth_table_expired"}
+        age_ns = self._node.clock.monotonic_ns() - self._confirmed_ns
+        if age_ns < CUT_OFF_AFTER_NS:
+            return {}
+        message = (
+            f"it cannot reach the catalog (shard 0), and checks access by users and roles from {age_ns // NS_PER_SECOND} s "
+            f"ago; in {(self._grace_ns - age_ns) // NS_PER_SECOND} s it will refuse clients (auth.grace_ms)"
+        )
+        return {message: "auth_table_unconfirmed"}
+
+    def _on_read(self, started_ns: int, outcome: ClusterMetadata | RaftCacheError) -> None:
+        """Notes that the table was current at `started_ns`, if the linearizable read that began then has succeeded."""
+        if not isinstance(outcome, RaftCacheError):
+            self._confirmed_ns = max(started_ns, self._confirmed_ns or started_ns)
+            self._update()
+
+    def _update(self) -> None:
+        """Gives the authorizer the table from this node's cluster metadata, and says how far it can be relied on."""
+        node, authorizer = self._node, self._authorizer
+        now_ns = node.clock.monotonic_ns()
+        if node.engine is None or not node.engine.metadata.epoch:
+            authorizer.set_table(authorizer.table, TableState.MISSING if node.cluster else TableState.CURRENT)
+            return
+        table = node.engine.metadata.auth
+        is_new_member = self._confirmed_ns is None and not self._was_member_at_start
+        # While access control is off there is nothing to confirm. So the grace period begins when it is switched on.
+        if is_new_member or not (table.enabled or authorizer.always_enabled):
+            self._confirmed_ns = now_ns
+        is_current = self._confirmed_ns is not None and now_ns - self._confirmed_ns <= self._grace_ns
+        authorizer.set_table(table, TableState.CURRENT if is_current else TableState.EXPIRED)
