@@ -11,10 +11,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-READ_BYTES = 128 << 10
-"""The bytes that one request reads into the page cache. Linux cuts larger ones to its readahead, which is at least this
-by default.
-"""
+from raftcache.storage.lmdb.verify_checkpoint import load_into_page_cache
 
 
 @contextlib.contextmanager
@@ -30,9 +27,7 @@ def resident(paths: list[Path]) -> Iterator[bool]:
         for path in paths:
             descriptor = stack.enter_context(path.open("rb")).fileno()
             size = ctypes.c_size_t(os.fstat(descriptor).st_size)
-            # Ordinary readahead would make large folios, in which each later write of a page costs twice the CPU time.
-            for offset in range(0, size.value, READ_BYTES):
-                os.posix_fadvise(descriptor, offset, READ_BYTES, os.POSIX_FADV_WILLNEED)
+            load_into_page_cache(str(path), size.value)
             address = ctypes.c_void_p(
                 libc.mmap(None, size, mmap.PROT_READ, mmap.MAP_SHARED, descriptor, ctypes.c_long(0))
             )

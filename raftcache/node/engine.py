@@ -321,7 +321,9 @@ class Engine:
             ready_queue.schedule_turn()
 
     def _count_unapplied_bytes(self, touched: dict[ReplicaId, Replica]) -> None:
-        """Adds up the entries that wait to be applied in the replicas `touched`, and in those that continue later."""
+        """Sets `_unapplied_bytes` to the size of the committed log entries that are in memory and not applied yet. It
+        counts the replicas that are about to be stepped (`touched`), and those that are queued for the next turn.
+        """
         self._unapplied_bytes = 0
         for replica in touched.values():
             self._unapplied_bytes += replica.unapplied_bytes

@@ -136,6 +136,10 @@ class ReplicaRegistry:
         """
         return not replica.stopped and self.replicas.get(replica.replica_id) is replica
 
+    def has_state(self, replica: Replica) -> bool:
+        """Returns whether this `Replica` object has a state machine, and was not stopped, removed or replaced."""
+        return replica.machine is not None and self.is_running(replica)
+
     def to_visit(self, *, ticks_ago: int = 0) -> list[Replica]:
         """Returns the replicas that periodic work should look at in this tick: all active ones, and a rotating 25th of
         the quiesced ones (those of idle groups, which get no ticks). `ticks_ago` selects the 25th of an earlier tick.

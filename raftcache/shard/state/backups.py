@@ -167,7 +167,7 @@ class BackupCopies:
             if self._copying is not None or held.outcome is not None:
                 continue
             replica = held.replica
-            if not self._has_state(replica):
+            if not self._registry.has_state(replica):
                 self._fail(held, "its replica here is not running")
             elif self._spare_disk_bytes() < replica.space.state_bytes:
                 self._fail(
@@ -186,7 +186,7 @@ class BackupCopies:
         lacks entries that the backup needs, a later tick tries again.
         """
         machine = held.replica.machine
-        flushed = machine.flushed if machine is not None and self._has_state(held.replica) else None
+        flushed = machine.flushed if machine is not None and self._registry.has_state(held.replica) else None
         if flushed is None or flushed.index < held.index_min:
             # The flush has failed, or it belonged to a checkpoint and began too early. The next tick tries again.
             self._copying = None
@@ -219,12 +219,6 @@ class BackupCopies:
         self._env.observer.event("backup_copy_failed", shard=held.replica.shard, reason=reason)
         held.outcome = refusal = PreconditionFailed(f"shard {held.replica.shard} cannot be copied: {reason}")
         return refusal
-
-    def _has_state(self, replica: Replica) -> bool:
-        """Returns whether this `Replica` object has a state machine and still runs on this node: it has not been
-        stopped, removed or replaced.
-        """
-        return replica.machine is not None and self._registry.is_running(replica)
 
     def _spare_disk_bytes(self) -> int:
         """Returns the disk space that temporary copies for backups may still take; it is negative if they must be

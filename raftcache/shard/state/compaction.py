@@ -78,7 +78,7 @@ class StateCompactor:
         if replica is None:
             if due and (waiting := self._requested or self._due):
                 self._begin(self._registry.replicas.get(waiting.pop()))
-        elif not self._has_state(replica) or replica.log.start_index > self._index:
+        elif not self._registry.has_state(replica) or replica.log.start_index > self._index:
             self._end()
         elif snapshot is None:
             return
@@ -92,7 +92,7 @@ class StateCompactor:
     def _begin(self, replica: Replica | None) -> None:
         """Starts to copy the checkpoint of `replica`, unless that has stopped or is gone."""
         checkpoint = replica.log.snapshot() if replica is not None else None
-        if replica is None or checkpoint is None or not self._has_state(replica):
+        if replica is None or checkpoint is None or not self._registry.has_state(replica):
             return
         self._replica, self._index = replica, checkpoint.index
         try:
@@ -112,9 +112,9 @@ class StateCompactor:
             return
         if replica is self._replica:
             self._end()
-        if isinstance(result, SyncFailed) or (isinstance(result, Corruption) and self._has_state(replica)):
+        if isinstance(result, SyncFailed) or (isinstance(result, Corruption) and self._registry.has_state(replica)):
             self._lifecycle.on_error(replica, result)
-        elif self._has_state(replica):
+        elif self._registry.has_state(replica):
             self._env.observer.event("state_compaction_failed", shard=replica.shard, error=result.message)
 
     def _end(self) -> None:
@@ -122,7 +122,3 @@ class StateCompactor:
         if self._snapshot is not None:
             self._snapshot.discard()
         self._replica = self._snapshot = None
-
-    def _has_state(self, replica: Replica) -> bool:
-        """Returns whether this `Replica` object has a state machine, and has not been stopped, removed or replaced."""
-        return self._registry.is_running(replica) and replica.machine is not None

@@ -33,7 +33,7 @@ class ScoredKeySet:
         Invariant: block `n` holds the items in `[_borders[n - 1], _borders[n])`.
         """
         self._score_min = 0
-        """A lower bound of all stored scores. It lets `first` find out cheaply that no key is due."""
+        """No key in the set has a lower score than this. So a search for lower scores can end without reading a block."""
 
     def has(self, score: int, key: bytes) -> bool:
         """Returns whether the set contains `key` with this score."""

@@ -396,5 +396,7 @@ def _u64(page: bytes, at: int) -> int:
 
 
 def _node(page: bytes, offset: int) -> tuple[int, int, int]:
-    """Returns the value size, the flags and the key size of the node at `offset` of `page`."""
+    """Returns the value size, the flags and the key size from the header of the record at `offset` in an LMDB page.
+    LMDB calls such a record a node.
+    """
     return _u32(page, offset), _u16(page, offset + 4), _u16(page, offset + 6)
