@@ -31,7 +31,8 @@ from raftcache.server.system import systemd
 from raftcache.server.system.bind import bind_listener
 from raftcache.storage.data_directory import lock_host
 from raftcache.storage.fs.disk import OsDisk
-from raftcache.telemetry.logging import EventLogger, StandardError
+from raftcache.telemetry.line_writer import StandardError
+from raftcache.telemetry.logging import EventLogger
 
 BACKOFF_SECONDS_MIN = 0.25
 BACKOFF_SECONDS_MAX = 30.0

@@ -11,7 +11,8 @@ from raftcache.ids import NodeId
 from raftcache.server.journal_file import JournalFile
 from raftcache.storage.fs.disk import OsDisk, exit_process
 from raftcache.telemetry.journal import EventJournal
-from raftcache.telemetry.logging import EventLogger, StandardError
+from raftcache.telemetry.line_writer import StandardError
+from raftcache.telemetry.logging import EventLogger
 from raftcache.telemetry.metrics import Metrics
 from raftcache.telemetry.observer import TelemetryObserver
 from raftcache.telemetry.problem_times import ProblemTimes

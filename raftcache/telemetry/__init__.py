@@ -3,6 +3,7 @@
 - `names`: the tables of all event, span and metric names.
 - `observer`: receives events and timings from the node, and passes them to the modules below.
 - `logging`: writes events as log lines, with a rate limit.
+- `line_writer`: writes log lines to standard error or to rotating files, from a thread.
 - `metrics`: the Prometheus metrics.
 - `samples`: the values that are read from the node at each scrape.
 - `loop_lag`: measures how late the event loop runs.

@@ -18,18 +18,14 @@ passes it down.
 
 import json
 import logging
-import os
-import queue
-import select
-import threading
 import warnings
 from collections.abc import Callable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Protocol
 
 import structlog
 
+from raftcache.telemetry.line_writer import LineWriter, LogStream
 from raftcache.telemetry.names import EVENTS, EventLevel
 
 Fields = MutableMapping[str, object]
@@ -46,27 +42,10 @@ REPEATING_KEYS_MAX = 1024
 """The most distinct events that the rate limit tracks at once, at about 200 bytes each. Beyond it, the oldest is
 forgotten.
 """
-LINES_WAITING_MAX = 4096
-"""The most log lines that wait to be written. They take under 2 MB, and cover minutes of a busy log."""
-FLUSH_SECONDS = 1.0
-"""How long an exiting process waits for its last log lines to be written."""
 SAFE_INTEGER = 2**53
 """The largest integer that is logged as a JSON number. Above it, a double cannot hold every integer."""
 
 _IDENTIFYING_FIELDS = ("shard", "peer", "from_node", "to", "replica", "logger", "reason")
-
-
-class LogStream(Protocol):
-    """A byte stream that log lines are written to, such as standard error."""
-
-    def write(self, data: bytes, /) -> int:
-        """Writes some or all of `data`, blocking if necessary, and returns the number of bytes written. Raises:
-        `OSError`; `ValueError` if the stream is closed.
-        """
-        ...
-
-    def isatty(self) -> bool:
-        """Returns whether the stream is a terminal."""
 
 
 class EventLogger:
@@ -88,7 +67,7 @@ class EventLogger:
         """
         self._level = EventLevel[level.upper()]
         self._wall_ms = wall_ms
-        self._output = _BackgroundWriter(stream)
+        self._output = LineWriter(stream)
         self._repeats = _RepeatLimiter(monotonic_ns)
         console = format == "console" or (format == "auto" and stream.isatty())
         render = _render_console(colors=stream.isatty()) if console else _render_json
@@ -177,74 +156,6 @@ class EventLogger:
         level, name = fields.pop("level"), fields.pop("event")
         time = datetime.fromtimestamp(self._wall_ms() / 1000, tz=UTC).isoformat(timespec="milliseconds")
         return {"ts": time.replace("+00:00", "Z"), "level": level, "event": name, **fields}
-
-
-class _BackgroundWriter:
-    """Queues rendered log lines and writes them to a stream from a background thread. It is structlog's innermost
-    logger, and never raises or blocks.
-    """
-
-    __slots__ = ("_lines", "_lost_reported", "_stream", "_torn", "lost")
-
-    def __init__(self, stream: LogStream) -> None:
-        self._stream = stream
-        self._lines: queue.SimpleQueue[bytes | threading.Event] = queue.SimpleQueue()
-        self._torn = b""
-        """A newline if the last line was only partly written, so that the next one starts on its own line; otherwise
-        empty.
-        """
-        self._lost_reported = 0
-        self.lost = 0
-        # A daemon: the process may end while nobody takes its lines.
-        threading.Thread(target=self._write_all, name="raftcache-log", daemon=True).start()
-
-    def info(self, line: str) -> None:
-        """Queues a line for writing, or counts it as lost if the queue is full."""
-        if self._lines.qsize() < LINES_WAITING_MAX:
-            self._lines.put(line.encode("utf-8", "backslashreplace") + b"\n")
-        else:
-            self.lost += 1
-
-    def take_lost(self) -> int:
-        """Returns how many lines were lost since the last call. It returns 0 while the queue is full, because the line
-        that reports them would be lost too.
-        """
-        if self.lost == self._lost_reported or self._lines.qsize() >= LINES_WAITING_MAX:
-            return 0
-        lost, self._lost_reported = self.lost - self._lost_reported, self.lost
-        return lost
-
-    def flush(self) -> None:
-        """Waits until the log lines queued so far are written, but at most `FLUSH_SECONDS`."""
-        written = threading.Event()
-        self._lines.put(written)
-        written.wait(FLUSH_SECONDS)
-
-    def _write_all(self) -> None:
-        """Writes queued log lines for ever, in the background thread, and wakes each `flush` whose lines are
-        written.
-        """
-        while True:
-            line = self._lines.get()
-            if isinstance(line, threading.Event):
-                line.set()
-            else:
-                self._write(self._torn + line)
-
-    def _write(self, data: bytes) -> None:
-        """Writes one log line to the stream, or counts it as lost if that fails. After a partly written line, the next
-        begins with a newline.
-        """
-        rest = data
-        try:
-            while rest:
-                rest = rest[self._stream.write(rest) :]
-            self._torn = b""
-        except (OSError, ValueError):
-            # A full disk, a closed pipe; ValueError: the stream is closed.
-            self.lost += 1
-            if len(rest) < len(data):
-                self._torn = b"\n"
 
 
 class _RepeatLimiter:
@@ -356,28 +267,3 @@ def _render_console(*, colors: bool) -> Callable[[object, str, Fields], str]:
         return text.replace("\n", "\\n")
 
     return render
-
-
-class StandardError:
-    """A log stream that writes directly to file descriptor 2.
-
-    It avoids `sys.stderr`, because a thread that blocks while holding that object's lock would keep the interpreter
-    from exiting.
-    """
-
-    def write(self, data: bytes) -> int:
-        """Writes some or all of `data` and returns the number of bytes written. If the descriptor is non-blocking and
-        full, it waits and returns 0.
-        """
-        try:
-            return os.write(2, data)
-        except BlockingIOError:
-            # Somebody who shares the pipe has made it non-blocking.
-            poller = select.poll()
-            poller.register(2, select.POLLOUT)
-            poller.poll()
-            return 0
-
-    def isatty(self) -> bool:
-        """Returns whether standard error is a terminal."""
-        return os.isatty(2)

@@ -8,7 +8,8 @@ import warnings
 
 import pytest
 
-from raftcache.telemetry.logging import LINES_WAITING_MAX, REPEATING_KEYS_MAX, REPEATS_MAX, WINDOW_NS, EventLogger
+from raftcache.telemetry.line_writer import LINES_WAITING_MAX
+from raftcache.telemetry.logging import REPEATING_KEYS_MAX, REPEATS_MAX, WINDOW_NS, EventLogger
 from raftcache.telemetry.names import EVENTS, EventLevel
 from tests.framework.fakes.clock import ManualClock
 
