@@ -1,0 +1,66 @@
+"""Merged rights agree with the plain definition: a key is allowed if it begins with a granted prefix."""
+
+from itertools import product
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftcache.auth.permissions import Permissions, PrefixSet
+from raftcache.auth.roles import BUILTIN_ROLES, Access, KeyGrant, Role
+from raftcache.ids import UserId
+
+ALPHABET = (0x00, 0x01, 0x02, 0xFE, 0xFF)
+KEYS = sorted(bytes(key) for length in range(4) for key in product(ALPHABET, repeat=length))
+short_keys = st.lists(st.sampled_from((0x00, 0x01, 0xFE, 0xFF)), max_size=2).map(bytes)
+
+
+@given(st.lists(short_keys, max_size=5), short_keys, st.none() | short_keys)
+def test_prefix_set_agrees_with_startswith(prefixes: list[bytes], lo: bytes, hi: bytes | None) -> None:
+    """Membership, intersection and coverage are exact, also for nested and adjacent prefixes and those ending in 0xff."""
+    allowed, found = tuple(prefixes), PrefixSet(prefixes)
+    assert [key for key in KEYS if key.startswith(allowed)] == [key for key in KEYS if found.contains(key)]
+    in_range = [key for key in KEYS if lo <= key and (hi is None or key < hi)]
+    parts = found.intersect(lo, hi)
+    in_parts = [key for start, end in parts for key in KEYS if start <= key and (end is None or key < end)]
+    assert [key for key in in_range if key.startswith(allowed)] == in_parts
+    assert all(key.startswith(allowed) for key in [lo, *in_range]) == found.covers(lo, hi)
+
+
+def test_prefix_that_ends_in_0xff_covers_nothing_beyond_itself() -> None:
+    """The end of `a\\xff` is `b`, and a range without an end is covered only by a prefix of nothing but 0xff."""
+    found = PrefixSet([b"a\xff"])
+    assert [(b"a\xff", b"b")] == found.ranges
+    assert [True, False, False] == [found.covers(b"a\xff", hi) for hi in (b"b", b"b\0", None)]
+    assert PrefixSet([b"\xff\xff"]).covers(b"\xff\xff", None)
+
+
+def test_grants_apply_to_their_namespaces_and_accesses_only() -> None:
+    """Write does not include read, admin includes both, and only a name that ends in `*` matches other names."""
+    grants = (KeyGrant(Access.WRITE, "logs", b"a"), KeyGrant(Access.READ, "redis-*"), KeyGrant(Access.ADMIN, "mine"))
+    permissions = Permissions("ada", UserId(1), Role(grants))
+    found = {
+        name: (each.readable.contains(b"ab"), each.writable.contains(b"ab"), each.admin)
+        for name in ("logs", "logs2", "redis-3", "redis", "mine", "")
+        for each in [permissions.in_namespace(name)]
+    }
+    nothing = (False, False, False)
+    assert {
+        "logs": (False, True, False),
+        "logs2": nothing,
+        "redis-3": (True, False, False),
+        "redis": nothing,
+        "mine": (True, True, True),
+        "": nothing,
+    } == found
+    assert not permissions.all_keys
+
+
+def test_only_admin_and_readwrite_skip_the_check_of_keys() -> None:
+    """The other built-in roles write no key, and only `readonly` reads any."""
+    permissions = {name: Permissions("ada", UserId(1), role) for name, role in BUILTIN_ROLES.items()}
+    assert {"admin", "readwrite"} == {name for name, each in permissions.items() if each.all_keys}
+    assert {"admin", "readwrite"} == {
+        name for name, each in permissions.items() if each.in_namespace("x").writable.ranges
+    }
+    readers = {name for name, each in permissions.items() if each.in_namespace("x").readable.ranges}
+    assert {"admin", "readwrite", "readonly"} == readers

@@ -1,0 +1,122 @@
+"""A revocation reaches every node that reaches the catalog, and a node that does not refuses after its grace period."""
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from raftcache.auth.authorizer import Authorizer, standalone_authorizer
+from raftcache.auth.login import Login
+from raftcache.auth.table import AuthTable
+from raftcache.clock import NS_PER_MS
+from raftcache.errors import RaftCacheError
+from raftcache.ids import CATALOG_SHARD
+from raftcache.node.admin.peer_client import PeerClient
+from raftcache.node.auth_sync import AuthSync
+from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
+from tests.framework.auth import ADDRESS, AuthBench
+from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer, join
+
+GRACE_MS = 8_000
+
+
+class Cluster:
+    """Three nodes with the catalog and a fourth, `outer`, without a replica, whose authorizer the test observes."""
+
+    def __init__(self) -> None:
+        self.nodes = InProcessCluster(3)
+        self.outer = self.nodes.add()
+        join(self.nodes, self.outer, self.nodes.lead(CATALOG_SHARD))
+        bench = AuthBench()
+        bench.add_user("ada", "readwrite")
+        self.table, self.token = bench.authorizer.table, bench.tokens["ada"]
+        self.authorizer, self.sync = attach(self.outer)
+
+    def change(self, table: AuthTable) -> None:
+        server = self.nodes.lead(CATALOG_SHARD).server
+        assert server is not None
+        administer(self.nodes, PeerClient(server).update_metadata(lambda metadata: replace(metadata, auth=table)))
+
+    def restart(self, meanwhile: Callable[[], None]) -> None:
+        self.outer.stop()
+        meanwhile()
+        self.nodes.tick(5)
+        self.outer.start()
+        self.authorizer, self.sync = attach(self.outer)
+
+    def wait_ms(self, duration_ms: int) -> None:
+        for _ in range(duration_ms * NS_PER_MS // self.nodes.settings.tick_ns):
+            self.sync.tick()
+            self.nodes.tick()
+        self.sync.tick()
+
+    def outcome(self, secret: bytes | None = None) -> str:
+        """Returns `ok` if the outer node admits `ada`, or a client with this secret, and otherwise the error's reason."""
+        try:
+            self.authorizer.permissions(Login(ADDRESS, secret=self.token if secret is None else secret), "test")
+        except RaftCacheError as error:
+            return error.reason
+        return "ok"
+
+
+def attach(node: InProcessNode) -> tuple[Authorizer, AuthSync]:
+    assert node.server is not None
+    authorizer = standalone_authorizer()
+    return authorizer, AuthSync(node.server, authorizer, grace_ms=GRACE_MS)
+
+
+def test_switching_on_refuses_only_strangers() -> None:
+    """The node decides by the new table as soon as it has it, before it has read the catalog."""
+    cluster = Cluster()
+    cluster.wait_ms(GRACE_MS + 1000)
+    assert "ok" == cluster.outcome(b"")
+    cluster.change(cluster.table)
+    cluster.nodes.tick(2)
+    assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())
+
+
+def test_revocation_holds_within_two_seconds_though_no_push_arrives() -> None:
+    """The node's own reads of the catalog bring it."""
+    cluster = Cluster()
+    cluster.change(cluster.table)
+    cluster.wait_ms(500)
+    cluster.nodes.hold_calls = lambda call: call.kind in (PUSH_METADATA.number, PULL_METADATA.number)
+    cluster.change(cluster.table.without_user("ada"))
+    assert "ok" == cluster.outcome()
+    cluster.wait_ms(1500)
+    assert "UNAUTHENTICATED" == cluster.outcome()
+
+
+def test_node_that_is_cut_off_says_so_and_refuses_after_its_grace_period() -> None:
+    """It serves again once it reaches the catalog."""
+    cluster = Cluster()
+    cluster.change(cluster.table)
+    cluster.wait_ms(GRACE_MS + 1000)
+    assert ("ok", {}) == (cluster.outcome(), cluster.sync.problems())
+    cluster.nodes.isolate(cluster.outer)
+    cluster.wait_ms(GRACE_MS - 1500)
+    assert ("ok", ["auth_table_unconfirmed"]) == (cluster.outcome(), list(cluster.sync.problems().values()))
+    cluster.wait_ms(1600)
+    assert ("UNAVAILABLE", ["auth_table_expired"]) == (cluster.outcome(), list(cluster.sync.problems().values()))
+    cluster.nodes.heal()
+    cluster.wait_ms(1000)
+    assert ("ok", {}) == (cluster.outcome(), cluster.sync.problems())
+
+
+def test_node_that_was_away_during_a_revocation_never_admits_the_user() -> None:
+    """It starts with the old table from its disk, and gets no grace period."""
+    cluster = Cluster()
+    cluster.change(cluster.table)
+    cluster.wait_ms(500)
+    cluster.restart(lambda: cluster.change(cluster.table.without_user("ada")))
+    assert "ada" in cluster.authorizer.table.users
+    assert ("UNAVAILABLE", "UNAUTHENTICATED") == (cluster.outcome(), cluster.outcome(b""))
+    cluster.wait_ms(500)
+    assert "UNAUTHENTICATED" == cluster.outcome()
+
+
+def test_node_that_was_away_when_access_control_was_switched_on_learns_it_before_it_serves() -> None:
+    """Its own disk says that access control is off, so it asks its peers."""
+    cluster = Cluster()
+    cluster.restart(lambda: cluster.change(cluster.table))
+    assert not cluster.authorizer.enabled
+    administer(cluster.nodes, cluster.sync.catch_up(), ticks=1)
+    assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())
