@@ -4,7 +4,7 @@ Rules of this file:
 - A line never holds a password, a token, a key or a value.
 - Recording never blocks and never raises. Lines beyond a rate limit are counted, and a later line reports the count.
 - Each kind of record has its own limit, so a flood of failed sign-ins cannot hide a change of the cluster. Within a
-  kind, one client that repeats itself does not use up the limit of the others.
+  kind, one host does not use up the limit of the others.
 """
 
 import json
@@ -18,8 +18,10 @@ from raftcache.clock import NS_PER_SECOND, Clock
 
 WINDOW_NS: Final = 10 * NS_PER_SECOND
 """The period for which the rate limits count lines, and after which suppressed lines are reported."""
-LINES_PER_KIND_MAX: Final = 1_000
-"""The most lines of one `AuditKind` in one window. A flood of one kind thus writes about 20 kB a second."""
+LINES_PER_KIND_MAX: Final = 2_000
+"""The most lines of one `AuditKind` in one window. A flood of one kind thus writes about 40 kB a second."""
+LINES_PER_HOST_MAX: Final = 200
+"""The most sign-ins, failed sign-ins or refusals of one host that are written in one window, for each of the three."""
 REPEATS_MAX: Final = 10
 """The most sign-ins or refusals with the same user, host, action and result that are written in one window."""
 TEXT_LENGTH_MAX: Final = 512
@@ -42,14 +44,18 @@ class AuditKind(StrEnum):
 class AuditLog:
     """Formats audit records as JSON lines, limits their rate, and passes them to a writer that does not block."""
 
-    def __init__(self, write: Callable[[str], None], clock: Clock, node: str = "") -> None:
-        """Creates the log of the node named `node`. `write` takes one line without its newline."""
+    def __init__(self, write: Callable[[AuditKind, str], None], clock: Clock, node: str = "") -> None:
+        """Creates the log of the node named `node`. `write` takes the kind of a line, and the line without its newline."""
+        self.totals = dict.fromkeys(AuditKind, 0)
+        """The number of records of each kind since the node started, whether they were written or suppressed."""
         self._write = write
         self._clock = clock
         self._node = node
         self._window_ends_ns = clock.monotonic_ns() + WINDOW_NS
         self._written = dict.fromkeys(AuditKind, 0)
         """The number of lines of each kind in the current window."""
+        self._written_by_host: dict[tuple[AuditKind, str], int] = {}
+        """The number of lines of each kind and host in the current window. Changes are not counted."""
         self._repeats: dict[tuple[AuditKind, str, str, str, str], int] = {}
         """How often each combination of kind, user, host, action and result has occurred in the current window."""
         self._dropped = dict.fromkeys(AuditKind, 0)
@@ -62,16 +68,18 @@ class AuditLog:
         which right was missing. No argument may hold a secret, a key or a value.
         """
         self.tick()
-        repeat = (kind, user[:TEXT_LENGTH_MAX], host_of(address), action, result)
-        count = self._repeats.get(repeat, 0)
+        self.totals[kind] += 1
+        host = host_of(address)
+        repeat = (kind, user[:TEXT_LENGTH_MAX], host, action[:TEXT_LENGTH_MAX], result)
+        count, of_host = self._repeats.get(repeat, 0), self._written_by_host.get((kind, host), 0)
         if count >= REPEATS_MAX:
             self._repeats[repeat] = count + 1
-        elif self._written[kind] >= LINES_PER_KIND_MAX:
+        elif self._written[kind] >= LINES_PER_KIND_MAX or of_host >= LINES_PER_HOST_MAX:
             self._dropped[kind] += 1
         else:
             self._written[kind] += 1
             if kind is not AuditKind.CHANGE:
-                self._repeats[repeat] = count + 1
+                self._repeats[repeat], self._written_by_host[kind, host] = count + 1, of_host + 1
             self._emit(kind, user=user, address=address, action=action, result=result, detail=detail)
 
     def tick(self) -> None:
@@ -88,7 +96,8 @@ class AuditLog:
             if count:
                 self._emit(kind, count)
         self._window_ends_ns = self._clock.monotonic_ns() + WINDOW_NS
-        self._written, self._dropped, self._repeats = dict.fromkeys(AuditKind, 0), dict.fromkeys(AuditKind, 0), {}
+        self._written, self._dropped = dict.fromkeys(AuditKind, 0), dict.fromkeys(AuditKind, 0)
+        self._written_by_host, self._repeats = {}, {}
 
     def _emit(self, kind: AuditKind, suppressed: int = 0, **fields: str) -> None:
         """Writes one line with the time, the node and `fields`. `suppressed` is the number of records that it stands
@@ -99,4 +108,4 @@ class AuditLog:
         line |= {name: text[:TEXT_LENGTH_MAX] for name, text in fields.items() if text or name == "user"}
         if suppressed:
             line["suppressed"] = suppressed
-        self._write(json.dumps(line, separators=(",", ":")))
+        self._write(kind, json.dumps(line, separators=(",", ":")))

@@ -435,4 +435,4 @@ def standalone_authorizer() -> Authorizer:
     """
     clock = SystemClock()
     scheduler: HashScheduler = _InlineHashScheduler()
-    return Authorizer(clock, PasswordVerifier(clock, scheduler), AuditLog(lambda _: None, clock))
+    return Authorizer(clock, PasswordVerifier(clock, scheduler), AuditLog(lambda kind, line: None, clock))

@@ -270,6 +270,21 @@ class AuthSection:
         description="How long a node that cannot reach the catalog goes on with its copy of the users and roles. It hears "
         "of no revocation meanwhile, and refuses clients afterwards. The default outlasts the reboot of a host.",
     )
+    audit_log: str = _choice(
+        "file",
+        "file",
+        "stderr",
+        "off",
+        description="Where sign-ins, refusals and changes are recorded, as JSON lines. `file` means audit-access.log and "
+        "audit-changes.log in the data directory.",
+    )
+    audit_bytes_max: int = _size(
+        64 * MIB,
+        64 * KIB,
+        1 * TIB,
+        description="The disk space that each of the two audit logs may take, with its older files. The oldest quarter is "
+        "deleted when it is full. The default holds about 300,000 records.",
+    )
 
 
 @dataclass(frozen=True, slots=True)

@@ -52,6 +52,7 @@ class AuthSync:
         """The monotonic time at which the table was last known to be current, or None if it has not been since the node
         started.
         """
+        self._started_ns = node.clock.monotonic_ns()
         self._next_read_ns = 0
         self._was_member_at_start = node.cluster is not None
         node.metadata_subscribers.append(self._update)
@@ -95,16 +96,26 @@ class AuthSync:
             if changes is not None:
                 engine.replicated_metadata.apply_changes(changes)
 
+    def unconfirmed_ns(self) -> int:
+        """Returns for how many nanoseconds this node has not known its users and roles to be current. It is about 0
+        while access control is off.
+        """
+        if self._node.engine is None:
+            return 0
+        return self._node.clock.monotonic_ns() - (
+            self._started_ns if self._confirmed_ns is None else self._confirmed_ns
+        )
+
     def problems(self) -> dict[str, str]:
         """Returns, for `raftcache status`, a message with its finding code if this node cannot confirm its users and
         roles, and otherwise nothing.
         """
         if self._node.engine is None or not self._authorizer.enabled:
             return {}
-        if self._authorizer.state is not TableState.CURRENT or self._confirmed_ns is None:
+        if self._authorizer.state is not TableState.CURRENT:
             message = "it refuses clients, because the catalog (shard 0) has not confirmed its users and roles"
             return {message: "auth_table_expired"}
-        age_ns = self._node.clock.monotonic_ns() - self._confirmed_ns
+        age_ns = self.unconfirmed_ns()
         if age_ns < CUT_OFF_AFTER_NS:
             return {}
         message = (

@@ -15,7 +15,7 @@
 - `system_facts`: collects the facts about this machine that `raftcache doctor` checks.
 - `supervisor`: runs several nodes on one host, one in each process.
 - `http`: the admin port, with probes, metrics and the web console.
-- `system`: memory, file descriptors, certificates and systemd.
+- `system`: memory, file descriptors, certificates, audit files and systemd.
 - `offline`: tools that read the data directories of stopped nodes.
 
 With `serve --processes`, the supervisor starts one ordinary node per process and takes no part in the cluster. Each

@@ -14,6 +14,8 @@ from raftcache.config.settings import Config
 from raftcache.node.auth_sync import AuthSync
 from raftcache.node.node import Node
 from raftcache.server.loop import Ticker
+from raftcache.server.system.audit_output import AuditOutput
+from raftcache.telemetry.samples import NodeSample
 
 TICK_NS = 100 * NS_PER_MS
 """How often open streams and subscriptions learn of changed rights, and tokens are checked for expiry."""
@@ -52,7 +54,8 @@ class AccessControl:
         """Builds the parts, before the node's replicas are opened. It needs a running event loop."""
         clock = node.clock
         self._scheduler = LoopHashScheduler()
-        audit = AuditLog(lambda _: None, clock, node.entry.name)
+        self._audit_output = AuditOutput(config)
+        audit = AuditLog(self._audit_output.write, clock, node.entry.name)
         self.authorizer = Authorizer(clock, PasswordVerifier(clock, self._scheduler), audit)
         self.sync = AuthSync(node, self.authorizer, grace_ms=config.auth.grace_ms)
         self._ticker = Ticker(clock, TICK_NS, self.sync.tick)
@@ -62,8 +65,17 @@ class AccessControl:
         self._ticker.start()
         await self.sync.catch_up()
 
+    def add_to_sample(self, sample: NodeSample) -> None:
+        """Writes the state of access control, and the counts of the audit log, into the metrics of one scrape."""
+        authorizer = self.authorizer
+        sample.auth_enabled = authorizer.enabled
+        sample.auth_table_age_seconds = self.sync.unconfirmed_ns() / NS_PER_SECOND
+        sample.audit_records = {kind.value: count for kind, count in authorizer.audit.totals.items()}
+        sample.audit_lines_lost = self._audit_output.lost
+
     def close(self) -> None:
         """Stops the background work, and writes what the audit log still holds back."""
         self._ticker.stop()
         self._scheduler.close()
         self.authorizer.audit.flush()
+        self._audit_output.flush()

@@ -450,6 +450,7 @@ class NodeProcess:
         sample = sample_node(node, network, self._disk.free_bytes(self._config.node.data_dir))
         sample.memory_limit_bytes, sample.memory_free_bytes = self._memory.limit_bytes, self._memory.free_bytes()
         sample.log_lines_lost = log.lost
+        self._access.add_to_sample(sample)
         sample.certificate_expiries = {
             port: expiry.not_after.timestamp() for port, expiry in self._certificates.expiries.items()
         }

@@ -7,6 +7,7 @@
     peer-progress       how far the disks of other nodes are known to be (`peer_progress.py`)
     log/                the write-ahead log, hard state, and tombstones of removed replicas (`wal/`)
     replicas/<id>/      the database of one replica, and the manifest of its checkpoint (`state/`)
+    audit-*.log         the audit log, and its older parts; nothing depends on it
     events.log          the node's events, for operators; nothing depends on it
     *.mirror            second copies of the identity and the boot ids (`fs/mirrored.py`)
     nodes/<n>/          the data directories of the host's other nodes

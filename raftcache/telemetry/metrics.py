@@ -10,7 +10,7 @@ Rules of this file:
 
 import platform
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
 
 from prometheus_client import CollectorRegistry, Counter
@@ -255,6 +255,9 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.WATCH_HISTORY_BYTES, lambda node: node.watch_history_bytes),
     (names.BACKUP_SENT_BYTES, lambda node: node.backup_sent_bytes),
     (names.LOG_LINES_LOST, lambda node: node.log_lines_lost),
+    (names.AUTH_ENABLED, lambda node: int(node.auth_enabled)),
+    (names.AUTH_TABLE_AGE, lambda node: node.auth_table_age_seconds),
+    (names.AUDIT_LINES_LOST, lambda node: node.audit_lines_lost),
 )
 
 ROLES = ("leader", "follower", "candidate", "pre-candidate", "learner", "stopped")
@@ -291,14 +294,9 @@ class NodeCollector:
         for role in ROLES:
             replicas.add_metric([role], sum(sample.role == role for sample in node.shards))
         yield replicas
-        reads = _family(names.READS_SERVED)
-        for how, count in node.reads_served.items():
-            reads.add_metric([how], count)
-        yield reads
-        expiries = _family(names.CERTIFICATE_EXPIRY)
-        for port, seconds in node.certificate_expiries.items():
-            expiries.add_metric([port], seconds)
-        yield expiries
+        yield _labeled_family(names.READS_SERVED, node.reads_served)
+        yield _labeled_family(names.AUDIT_RECORDS, node.audit_records)
+        yield _labeled_family(names.CERTIFICATE_EXPIRY, node.certificate_expiries)
         for peer_metric, read_peer in _PEER_METRICS:
             family = _family(peer_metric)
             for peer in node.peers:
@@ -327,6 +325,14 @@ def _family(metric: Metric) -> GaugeMetricFamily | CounterMetricFamily:
     if metric.kind is MetricKind.SCRAPED_GAUGE:
         return GaugeMetricFamily(metric.name, metric.help, labels=metric.labels)
     return CounterMetricFamily(metric.name, metric.help, labels=metric.labels)
+
+
+def _labeled_family(metric: Metric, values: Mapping[str, float]) -> GaugeMetricFamily | CounterMetricFamily:
+    """Returns the Prometheus family of a metric with one label, with a series for each label value in `values`."""
+    family = _family(metric)
+    for label in values:
+        family.add_metric([label], values[label])
+    return family
 
 
 def new_registry(*, process: bool = True) -> CollectorRegistry:

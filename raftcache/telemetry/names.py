@@ -362,6 +362,15 @@ NODE_MEMORY_FREE = _gauge(
 NODE_DISK_FULL = _gauge("raftcache_node_disk_full", "1 while the node refuses writes for lack of disk space.")
 NODE_MEMORY_FULL = _gauge("raftcache_node_memory_full", "1 while the node refuses writes for lack of memory.")
 LOG_LINES_LOST = _scraped_counter("raftcache_log_lines_lost_total", "Log lines dropped because nobody read them.")
+AUTH_ENABLED = _gauge("raftcache_auth_enabled", "1 while clients must sign in at this node.")
+AUTH_TABLE_AGE = _gauge(
+    "raftcache_auth_table_age_seconds",
+    "Time since the catalog last confirmed this node's users and roles. Beyond auth.grace_ms it refuses clients.",
+)
+AUDIT_RECORDS = _scraped_counter(
+    "raftcache_audit_records_total", "Sign-ins, failed sign-ins, refusals and changes, written or not.", "event"
+)
+AUDIT_LINES_LOST = _scraped_counter("raftcache_audit_lines_lost_total", "Audit lines that could not be written.")
 CERTIFICATE_EXPIRY = _gauge(
     "raftcache_certificate_expiry_timestamp_seconds",
     "When the first certificate of a port expires, authorities included; in seconds since 1970.",

@@ -101,5 +101,11 @@ class NodeSample:
     watch_history_bytes: int = 0
     backup_sent_bytes: int = 0
     log_lines_lost: int = 0
+    auth_enabled: bool = False
+    auth_table_age_seconds: float = 0.0
+    """The time since the catalog last confirmed this node's copy of the users and roles."""
+    audit_records: Mapping[str, int] = field(default_factory=dict)
+    """The number of records of the audit log since the start, by their kind, such as `sign_in_failed`."""
+    audit_lines_lost: int = 0
     certificate_expiries: Mapping[str, float] = field(default_factory=dict)
     """When the first certificate of each port expires, in seconds since 1970."""

@@ -65,7 +65,9 @@ class AuthBench:
         self.scheduler = ManualHashScheduler()
         self.audit_lines: list[str] = []
         self.authorizer = Authorizer(
-            clock, PasswordVerifier(clock, self.scheduler), AuditLog(self.audit_lines.append, clock)
+            clock,
+            PasswordVerifier(clock, self.scheduler),
+            AuditLog(lambda _, line: self.audit_lines.append(line), clock),
         )
         self.tokens: dict[str, bytes] = {}
         """A token of each user, by name."""

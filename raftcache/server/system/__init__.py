@@ -3,6 +3,7 @@
 - `memory`: the memory limit and the free memory, with cgroups.
 - `open_files`: the file descriptor limit, and the clients' share of it.
 - `process_count`: how many node processes a host runs.
+- `audit_output`: writes the audit log to files or to standard error.
 - `bind`: turns a failure to listen into an error that names the setting.
 - `tls_files`: the TLS files that the settings name.
 - `tls_reload`: loads the certificates, and reloads them when they change.
