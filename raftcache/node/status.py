@@ -7,17 +7,17 @@ from msgspec import Struct
 from raftcache.feature_level import NEWEST
 from raftcache.ids import Index, NodeId, ReplicaId, ShardId, Term
 from raftcache.node.engine import Engine
-from raftcache.raft.messages import Role
+from raftcache.raft.messages import RaftRole
 from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MS
 
 ROLE_NAMES: Final = {
-    Role.FOLLOWER: "follower",
-    Role.PRE_CANDIDATE: "pre-candidate",
-    Role.CANDIDATE: "candidate",
-    Role.LEADER: "leader",
+    RaftRole.FOLLOWER: "follower",
+    RaftRole.PRE_CANDIDATE: "pre-candidate",
+    RaftRole.CANDIDATE: "candidate",
+    RaftRole.LEADER: "leader",
 }
 
 
@@ -199,7 +199,7 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         verifying=replica.is_verifying and not replica.stopped,
         state_lost=replica.has_lost_state,
         unreachable_logs=engine.log_refill.unreachable_logs(replica),
-        as_leader=_leader_status(engine, replica) if raft.role is Role.LEADER and not replica.stopped else None,
+        as_leader=_leader_status(engine, replica) if raft.role is RaftRole.LEADER and not replica.stopped else None,
     )
 
 

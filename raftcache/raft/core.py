@@ -71,12 +71,12 @@ from raftcache.raft.messages import (
     InstallSnapshot,
     LogEntry,
     Message,
+    RaftRole,
     ReadIndexReply,
     ReadIndexRequest,
     ReadState,
     Ready,
     RequestVote,
-    Role,
     SnapshotRequest,
     TimeoutNow,
     VoteReply,
@@ -183,7 +183,7 @@ class RaftStatus:
     """A copy of one replica's Raft state (role, term, log indexes, membership), for metrics and operators."""
 
     replica: ReplicaId
-    role: Role
+    role: RaftRole
     term: Term
     vote: ReplicaId
     leader: ReplicaId
@@ -260,7 +260,7 @@ class Raft:
         self._last_hard_state = (hard_state.term, hard_state.vote)
         """The term and vote that were last handed out in a `Ready` to be persisted."""
 
-        self.role = Role.FOLLOWER
+        self.role = RaftRole.FOLLOWER
         self.leader: ReplicaId = NO_REPLICA
         """The leader of the current term, or 0 if it is not known."""
         self._votes: dict[ReplicaId, bool] = {}
@@ -390,13 +390,13 @@ class Raft:
         """Returns whether this replica may now refill a damaged log with entries that it fetches from any other replica
         (`repair_log`). It may only while no leader is there to send them and no snapshot is being installed.
         """
-        return self.role is not Role.LEADER and not self._in_vote_embargo() and not self.log.restoring
+        return self.role is not RaftRole.LEADER and not self._in_vote_embargo() and not self.log.restoring
 
     def committed_in_own_term(self) -> bool:
         """Returns whether this replica leads and has committed an entry of its own term. Only then is its commit index
         known to be the group's (thesis §6.4).
         """
-        return self.role is Role.LEADER and self.log.commit >= self._term_start
+        return self.role is RaftRole.LEADER and self.log.commit >= self._term_start
 
     def promotable(self) -> bool:
         """Returns whether this replica may campaign: it is a voter, its state machine and log are intact, and its disk
@@ -489,7 +489,7 @@ class Raft:
         self._ticks += 1
         if self.vote_floor is not None:
             self._maybe_clear_vote_floor()
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             self._tick_leader()
         else:
             self._tick_follower()
@@ -553,7 +553,7 @@ class Raft:
         """Appends a no-op entry if this replica leads and no leader transfer is in progress. Otherwise it does
         nothing.
         """
-        if self.role is Role.LEADER and self.lead_transferee == NO_REPLICA:
+        if self.role is RaftRole.LEADER and self.lead_transferee == NO_REPLICA:
             self._append_own(EntryKind.EMPTY, b"")
 
     def propose_configuration(self, change: ConfigurationChange) -> tuple[Term, Index]:
@@ -601,7 +601,7 @@ class Raft:
             raise Overloaded(
                 f"{self.config.reads_pending_max} reads are pending", metadata={"limit": "reads_pending_max"}
             )
-        if self.role is not Role.LEADER:
+        if self.role is not RaftRole.LEADER:
             self._forwarded.add(context)
         elif lease_at_ns and lease_at_ns < self.lease_ends_ns():
             # Thesis §6.4.1: the lease replaces the round of heartbeats. The index stays valid however late it is used.
@@ -615,7 +615,7 @@ class Raft:
         """
         self._now_ns = now_ns
         # A campaign begins with a vote for oneself, and the vote embargo covers that vote too.
-        if self.role is Role.LEADER or not self.promotable() or self._in_vote_embargo():
+        if self.role is RaftRole.LEADER or not self.promotable() or self._in_vote_embargo():
             return
         self._election_elapsed = 0
         if self.config.pre_vote:
@@ -627,7 +627,7 @@ class Raft:
         """Makes the leader send its commit index to the followers at once, with the next `Ready`. Without this call,
         and with the setting `push_commits` off, they would learn it only from the next append or heartbeat.
         """
-        assert self.role is Role.LEADER, f"replica {self.id} pushes a commit as {self.role}"
+        assert self.role is RaftRole.LEADER, f"replica {self.id} pushes a commit as {self.role}"
         self._replicate_due = True
 
     def transfer_leadership(self, to: ReplicaId) -> None:
@@ -640,7 +640,7 @@ class Raft:
             NotLeader: this replica does not lead.
             PreconditionFailed: `to` is not a voter.
         """
-        if self.role is not Role.LEADER:
+        if self.role is not RaftRole.LEADER:
             raise self._not_leader()
         if to not in self.configuration.voters:
             raise PreconditionFailed(f"{to} is not a voter of {list(self.configuration.voters)}")
@@ -687,7 +687,7 @@ class Raft:
         """
         self.log.state_lost, self.log.state_unverified = True, False
         self._snapshot_wanted = max(min_index, Index(self.log.first_index() - 1))
-        if self.role is not Role.FOLLOWER:
+        if self.role is not RaftRole.FOLLOWER:
             self._become_follower(self.term, NO_REPLICA)
         self._drop_reads()
         self._snapshot_request_pause = 0
@@ -857,7 +857,7 @@ class Raft:
         if (self.term, self.vote) != self._last_hard_state:
             self._last_hard_state = (self.term, self.vote)
             hard_state = HardState(self.term, self.vote)
-            if self.role is Role.CANDIDATE:
+            if self.role is RaftRole.CANDIDATE:
                 self._campaign_write = number
         entries, snapshot, keeps_log = self.log.take_unwritten(number, has_hard_state=hard_state is not None)
         output, self._output = self._output, _PendingOutput([], [], [], [])
@@ -885,12 +885,12 @@ class Raft:
             return
         assert oldest == ready.number, f"ready {ready.number} is persisted, but the oldest in flight is {oldest}"
         self.log.written(ready.number)
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             progress = self.progress.get(self.id)
             # Raft §5.3, with thesis §10.2.1: the leader writes in parallel with its followers, and counts itself when done.
             if progress is not None and progress.maybe_update(self.log.durable):
                 self._maybe_commit()
-        elif self.role is Role.CANDIDATE:
+        elif self.role is RaftRole.CANDIDATE:
             if self._campaign_write == ready.number:
                 self._record_vote(self.id, granted=True)
         elif self.vote_floor is not None:
@@ -940,7 +940,7 @@ class Raft:
         Leader leases rely on this (`lease_ends_ns`), so a new term does not end it.
         """
         return self.config.check_quorum and (
-            self.role is Role.LEADER or self._now_ns - self._leader_contact_ns < self.config.vote_embargo_ns
+            self.role is RaftRole.LEADER or self._now_ns - self._leader_contact_ns < self.config.vote_embargo_ns
         )
 
     def _reject_lower_term(self, message: Message) -> None:
@@ -1002,7 +1002,7 @@ class Raft:
         reads and any state of a leader or candidate.
         """
         self._reset(term)
-        self.role = Role.FOLLOWER
+        self.role = RaftRole.FOLLOWER
         self.leader = leader
         self._snapshot_request_pause = 0
 
@@ -1010,9 +1010,9 @@ class Raft:
         """Starts a pre-vote, which asks the voters whether an election could be won. Neither term nor vote changes
         (thesis §9.6).
         """
-        assert self.role is not Role.LEADER, "a leader does not campaign"
+        assert self.role is not RaftRole.LEADER, "a leader does not campaign"
         self._reset(self.term)
-        self.role = Role.PRE_CANDIDATE
+        self.role = RaftRole.PRE_CANDIDATE
         self._request_votes(term=Term(self.term + 1), pre=True, transfer=False)
         # A pre-vote binds nobody, so the replica's own need not be persisted.
         self._record_vote(self.id, granted=True)
@@ -1021,9 +1021,9 @@ class Raft:
         """Starts an election: increments the term, votes for itself and requests the other votes (Raft §5.2).
         `transfer` says that the leader asked for it.
         """
-        assert self.role is not Role.LEADER, "a leader does not campaign"
+        assert self.role is not RaftRole.LEADER, "a leader does not campaign"
         self._reset(Term(self.term + 1))
-        self.role = Role.CANDIDATE
+        self.role = RaftRole.CANDIDATE
         self.vote = self.id
         self._request_votes(term=self.term, pre=False, transfer=transfer)
 
@@ -1031,10 +1031,10 @@ class Raft:
         """Makes a candidate that has won its election the leader. It starts to probe the followers' logs, and appends
         the no-op entry with which each term begins (Raft §8).
         """
-        assert self.role is Role.CANDIDATE, f"a {self.role.name} cannot become leader"
+        assert self.role is RaftRole.CANDIDATE, f"a {self.role.name} cannot become leader"
         assert self.vote == self.id, f"leader of term {self.term} voted for {self.vote}"
         self._reset(self.term)
-        self.role = Role.LEADER
+        self.role = RaftRole.LEADER
         self.leader = self.id
         self._rebuild_progress(next_=Index(self.log.last_index + 1))
         # Raft §8: a blank entry at the start of the term; until it commits, nobody knows what is committed (Raft §5.4.2).
@@ -1113,11 +1113,11 @@ class Raft:
         """Counts a voter's response toward the running election or pre-vote. It ignores responses that belong to an
         earlier campaign.
         """
-        if self.role is Role.PRE_CANDIDATE:
+        if self.role is RaftRole.PRE_CANDIDATE:
             # A granted pre-vote carries the term that was asked about. One from an earlier pre-vote has a lower term.
             if not message.pre or (message.granted and message.term != self.term + 1):
                 return
-        elif self.role is not Role.CANDIDATE or message.pre or message.term != self.term:
+        elif self.role is not RaftRole.CANDIDATE or message.pre or message.term != self.term:
             return
         self._record_vote(message.from_, granted=message.granted)
 
@@ -1132,7 +1132,7 @@ class Raft:
             return
         if result is VoteResult.LOST:
             self._become_follower(self.term, NO_REPLICA)
-        elif self.role is Role.PRE_CANDIDATE:
+        elif self.role is RaftRole.PRE_CANDIDATE:
             self._become_candidate(transfer=False)
         else:
             self._become_leader()
@@ -1245,7 +1245,7 @@ class Raft:
         """Raises `NotLeader` if this replica does not lead, and `Unavailable` if it is transferring its leadership. In
         both cases it must not append an entry.
         """
-        if self.role is not Role.LEADER:
+        if self.role is not RaftRole.LEADER:
             raise self._not_leader()
         if self.lead_transferee != NO_REPLICA:
             # Thesis §3.10: or the target would never catch up.
@@ -1373,7 +1373,7 @@ class Raft:
             self._replicate_due = True
         if progress.match > self.log.commit:
             self._maybe_commit()
-        if peer == self.lead_transferee and self.role is Role.LEADER:
+        if peer == self.lead_transferee and self.role is RaftRole.LEADER:
             self._maybe_send_timeout_now()
 
     def _on_rejected(self, progress: Progress, message: AppendEntriesReply) -> None:
@@ -1433,9 +1433,9 @@ class Raft:
         the election timer.
         """
         # Raft §5.2, Election Safety: at most one leader per term.
-        assert self.role is not Role.LEADER, f"two leaders in term {self.term}: {self.id} and {leader}"
+        assert self.role is not RaftRole.LEADER, f"two leaders in term {self.term}: {self.id} and {leader}"
         assert self.leader in (NO_REPLICA, leader), f"two leaders in term {self.term}: {self.leader} and {leader}"
-        if self.role is not Role.FOLLOWER:
+        if self.role is not RaftRole.FOLLOWER:
             # Raft §5.2: a candidate yields to the leader of its term.
             self._become_follower(self.term, leader)
         self.leader = leader
@@ -1600,7 +1600,7 @@ class Raft:
         # other read, and promises no vote embargo, so `read_position` stays as it is.
         if self.committed_in_own_term() and self._is_quorum_with(message.from_):
             self._release_read(message.from_, message.context, self.log.commit)
-        elif self.role is Role.LEADER and len(self._reads) < self.config.reads_pending_max:
+        elif self.role is RaftRole.LEADER and len(self._reads) < self.config.reads_pending_max:
             self._reads.add(message.from_, message.context)
 
     def _is_quorum_with(self, peer: ReplicaId) -> bool:
@@ -1719,7 +1719,7 @@ class Raft:
         asks the caller to take one first. Replication to the follower continues, because its log is intact.
         """
         progress = self.progress.get(message.from_)
-        if progress is None or self.role is not Role.LEADER:
+        if progress is None or self.role is not RaftRole.LEADER:
             return
         progress.recent_active = True
         progress.state_lost = True
@@ -1741,7 +1741,7 @@ class Raft:
         lost, or the leader may have no suitable checkpoint yet.
         """
         log = self.log
-        if self.role is not Role.FOLLOWER or self.leader == NO_REPLICA or log.restoring or log.state_unverified:
+        if self.role is not RaftRole.FOLLOWER or self.leader == NO_REPLICA or log.restoring or log.state_unverified:
             return
         if self._snapshot_request_pause > 0:
             self._snapshot_request_pause -= 1

@@ -279,7 +279,7 @@ class ReadState:
     """
 
 
-class Role(IntEnum):
+class RaftRole(IntEnum):
     """The Raft role of a replica. The values appear in metrics."""
 
     FOLLOWER = 0

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.ids import NodeId, ShardId
-from raftcache.raft.messages import Role
+from raftcache.raft.messages import RaftRole
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Reply, Request
 from raftcache.shard.settings import MS, EngineSettings
@@ -53,7 +53,7 @@ class Shard:
         for number, node in self.world.nodes.items():
             if node.server is not None and node.server.engine is not None:
                 replica = node.server.engine.local(SHARD)
-                if replica is not None and replica.raft.role is Role.LEADER:
+                if replica is not None and replica.raft.role is RaftRole.LEADER:
                     return number, replica
         raise LookupError("no leader")
 

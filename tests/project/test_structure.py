@@ -100,9 +100,8 @@ SHARED_CLASS_NAMES: Mapping[str, str] = {
     "Lock": "the public client's held lock; the operation is named after its gRPC method",
     "NodeInfo": "what the public client and the admin service each report about a node",
     "ShardInfo": "what the public client and the admin service each report about a shard",
-    "Role": "the standard term both for a replica's state in Raft and for a set of rights in access control",
 }
-"""Names that two classes have, each with its reason. No module needs both."""
+"""Names that two classes have, each with its reason. One class is always in `client`, which imports nothing of the server."""
 
 TEST_FOLDERS_OF_THEIR_OWN = ("benchmarks", "costs", "deploy", "integration", "project")
 """The folders of tests that test no single package of `raftcache`."""

@@ -20,7 +20,7 @@ import pytest
 
 import raftcache.raft.core as core
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import AppendEntries, Heartbeat, Role, VoteReply
+from raftcache.raft.messages import AppendEntries, Heartbeat, RaftRole, VoteReply
 from tests.framework.raft import cluster as cluster_module
 
 RAFT = Path(core.__file__).parent
@@ -110,7 +110,7 @@ GUARDS = [
                 "        self._reject_lower_term(message)\n        return True",
             ),
         ),
-        arguments={"role": Role.FOLLOWER},
+        arguments={"role": RaftRole.FOLLOWER},
     ),
     Guard(
         "a newer term is adopted",
@@ -122,7 +122,7 @@ GUARDS = [
             ),
         ),
         arguments={
-            "role": Role.LEADER,
+            "role": RaftRole.LEADER,
             "message": Heartbeat(ReplicaId(1), ReplicaId(2), Term(5), Index(0)),
         },
     ),
@@ -135,7 +135,7 @@ GUARDS = [
                 "                if False:\n                    return True",
             ),
         ),
-        arguments={"role": Role.FOLLOWER, "pre": True},
+        arguments={"role": RaftRole.FOLLOWER, "pre": True},
     ),
     Guard(
         "whoever hears a leader refuses candidates",
@@ -152,7 +152,7 @@ GUARDS = [
         "timeouts are drawn at random",
         "test_paper::test_election_timeouts_are_spread_over_the_whole_range",
         (("self._random.randint(earliest, earliest + config.election_timeout_ticks - 1)", "earliest"),),
-        arguments={"role": Role.FOLLOWER},
+        arguments={"role": RaftRole.FOLLOWER},
     ),
     Guard(
         "removed replicas and learners do not campaign",
@@ -553,7 +553,7 @@ def test_own_vote_of_an_earlier_campaign() -> None:
     for _ in range(2):
         shell.sync(1)
         roles.append(shell.raft.role)
-    assert roles == [Role.CANDIDATE, Role.CANDIDATE, Role.LEADER]
+    assert roles == [RaftRole.CANDIDATE, RaftRole.CANDIDATE, RaftRole.LEADER]
 
 
 def test_figure_8_script() -> None:

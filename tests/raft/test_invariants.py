@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
-from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, Role
+from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, RaftRole
 from tests.framework.raft.cluster import entry, ids
 from tests.framework.raft.invariants import (
     GROUP_INVARIANTS,
@@ -26,7 +26,7 @@ from tests.framework.raft.invariants import (
 THREE = Configuration(voters=ids(1, 2, 3))
 LEADER = State(
     replica=ReplicaId(1),
-    role=Role.LEADER,
+    role=RaftRole.LEADER,
     term=Term(3),
     vote=ReplicaId(1),
     leader=ReplicaId(1),
@@ -44,8 +44,8 @@ LEADER = State(
     ),
     durable_index=Index(5),
 )
-FOLLOWER = replace(LEADER, role=Role.FOLLOWER, vote=ReplicaId(2), leader=ReplicaId(2), peers=())
-CANDIDATE = replace(FOLLOWER, role=Role.CANDIDATE, vote=ReplicaId(1), leader=NO_REPLICA)
+FOLLOWER = replace(LEADER, role=RaftRole.FOLLOWER, vote=ReplicaId(2), leader=ReplicaId(2), peers=())
+CANDIDATE = replace(FOLLOWER, role=RaftRole.CANDIDATE, vote=ReplicaId(1), leader=NO_REPLICA)
 
 BROKEN_STATES: dict[str, list[State]] = {
     "check_order_of_positions": [
@@ -62,7 +62,7 @@ BROKEN_STATES: dict[str, list[State]] = {
     "check_candidate_votes_for_itself": [
         replace(CANDIDATE, vote=ReplicaId(2)),
         replace(CANDIDATE, leader=ReplicaId(2)),
-        replace(CANDIDATE, role=Role.PRE_CANDIDATE, leader=ReplicaId(2)),
+        replace(CANDIDATE, role=RaftRole.PRE_CANDIDATE, leader=ReplicaId(2)),
     ],
     "check_configuration_shape": [
         replace(FOLLOWER, configuration=Configuration(voters=(ReplicaId(2), ReplicaId(1)))),
@@ -125,8 +125,8 @@ BROKEN_STEPS: dict[str, list[Step]] = {
         step_of(LEADER, replace(LEADER, term=Term(4))),
         step_of(FOLLOWER, LEADER),
         step_of(CANDIDATE, replace(LEADER, term=Term(4))),
-        step_of(replace(CANDIDATE, role=Role.PRE_CANDIDATE), CANDIDATE),
-        step_of(FOLLOWER, replace(CANDIDATE, role=Role.PRE_CANDIDATE, term=Term(4))),
+        step_of(replace(CANDIDATE, role=RaftRole.PRE_CANDIDATE), CANDIDATE),
+        step_of(FOLLOWER, replace(CANDIDATE, role=RaftRole.PRE_CANDIDATE, term=Term(4))),
     ],
     "check_one_leader_in_a_term_is_followed": [step_of(FOLLOWER, replace(FOLLOWER, leader=ReplicaId(3)))],
     "check_match_never_goes_back": [

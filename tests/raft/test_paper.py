@@ -17,8 +17,8 @@ from raftcache.raft.messages import (
     HeartbeatReply,
     LogEntry,
     Message,
+    RaftRole,
     RequestVote,
-    Role,
     VoteReply,
 )
 from tests.framework.raft.cluster import BOOT_INDEX, ELECTION_TICKS, Cluster, Shell, beat, entry, ids, only
@@ -26,18 +26,18 @@ from tests.framework.raft.cluster import BOOT_INDEX, ELECTION_TICKS, Cluster, Sh
 ONE, TWO, THREE = ids(1, 2, 3)
 
 
-def shell_in(role: Role, **options: object) -> Shell:
+def shell_in(role: RaftRole, **options: object) -> Shell:
     """A replica 1 of three in this role, in term 2 (a follower: of leader 2)."""
     settings: dict[str, object] = {"pre_vote": False, "check_quorum": False, **options}
     shell = Shell(1, **settings)  # type: ignore[arg-type]
     match role:
-        case Role.FOLLOWER:
+        case RaftRole.FOLLOWER:
             shell.deliver(beat(2, 1, 2))
-        case Role.CANDIDATE:
+        case RaftRole.CANDIDATE:
             shell.become_candidate()
-        case Role.LEADER:
+        case RaftRole.LEADER:
             shell.become_leader()
-        case Role.PRE_CANDIDATE:
+        case RaftRole.PRE_CANDIDATE:
             raise AssertionError("the paper proper has no pre-candidates")
     assert (shell.raft.role, shell.raft.term) == (role, 2)
     return shell
@@ -55,7 +55,9 @@ def append(
 # --- §5.1 Terms ---------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER], ids=lambda role: role.name.lower())
+@pytest.mark.parametrize(
+    "role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE, RaftRole.LEADER], ids=lambda role: role.name.lower()
+)
 @pytest.mark.parametrize(
     "message",
     [
@@ -68,16 +70,18 @@ def append(
     ],
     ids=lambda message: type(message).__name__,
 )
-def test_higher_term_makes_any_role_a_follower(role: Role, message: Message) -> None:
+def test_higher_term_makes_any_role_a_follower(role: RaftRole, message: Message) -> None:
     """§5.1: a replica that sees a newer term adopts it and becomes a follower."""
     shell = shell_in(role)
     shell.deliver(message)
-    assert (shell.raft.role, shell.raft.term) == (Role.FOLLOWER, 5)
+    assert (shell.raft.role, shell.raft.term) == (RaftRole.FOLLOWER, 5)
     assert shell.raft.leader == (2 if isinstance(message, (AppendEntries, Heartbeat)) else NO_REPLICA)
 
 
-@pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER], ids=lambda role: role.name.lower())
-def test_messages_of_an_old_term_change_nothing(role: Role) -> None:
+@pytest.mark.parametrize(
+    "role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE, RaftRole.LEADER], ids=lambda role: role.name.lower()
+)
+def test_messages_of_an_old_term_change_nothing(role: RaftRole) -> None:
     """§5.1: requests and replies of an older term are turned away before any role looks at them."""
     shell = shell_in(role)
     before = shell.observe()
@@ -103,7 +107,7 @@ def test_messages_of_an_old_term_change_nothing(role: Role) -> None:
 def test_replica_starts_as_follower() -> None:
     """§5.2: every replica starts as a follower who knows no leader, in the term of its disk."""
     shell = Shell(1, term=7)
-    assert (shell.raft.role, shell.raft.leader, shell.raft.term) == (Role.FOLLOWER, NO_REPLICA, 7)
+    assert (shell.raft.role, shell.raft.leader, shell.raft.term) == (RaftRole.FOLLOWER, NO_REPLICA, 7)
 
 
 def test_leader_sends_empty_heartbeats_to_all_each_interval() -> None:
@@ -117,8 +121,8 @@ def test_leader_sends_empty_heartbeats_to_all_each_interval() -> None:
         assert [(b.to, b.term) for b in beats] == [(peer, shell.raft.term) for peer in ids(2, 3, 4)]
 
 
-@pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE], ids=["follower", "candidate"])
-def test_election_timeout_opens_a_new_term_and_asks_everyone(role: Role) -> None:
+@pytest.mark.parametrize("role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE], ids=["follower", "candidate"])
+def test_election_timeout_opens_a_new_term_and_asks_everyone(role: RaftRole) -> None:
     """§5.2: on an election timeout, a follower or candidate raises its term, votes for itself and requests all
     votes.
     """
@@ -129,7 +133,7 @@ def test_election_timeout_opens_a_new_term_and_asks_everyone(role: Role) -> None
         requests = only(shell.run(), RequestVote)
         if requests:
             break
-    assert (shell.raft.role, shell.raft.term, shell.raft.vote) == (Role.CANDIDATE, 3, 1)
+    assert (shell.raft.role, shell.raft.term, shell.raft.vote) == (RaftRole.CANDIDATE, 3, 1)
     assert [(r.to, r.term, r.pre) for r in requests] == [(2, 3, False), (3, 3, False)]
 
 
@@ -140,11 +144,13 @@ def test_election_outcome_follows_the_votes(size: int) -> None:
     for votes in product((True, False, None), repeat=size - 1):
         shell = Shell(1, voters=voters, pre_vote=False).become_candidate()
         for peer, granted in zip(voters[1:], votes, strict=True):
-            if granted is not None and shell.raft.role is Role.CANDIDATE:
+            if granted is not None and shell.raft.role is RaftRole.CANDIDATE:
                 shell.deliver(VoteReply(ONE, ReplicaId(peer), Term(2), granted=granted))
         yes, no = 1 + votes.count(True), votes.count(False)
         majority = size // 2 + 1
-        expected = Role.LEADER if yes >= majority else Role.FOLLOWER if no > size - majority else Role.CANDIDATE
+        expected = (
+            RaftRole.LEADER if yes >= majority else RaftRole.FOLLOWER if no > size - majority else RaftRole.CANDIDATE
+        )
         # Votes arrive in order, so an election that is decided early stays decided.
         assert shell.raft.role is expected, f"{size} voters, answers {votes}"
         assert shell.raft.term == 2
@@ -166,9 +172,9 @@ def test_one_vote_in_a_term_first_come_first_served(vote: int, candidate: int, g
 def test_candidate_yields_to_a_leader(term: int) -> None:
     """§5.2: an append or heartbeat of a leader of at least its own term ends a candidacy."""
     for message in (append(1, 3, term, (1, 1)), beat(3, 1, term)):
-        shell = shell_in(Role.CANDIDATE)
+        shell = shell_in(RaftRole.CANDIDATE)
         shell.deliver(message)
-        assert (shell.raft.role, shell.raft.term, shell.raft.leader) == (Role.FOLLOWER, term, 3)
+        assert (shell.raft.role, shell.raft.term, shell.raft.leader) == (RaftRole.FOLLOWER, term, 3)
 
 
 def ticks_until_campaign(shell: Shell) -> int:
@@ -182,8 +188,8 @@ def ticks_until_campaign(shell: Shell) -> int:
     raise AssertionError("no campaign in 100 ticks")
 
 
-@pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE], ids=["follower", "candidate"])
-def test_election_timeouts_are_spread_over_the_whole_range(role: Role) -> None:
+@pytest.mark.parametrize("role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE], ids=["follower", "candidate"])
+def test_election_timeouts_are_spread_over_the_whole_range(role: RaftRole) -> None:
     """§5.2: over many draws every timeout from T to 2T-1 ticks occurs, and no other."""
     seen = set()
     for seed in range(200):
@@ -193,15 +199,15 @@ def test_election_timeouts_are_spread_over_the_whole_range(role: Role) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE], ids=["followers", "candidates"])
-def test_simultaneous_timeouts_are_rare(role: Role) -> None:
+@pytest.mark.parametrize("role", [RaftRole.FOLLOWER, RaftRole.CANDIDATE], ids=["followers", "candidates"])
+def test_simultaneous_timeouts_are_rare(role: RaftRole) -> None:
     """§5.2: among five replicas, most often exactly one times out first."""
     conflicts = 0
     for seed in range(100):
         counts = []
         for number in range(1, 6):
             shell = Shell(number, voters=(1, 2, 3, 4, 5), seed=seed, pre_vote=False, check_quorum=False)
-            if role is Role.FOLLOWER:
+            if role is RaftRole.FOLLOWER:
                 shell.deliver(beat(number % 5 + 1, number, 2))
             else:
                 shell.become_candidate()
@@ -388,7 +394,7 @@ def test_only_the_right_logs_of_figure_7_can_win(candidate: str, wins: bool) -> 
     number = numbers[candidate]
     cluster[number].call("campaign")
     cluster.settle()
-    assert (cluster[number].raft.role is Role.LEADER) is wins
+    assert (cluster[number].raft.role is RaftRole.LEADER) is wins
     if wins:
         cluster.tick(3)
         cluster.assert_converged()

@@ -26,9 +26,9 @@ from raftcache.raft.messages import (
     HeartbeatReply,
     InstallSnapshot,
     LogEntry,
+    RaftRole,
     ReadIndexReply,
     RequestVote,
-    Role,
     TimeoutNow,
     VoteReply,
 )
@@ -211,7 +211,7 @@ def test_pitfall_07_removed_leader_does_not_count_itself() -> None:
     assert cluster[1].raft.commit == 2
     cluster.heal()
     cluster.tick(3)
-    assert cluster[1].raft.role is Role.FOLLOWER
+    assert cluster[1].raft.role is RaftRole.FOLLOWER
     assert cluster.wait_for_leader().id in (2, 3, 4)
 
 
@@ -252,7 +252,7 @@ def test_pitfall_10_bridge_partition_does_not_stop_the_group() -> None:
         cluster.cut(left, right)
     leader = cluster.wait_for_leader(ticks_max=20 * ELECTION_TICKS, among=(1, 2, 3))
     cluster.tick(2 * ELECTION_TICKS)
-    assert cluster[5].raft.role is not Role.LEADER
+    assert cluster[5].raft.role is not RaftRole.LEADER
     index = cluster.propose(leader.id, b"x")
     assert leader.raft.commit == index
 

@@ -16,7 +16,7 @@ import pytest
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId
 from raftcache.raft.configuration import ConfigurationChange, members_of
-from raftcache.raft.messages import InstallSnapshot, Role
+from raftcache.raft.messages import InstallSnapshot, RaftRole
 from tests.framework.raft.cluster import Cluster, Shell, ids
 
 SEEDS = 40
@@ -81,7 +81,7 @@ class Schedule:
 
     # --- Actions ----------------------------------------------------------------------------------------------------
 
-    def some(self, role: Role | None = None):  # type: ignore[no-untyped-def]
+    def some(self, role: RaftRole | None = None):  # type: ignore[no-untyped-def]
         """A running replica (in a role, if there is one)."""
         running = [s for s in self.cluster.running if role is None or s.raft.role is role] or self.cluster.running
         return self.random.choice(running) if running else None
@@ -110,7 +110,7 @@ class Schedule:
             self.cluster.post(shell.run())
 
     def propose(self) -> None:
-        shell = self.some(Role.LEADER)
+        shell = self.some(RaftRole.LEADER)
         if shell is None:
             return
         self.proposed += 1
@@ -184,8 +184,8 @@ class Schedule:
         self.cluster.post(shell.run())
 
     def change(self) -> None:
-        shell = self.some(Role.LEADER)
-        if shell is None or shell.raft.role is not Role.LEADER:
+        shell = self.some(RaftRole.LEADER)
+        if shell is None or shell.raft.role is not RaftRole.LEADER:
             return
         members = list(members_of(shell.raft.configuration))
         strangers = [n for n in range(1, REPLICAS_MAX + 1) if ReplicaId(n) not in self.cluster.group.shells]
@@ -213,7 +213,7 @@ class Schedule:
             shell.compact(self.random.choice([index, max(shell.image.start.index, index - 3)]))
 
     def transfer(self) -> None:
-        shell = self.some(Role.LEADER)
+        shell = self.some(RaftRole.LEADER)
         if shell is not None:
             target = self.random.choice([other.id for other in self.cluster.shells])
             self.attempt(shell, "transfer_leadership", target)
@@ -232,7 +232,7 @@ class Schedule:
             self.attempt(shell, "request_snapshot", shell.log.first_index() - 1)
 
     def unreachable(self) -> None:
-        shell = self.some(Role.LEADER)
+        shell = self.some(RaftRole.LEADER)
         if shell is not None:
             shell.call("report_unreachable", self.random.choice([other.id for other in self.cluster.shells]))
             self.cluster.post(shell.run())

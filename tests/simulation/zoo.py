@@ -40,11 +40,11 @@ from raftcache.raft.messages import (
     HardState,
     Heartbeat,
     LogEntry,
+    RaftRole,
     ReadIndexReply,
     ReadIndexRequest,
     Ready,
     RequestVote,
-    Role,
 )
 from raftcache.raft.quorum import joint_index, majority_of
 from raftcache.shard.cache.clock_sync import ClockPoll, ClockSync
@@ -603,10 +603,10 @@ def heartbeat_commit_unclamped(patch: Patches) -> None:
 
 @_bug("a leader answers reads at once, without asking whether it still leads", "pitfall 17")
 def stale_leader_reads(patch: Patches) -> None:
-    _read_without_a_round(patch, Role.LEADER)
+    _read_without_a_round(patch, RaftRole.LEADER)
 
 
-def _read_without_a_round(patch: Patches, role: Role) -> None:
+def _read_without_a_round(patch: Patches, role: RaftRole) -> None:
     def start_round(self: PendingReads, now_ns: int, *, by_lease: bool) -> None:
         if self._raft.role is role:
             self._readable.extend(self.take_queued())
@@ -621,7 +621,7 @@ def read_before_first_commit(patch: Patches) -> None:
     has_ready = Raft.has_ready
 
     def open_read_round(self: Raft) -> None:
-        if self._reads.waiting and self.role is Role.LEADER:
+        if self._reads.waiting and self.role is RaftRole.LEADER:
             self._reads.open_round(index=self.log.commit, now_ns=self._now_ns)
             self._broadcast_heartbeat(voters_only=True)
             self._confirm_reads()
@@ -643,7 +643,7 @@ def lease_by_an_old_clock(patch: Patches) -> None:
 
 @_bug("voters vote although they have just heard a leader", "thesis §4.2.3, on which leases rely", "leases")
 def promise_ignored(patch: Patches) -> None:
-    patch.set(Raft, "_in_vote_embargo", lambda self: self.role is Role.LEADER)
+    patch.set(Raft, "_in_vote_embargo", lambda self: self.role is RaftRole.LEADER)
 
 
 @_bug("leases and promises last as long as each node's own election timeout", "release 0.2.0; TiKV #9728", "tests")
@@ -670,7 +670,7 @@ def learner_confirms_reads(patch: Patches) -> None:
 
 @_bug("a follower serves linearizable reads from what it has", "Redis: READONLY at a replica", "followers")
 def follower_reads_without_asking(patch: Patches) -> None:
-    _read_without_a_round(patch, Role.FOLLOWER)
+    _read_without_a_round(patch, RaftRole.FOLLOWER)
 
 
 @_bug("reads are served as soon as they have a read index", "pitfall 15", "followers")
@@ -698,7 +698,7 @@ def read_ignores_outgoing_voters(patch: Patches) -> None:
 @_bug("a follower's read takes the read index that an earlier read has asked for", "thesis §6.4", "followers")
 def read_joins_request_in_flight(patch: Patches) -> None:
     def enqueue(self: PendingReads, request: Request) -> None:
-        joins = self._rounds and self._raft.role is Role.FOLLOWER
+        joins = self._rounds and self._raft.role is RaftRole.FOLLOWER
         (self._rounds[max(self._rounds)] if joins else self._queue).append(request)
 
     patch.set(PendingReads, "enqueue", enqueue)
@@ -707,7 +707,7 @@ def read_joins_request_in_flight(patch: Patches) -> None:
 @_bug("a new leader sends a follower a read index before its first commit", "etcd #7331", "followers")
 def follower_answered_before_first_commit(patch: Patches) -> None:
     def on_request(self: Raft, message: ReadIndexRequest) -> None:
-        if self.role is Role.LEADER and self._is_quorum_with(message.from_):
+        if self.role is RaftRole.LEADER and self._is_quorum_with(message.from_):
             self._release_read(message.from_, message.context, self.log.commit)
         else:
             original(self, message)
@@ -986,7 +986,7 @@ def removed_node_counted(patch: Patches) -> None:
     def rebuild_progress(self: Raft, *, next_: Index) -> None:
         old = self.progress
         rebuild(self, next_=next_)
-        if self.role is Role.LEADER:
+        if self.role is RaftRole.LEADER:
             self.progress = dict(sorted((old | self.progress).items()))
 
     def maybe_commit(self: Raft) -> None:

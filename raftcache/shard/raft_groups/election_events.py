@@ -6,7 +6,7 @@ Caveat: a leader steps down silently. The engine notices at its next message or 
 later.
 """
 
-from raftcache.raft.messages import Role
+from raftcache.raft.messages import RaftRole
 from raftcache.shard.observer import Observer
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.replica.replica import Replica
@@ -15,15 +15,15 @@ from raftcache.shard.replica.replica import Replica
 def on_role_change(replica: Replica, registry: ReplicaRegistry, observer: Observer, now_ns: int) -> None:
     """Records the replica's new role, and emits `leader_elected` or `leader_stepped_down` if one of them applies."""
     raft, election = replica.raft, replica.election
-    if raft.role is Role.CANDIDATE:
+    if raft.role is RaftRole.CANDIDATE:
         # Thesis §3.10: a leader transfer skips the pre-vote.
-        election.by_transfer = election.role is Role.FOLLOWER
+        election.by_transfer = election.role is RaftRole.FOLLOWER
         election.campaigns += 1
-    elif raft.role is Role.LEADER:
+    elif raft.role is RaftRole.LEADER:
         observer.event(
             "leader_elected", shard=replica.shard, term=raft.term, reason=_election_reason(replica, registry)
         )
-    elif election.role is Role.LEADER and raft.term == raft.log.last_term and not raft.leader:
+    elif election.role is RaftRole.LEADER and raft.term == raft.log.last_term and not raft.leader:
         # A successor would have brought a new term, or its first entry and its name.
         reason = "no majority responded" if raft.promotable() else "its replica cannot lead any more"
         observer.event("leader_stepped_down", shard=replica.shard, term=raft.term, reason=reason)

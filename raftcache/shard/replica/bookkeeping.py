@@ -8,7 +8,7 @@ record here. Everybody may read a record, and each field has one module that wri
 from dataclasses import dataclass, field
 
 from raftcache.ids import NO_REPLICA, ReplicaId, Term
-from raftcache.raft.messages import Role
+from raftcache.raft.messages import RaftRole
 
 
 @dataclass(slots=True)
@@ -33,7 +33,7 @@ class ElectionHistory:
     the events and metrics about elections. `election_events` writes all fields.
     """
 
-    role: Role = Role.FOLLOWER
+    role: RaftRole = RaftRole.FOLLOWER
     role_since_ns: int = 0
     """When the replica took on `role`, on the monotonic clock."""
     leader: ReplicaId = NO_REPLICA

@@ -23,7 +23,7 @@ from typing import Final
 from raftcache.errors import NotLeader, Overloaded, Unavailable
 from raftcache.ids import NO_REPLICA, Index, ShardId
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import ReadState, Role
+from raftcache.raft.messages import RaftRole, ReadState
 from raftcache.shard.env import Env
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.shard_clock import ShardClock
@@ -115,7 +115,7 @@ class PendingReads:
         """
         raft = self._raft
         return (
-            raft.role is Role.FOLLOWER
+            raft.role is RaftRole.FOLLOWER
             and raft.leader != NO_REPLICA
             and raft.vote_floor is None
             and not (raft.log.state_lost or raft.log.restoring or self._is_behind())
@@ -190,7 +190,7 @@ class PendingReads:
             reads = self._rounds.pop(read_state.context, None)
             if reads:
                 self._confirmed.append((read_state, reads))
-        if self._raft.role is not Role.LEADER and self._is_behind():
+        if self._raft.role is not RaftRole.LEADER and self._is_behind():
             self._redirect_waiting()
 
     def tick(self, now_ns: int) -> None:
@@ -198,7 +198,7 @@ class PendingReads:
         for its read index or for entries. The follower then accepts none for an election timeout.
         """
         oldest = self._confirmed[0][0].context if self._confirmed else next(iter(self._rounds), self._next_context)
-        if oldest < self._context_at_tick and self._raft.role is not Role.LEADER:
+        if oldest < self._context_at_tick and self._raft.role is not RaftRole.LEADER:
             self._backoff_until_ns = now_ns + self._backoff_ns
             self._redirect_waiting()
         self._context_at_tick = self._next_context
@@ -285,7 +285,7 @@ class PendingReads:
         counts = self._pending.read_counts
         if stale:
             counts.stale += 1
-        elif self._raft.role is Role.LEADER:
+        elif self._raft.role is RaftRole.LEADER:
             counts.by_leader += 1
         else:
             counts.by_follower += 1
@@ -313,7 +313,7 @@ class PendingReads:
             if renewal is None and not machine.hid_early:
                 return False
             request.shard_time_ms = now_ms
-        if self._raft.role is Role.LEADER:
+        if self._raft.role is RaftRole.LEADER:
             self.deferred.setdefault(renewal, []).append(request)
         else:
             self._pending.redirect(request, self._shard)

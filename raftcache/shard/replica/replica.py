@@ -20,7 +20,7 @@ from dataclasses import replace
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NO_REPLICA, Index, Term
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import EntryKind, LogEntry, Ready, Role, data_bytes_of
+from raftcache.raft.messages import EntryKind, LogEntry, RaftRole, Ready, data_bytes_of
 from raftcache.shard.env import Env
 from raftcache.shard.replica.bookkeeping import ElectionHistory, ReplicaSpace, TransferAttempts
 from raftcache.shard.replica.pending_requests import PendingRequests
@@ -159,7 +159,7 @@ class Replica:
     @property
     def is_leader(self) -> bool:
         """Whether this replica is its group's leader and has not been stopped."""
-        return self.raft.role is Role.LEADER and not self.stopped
+        return self.raft.role is RaftRole.LEADER and not self.stopped
 
     @property
     def is_clock_synced(self) -> bool:

@@ -23,7 +23,7 @@ from typing import Final
 from raftcache.errors import Overloaded, Unavailable
 from raftcache.ids import Index, Term
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import Role
+from raftcache.raft.messages import RaftRole
 from raftcache.shard.request import AGE_UNKNOWN_MS
 from raftcache.shard.settings import MS
 
@@ -151,7 +151,7 @@ class Staleness:
         raft = self._raft
         if (
             not self.unsure_after_pause
-            and raft.role is Role.LEADER
+            and raft.role is RaftRole.LEADER
             and raft.committed_in_own_term()
             and raft.applied >= raft.commit
         ):

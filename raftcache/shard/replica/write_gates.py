@@ -16,7 +16,7 @@ Rules of this file:
 """
 
 from raftcache.raft.core import Raft
-from raftcache.raft.messages import Role
+from raftcache.raft.messages import RaftRole
 from raftcache.shard.replica.shard_clock import ShardClock
 from raftcache.shard.request import Request
 from raftcache.statemachine.operations import Evict
@@ -51,7 +51,7 @@ class ClockGate(WriteGate):
         """Returns whether writes may still have to wait for the clock: True until the replica leads and has, in its
         term, agreed with its voters on the time by which keys expire.
         """
-        return self._raft.role is not Role.LEADER or self._clock.synced_term != self._raft.term
+        return self._raft.role is not RaftRole.LEADER or self._clock.synced_term != self._raft.term
 
     def blocks(self, request: Request) -> bool:
         """Returns True for every write at a leader, which has yet to agree with its voters on the time by which keys
@@ -59,7 +59,7 @@ class ClockGate(WriteGate):
         """
         # A replica that does not lead must not keep writes waiting: they belong to the next leader.
         del request
-        return self._raft.role is Role.LEADER
+        return self._raft.role is RaftRole.LEADER
 
 
 class EvictionGate(WriteGate):

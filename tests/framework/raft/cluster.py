@@ -38,10 +38,10 @@ from raftcache.raft.messages import (
     InstallSnapshot,
     LogEntry,
     Message,
+    RaftRole,
     ReadState,
     Ready,
     RequestVote,
-    Role,
     SnapshotMeta,
     VoteReply,
 )
@@ -470,7 +470,7 @@ class Shell:
         """Starts an election, and makes the replica's own vote durable. It needs `pre_vote=False`."""
         self.call("campaign")
         self.run()
-        assert self.raft.role in (Role.CANDIDATE, Role.LEADER), f"{self.id} is {self.raft.role.name}"
+        assert self.raft.role in (RaftRole.CANDIDATE, RaftRole.LEADER), f"{self.id} is {self.raft.role.name}"
         return self
 
     def become_leader(self, *, acknowledged_by: Sequence[int] = ()) -> "Shell":
@@ -478,15 +478,15 @@ class Shell:
         self.call("campaign")
         self.run()
         others = [peer for peer in sorted(self._voters()) if peer != self.id]
-        if self.raft.role is Role.PRE_CANDIDATE:
+        if self.raft.role is RaftRole.PRE_CANDIDATE:
             for peer in others:
                 self.step(VoteReply(self.id, peer, Term(self.raft.term + 1), granted=True, pre=True))
             self.run()
         for peer in others:
-            if self.raft.role is Role.CANDIDATE:
+            if self.raft.role is RaftRole.CANDIDATE:
                 self.step(VoteReply(self.id, peer, self.raft.term, granted=True))
         self.run()
-        assert self.raft.role is Role.LEADER, f"{self.id} is {self.raft.role.name}"
+        assert self.raft.role is RaftRole.LEADER, f"{self.id} is {self.raft.role.name}"
         for follower in acknowledged_by:
             self.acknowledge(follower)
         return self
@@ -534,7 +534,7 @@ class Shell:
             peers=tuple(
                 Peer(peer, p.match, p.next, p.state is ProgressState.PROBE) for peer, p in sorted(raft.progress.items())
             )
-            if raft.role is Role.LEADER
+            if raft.role is RaftRole.LEADER
             else (),
             durable_index=self.durable_index(),
         )
@@ -606,13 +606,13 @@ class Shell:
         checker, raft = self.group.checker, self.raft
         first = Index(self.written.start.index + 1)
         # A vote in memory binds only once it has left (checked in `_send`): a crash may forget it before.
-        if after.role is Role.LEADER:
+        if after.role is RaftRole.LEADER:
             checker.check_election_safety(self.id, after.term)
-            if before.role is not Role.LEADER:
+            if before.role is not RaftRole.LEADER:
                 checker.check_leader_completeness(after, raft.log.term, first)
         checker.check_followed_leader_was_elected(self.id, after.term, after.leader)
         if after.commit > before.commit:
-            by_counting = after.role is Role.LEADER
+            by_counting = after.role is RaftRole.LEADER
             top = raft.log.term(after.commit)
             assert top is not None, f"{self.id} commits {after.commit}, of which it knows no term"
             if by_counting:
@@ -830,7 +830,7 @@ class Cluster:
         """
         for number in numbers:
             shell = self[number]
-            if shell.running and shell.raft.role is not Role.LEADER:
+            if shell.running and shell.raft.role is not RaftRole.LEADER:
                 shell.raft.randomized_timeout_ticks = 2 * ELECTION_TICKS + 1
                 shell.tick(ELECTION_TICKS)
 
@@ -842,12 +842,12 @@ class Cluster:
         self.expire_vote_embargo(*[other.id for other in self.running if other is not shell])
         shell.call("campaign")
         self.settle()
-        assert shell.raft.role is Role.LEADER, self.describe()
+        assert shell.raft.role is RaftRole.LEADER, self.describe()
         return shell
 
     def leaders(self) -> list[Shell]:
         """Returns all running replicas in the leader role, the highest term last."""
-        return sorted((s for s in self.running if s.raft.role is Role.LEADER), key=lambda shell: shell.raft.term)
+        return sorted((s for s in self.running if s.raft.role is RaftRole.LEADER), key=lambda shell: shell.raft.term)
 
     def leader(self) -> Shell:
         """Returns the leader with the highest term."""

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, Term
-from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, Role
+from raftcache.raft.messages import Configuration, EntryKind, HardState, LogEntry, RaftRole
 
 
 class InvariantViolated(AssertionError):
@@ -48,7 +48,7 @@ class State:
     """One observation of one replica."""
 
     replica: ReplicaId
-    role: Role
+    role: RaftRole
     term: Term
     vote: ReplicaId
     leader: ReplicaId
@@ -103,11 +103,11 @@ def check_log_term_within_term(state: State) -> None:
 
 def check_leader_knows_itself(state: State) -> None:
     """A leader names itself as leader and has its own vote; nobody else names itself."""
-    if (state.role is Role.LEADER) != (state.leader == state.replica):
+    if (state.role is RaftRole.LEADER) != (state.leader == state.replica):
         raise InvariantViolated(
             "check_leader_knows_itself", f"{state.replica} is {state.role.name} and names leader {state.leader}"
         )
-    if state.role is Role.LEADER and state.vote != state.replica:
+    if state.role is RaftRole.LEADER and state.vote != state.replica:
         raise InvariantViolated(
             "check_leader_knows_itself", f"{state.replica} leads term {state.term} with a vote for {state.vote}"
         )
@@ -115,11 +115,11 @@ def check_leader_knows_itself(state: State) -> None:
 
 def check_candidate_votes_for_itself(state: State) -> None:
     """A candidate has its own vote, and neither kind of candidate follows anyone."""
-    if state.role is Role.CANDIDATE and state.vote != state.replica:
+    if state.role is RaftRole.CANDIDATE and state.vote != state.replica:
         raise InvariantViolated(
             "check_candidate_votes_for_itself", f"{state.replica} is a candidate and voted for {state.vote}"
         )
-    if state.role in (Role.CANDIDATE, Role.PRE_CANDIDATE) and state.leader != NO_REPLICA:
+    if state.role in (RaftRole.CANDIDATE, RaftRole.PRE_CANDIDATE) and state.leader != NO_REPLICA:
         raise InvariantViolated(
             "check_candidate_votes_for_itself", f"{state.replica} is {state.role.name} and follows {state.leader}"
         )
@@ -152,7 +152,7 @@ def check_configuration_shape(state: State) -> None:
 
 def check_peers_are_the_members(state: State) -> None:
     """A leader tracks exactly the members of the configuration in force (and at most itself beside them)."""
-    if state.role is not Role.LEADER:
+    if state.role is not RaftRole.LEADER:
         return
     tracked = {peer.replica for peer in state.peers}
     if tracked - {state.replica} != members_of(state.configuration) - {state.replica}:
@@ -163,7 +163,7 @@ def check_peers_are_the_members(state: State) -> None:
 
 def check_peer_positions(state: State) -> None:
     """For each member match < next, and nobody is believed to have more than the leader's log."""
-    if state.role is not Role.LEADER:
+    if state.role is not RaftRole.LEADER:
         return
     for peer in state.peers:
         if not (peer.match < peer.next and peer.match <= state.last_index):
@@ -176,7 +176,7 @@ def check_peer_positions(state: State) -> None:
 
 def check_own_acknowledgement_is_durable(state: State) -> None:
     """A leader's acknowledgement of its own entries never runs ahead of its own disk."""
-    if state.role is not Role.LEADER:
+    if state.role is not RaftRole.LEADER:
         return
     for peer in state.peers:
         if peer.replica == state.replica and peer.match > state.durable_index:
@@ -191,7 +191,7 @@ def check_transferee_is_a_voter(state: State) -> None:
     if state.transferee == NO_REPLICA:
         return
     if (
-        state.role is not Role.LEADER
+        state.role is not RaftRole.LEADER
         or state.transferee == state.replica
         or state.transferee not in voters_of(state.configuration)
     ):
@@ -279,7 +279,7 @@ def check_committed_prefix_is_kept(step: Step) -> None:
 def check_leader_only_appends(step: Step) -> None:
     """Figure 3, leader append-only: a leader never overwrites or deletes entries of its log."""
     before, after = step.before, step.after
-    if before.role is not Role.LEADER or after.role is not Role.LEADER:
+    if before.role is not RaftRole.LEADER or after.role is not RaftRole.LEADER:
         return
     cut = after.last_index < before.last_index
     if cut or (step.term_at_old_last is not None and step.term_at_old_last != before.last_term):
@@ -295,16 +295,16 @@ def check_role_change_is_legal(step: Step) -> None:
     before, after = step.before, step.after
     same_term = before.term == after.term
     legal = True
-    if before.role is Role.LEADER:
+    if before.role is RaftRole.LEADER:
         # A leader stays leader of its one term, or becomes a follower.
-        legal = after.role is Role.FOLLOWER or (after.role is Role.LEADER and same_term)
-    elif after.role is Role.LEADER:
+        legal = after.role is RaftRole.FOLLOWER or (after.role is RaftRole.LEADER and same_term)
+    elif after.role is RaftRole.LEADER:
         # Only a candidate wins, and it wins the term in which it stood.
-        legal = before.role is Role.CANDIDATE and same_term
-    elif after.role is Role.CANDIDATE and not (before.role is Role.CANDIDATE and same_term):
+        legal = before.role is RaftRole.CANDIDATE and same_term
+    elif after.role is RaftRole.CANDIDATE and not (before.role is RaftRole.CANDIDATE and same_term):
         # Standing for election always opens exactly one new term.
         legal = after.term == before.term + 1
-    elif after.role is Role.PRE_CANDIDATE and before.role is not Role.PRE_CANDIDATE:
+    elif after.role is RaftRole.PRE_CANDIDATE and before.role is not RaftRole.PRE_CANDIDATE:
         # Asking whether one would win changes no term.
         legal = same_term
     if not legal:
@@ -329,7 +329,7 @@ def check_match_never_goes_back(step: Step) -> None:
 
     A refusal of what was acknowledged shows that the member has lost entries; then less is the truth, and always safe.
     """
-    if step.before.role is not Role.LEADER or step.after.role is not Role.LEADER:
+    if step.before.role is not RaftRole.LEADER or step.after.role is not RaftRole.LEADER:
         return
     old = {peer.replica: peer.match for peer in step.before.peers}
     for peer in step.after.peers:

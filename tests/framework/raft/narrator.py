@@ -18,9 +18,9 @@ from raftcache.raft.messages import (
     InstallSnapshot,
     LogEntry,
     Message,
+    RaftRole,
     Ready,
     RequestVote,
-    Role,
     TimeoutNow,
     VoteReply,
 )
@@ -101,7 +101,7 @@ class Narrator:
         if after.transferee != before.transferee:
             if after.transferee != NO_REPLICA:
                 self.say(f"{shell.id} starts a leader transfer to {after.transferee} and takes no proposals meanwhile")
-            elif after.role is Role.LEADER:
+            elif after.role is RaftRole.LEADER:
                 self.say(f"{shell.id} cancels the leader transfer to {before.transferee}")
 
     def taken(self, shell: Shell, ready: Ready) -> None:
@@ -180,15 +180,15 @@ class Narrator:
         me, end = shell.id, position(after.last_index, after.last_term)
         sender = getattr(argument, "from_", None)
         match before.role, after.role:
-            case _, Role.PRE_CANDIDATE if before.role is not Role.PRE_CANDIDATE:
+            case _, RaftRole.PRE_CANDIDATE if before.role is not RaftRole.PRE_CANDIDATE:
                 why = "has heard from no leader for too long" if name == "tick" else "is asked to campaign"
                 self.say(f"{me} {why}: would the others elect it in term {after.term + 1}? Its log ends at {end}")
-            case _, Role.CANDIDATE if (before.role, before.term) != (after.role, after.term):
+            case _, RaftRole.CANDIDATE if (before.role, before.term) != (after.role, after.term):
                 why = f" because {sender} says so" if isinstance(argument, TimeoutNow) else ""
                 self.say(f"{me} stands for election in term {after.term}{why}, and votes for itself")
-            case _, Role.LEADER if before.role is not Role.LEADER:
+            case _, RaftRole.LEADER if before.role is not RaftRole.LEADER:
                 self.say(f"{me} leads term {after.term}")
-            case Role.LEADER, Role.FOLLOWER:
+            case RaftRole.LEADER, RaftRole.FOLLOWER:
                 if after.term > before.term:
                     why = f"{sender} is in term {after.term}"
                 elif me not in after.configuration.voters and not after.configuration.voters_outgoing:
@@ -196,7 +196,7 @@ class Narrator:
                 else:
                     why = "no majority has answered for an election timeout"
                 self.say(f"{me} steps down from term {before.term}: {why}")
-            case ((Role.CANDIDATE | Role.PRE_CANDIDATE), Role.FOLLOWER):
+            case ((RaftRole.CANDIDATE | RaftRole.PRE_CANDIDATE), RaftRole.FOLLOWER):
                 if after.leader != NO_REPLICA:
                     why = f"{after.leader} leads term {after.term}"
                 elif after.term > before.term:
@@ -204,7 +204,7 @@ class Narrator:
                 else:
                     why = "a majority refuses"
                 self.say(f"{me} gives up its candidacy: {why}")
-            case Role.FOLLOWER, Role.FOLLOWER:
+            case RaftRole.FOLLOWER, RaftRole.FOLLOWER:
                 if after.leader not in (before.leader, NO_REPLICA):
                     self.say(f"{me} follows {after.leader} in term {after.term}")
                 elif after.term > before.term:
@@ -213,7 +213,7 @@ class Narrator:
                 pass
 
     def _tell_commit(self, shell: Shell, before: State, after: State) -> None:
-        if before.role is not Role.LEADER:
+        if before.role is not RaftRole.LEADER:
             self.say(f"{shell.id} learns that all up to {after.commit} is committed")
             return
         term = shell.raft.log.term(after.commit)

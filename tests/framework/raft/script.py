@@ -36,7 +36,7 @@ from pathlib import Path
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ReplicaId
 from raftcache.raft.configuration import ConfigurationChange
-from raftcache.raft.messages import Message, Role
+from raftcache.raft.messages import Message, RaftRole
 from tests.framework.raft.cluster import Cluster, Held, ids
 from tests.framework.raft.narrator import Narrator, configuration_words
 
@@ -245,7 +245,7 @@ class Script:
         elif what == "nobody":
             assert self.cluster.leaders() == [], self.cluster.describe()
         elif what == "role":
-            assert self.cluster[int(names[0])].raft.role is Role[names[1].upper()], self.cluster.describe()
+            assert self.cluster[int(names[0])].raft.role is RaftRole[names[1].upper()], self.cluster.describe()
         elif what == "converged":
             self.cluster.assert_converged()
         elif what == "read":

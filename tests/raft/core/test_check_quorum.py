@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.errors import NotLeader
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import AppendEntries, HeartbeatReply, RequestVote, Role, VoteReply
+from raftcache.raft.messages import AppendEntries, HeartbeatReply, RaftRole, RequestVote, VoteReply
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)
@@ -16,7 +16,7 @@ def test_leader_stays_while_a_quorum_responds() -> None:
     for _ in range(5 * ELECTION_TICKS):
         shell.tick()
         shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
-    assert shell.raft.role is Role.LEADER
+    assert shell.raft.role is RaftRole.LEADER
 
 
 def test_leader_steps_down_when_a_quorum_is_silent() -> None:
@@ -24,9 +24,9 @@ def test_leader_steps_down_when_a_quorum_is_silent() -> None:
     shell = Shell(1, voters=(1, 2, 3, 4, 5)).become_leader()
     for _ in range(2 * ELECTION_TICKS):
         shell.tick()
-        if shell.raft.role is Role.LEADER:
+        if shell.raft.role is RaftRole.LEADER:
             shell.deliver(HeartbeatReply(ONE, TWO, Term(2)))
-    assert shell.raft.role is not Role.LEADER
+    assert shell.raft.role is not RaftRole.LEADER
     assert shell.raft.term == 2
     with pytest.raises(NotLeader):
         shell.call("propose", b"x")
@@ -38,16 +38,16 @@ def test_learners_do_not_count_for_check_quorum() -> None:
     for _ in range(2 * ELECTION_TICKS):
         shell.tick()
         for learner in (4, 5, 6):
-            if shell.raft.role is Role.LEADER:
+            if shell.raft.role is RaftRole.LEADER:
                 shell.deliver(HeartbeatReply(ONE, ReplicaId(learner), Term(2)))
-    assert shell.raft.role is not Role.LEADER
+    assert shell.raft.role is not RaftRole.LEADER
 
 
 def test_without_check_quorum_a_leader_stays() -> None:
     """With `check_quorum` off, a leader that hears from nobody stays leader."""
     shell = Shell(1, check_quorum=False).become_leader()
     shell.tick(5 * ELECTION_TICKS)
-    assert shell.raft.role is Role.LEADER
+    assert shell.raft.role is RaftRole.LEADER
 
 
 @pytest.mark.parametrize("pre", [False, True], ids=["vote", "pre-vote"])
@@ -81,12 +81,12 @@ def test_new_leader_supersedes_an_old_one_only_after_the_lease() -> None:
     cluster.tick()
     cluster[3].call("campaign")
     cluster.settle()
-    assert cluster[3].raft.role is Role.CANDIDATE
+    assert cluster[3].raft.role is RaftRole.CANDIDATE
     cluster.expire_vote_embargo(2)
     cluster[3].call("campaign")
     cluster.settle()
-    assert cluster[3].raft.role is Role.LEADER
-    assert cluster[1].raft.role is Role.FOLLOWER
+    assert cluster[3].raft.role is RaftRole.LEADER
+    assert cluster[1].raft.role is RaftRole.FOLLOWER
 
 
 def test_election_succeeds_with_check_quorum_from_a_cold_start() -> None:
@@ -94,7 +94,7 @@ def test_election_succeeds_with_check_quorum_from_a_cold_start() -> None:
     cluster = Cluster(3)
     cluster[2].call("campaign")
     cluster.settle()
-    assert cluster[2].raft.role is Role.LEADER
+    assert cluster[2].raft.role is RaftRole.LEADER
 
 
 def test_stuck_candidate_of_a_higher_term_is_freed() -> None:
@@ -124,7 +124,7 @@ def test_replica_that_may_not_campaign_still_takes_part() -> None:
     cluster.elect(1)
     newcomer = cluster.add(3)
     newcomer.tick(5 * ELECTION_TICKS)
-    assert newcomer.raft.role is Role.FOLLOWER
+    assert newcomer.raft.role is RaftRole.FOLLOWER
     assert newcomer.raft.term == 0
     replies = only(newcomer.deliver(RequestVote(THREE, TWO, Term(3), Index(5), Term(2))), VoteReply)
     assert [r.granted for r in replies] == [True]
@@ -142,7 +142,7 @@ def test_follower_that_hears_nothing_disrupts_only_without_pre_vote(pre_vote: bo
     cluster.heal()
     cluster.tick(3)
     if pre_vote:
-        assert (cluster[1].raft.role, cluster[1].raft.term) == (Role.LEADER, 2)
+        assert (cluster[1].raft.role, cluster[1].raft.term) == (RaftRole.LEADER, 2)
     else:
         cluster.wait_for_leader()
         assert cluster.leader().raft.term > 2
@@ -184,7 +184,7 @@ def test_pre_vote_of_a_lagging_log_is_refused_without_disturbance() -> None:
     cluster.expire_vote_embargo(2)
     cluster[3].call("campaign")
     cluster.settle()
-    assert cluster[3].raft.role is not Role.LEADER
+    assert cluster[3].raft.role is not RaftRole.LEADER
     assert cluster[2].raft.term == 2
     assert cluster.wait_for_leader().id == 2
 
@@ -252,7 +252,7 @@ def test_bridge_partition_makes_progress() -> None:
         leader = cluster.wait_for_leader(ticks_max=20 * ELECTION_TICKS, among=(1, 2, 3))
         term = leader.raft.term
         cluster.tick(20 * ELECTION_TICKS)
-        assert leader.raft.role is Role.LEADER
+        assert leader.raft.role is RaftRole.LEADER
         assert leader.raft.term == term
         index = cluster.propose(leader.id, b"x")
         assert leader.raft.commit == index

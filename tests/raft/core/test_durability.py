@@ -10,8 +10,8 @@ from raftcache.raft.messages import (
     Configuration,
     Heartbeat,
     HeartbeatReply,
+    RaftRole,
     RequestVote,
-    Role,
     VoteReply,
 )
 from tests.framework.raft.memory_storage import entry
@@ -38,9 +38,9 @@ def test_single_voter_needs_its_disk_to_lead_and_to_commit() -> None:
     solo = Solo(configuration=Configuration(voters=(ReplicaId(1),)))
     solo.campaign()
     vote = solo.take()
-    assert Role.CANDIDATE is solo.raft.role
+    assert RaftRole.CANDIDATE is solo.raft.role
     solo.raft.persisted(vote)
-    assert solo.raft.role is not Role.CANDIDATE
+    assert solo.raft.role is not RaftRole.CANDIDATE
     first = solo.take()
     assert Index(1) == solo.raft.commit
     solo.raft.persisted(first)
@@ -103,9 +103,9 @@ def test_own_vote_of_an_earlier_campaign_does_not_count() -> None:
     solo.campaign()
     second = solo.take()
     solo.raft.persisted(first)
-    assert Role.CANDIDATE is solo.raft.role
+    assert RaftRole.CANDIDATE is solo.raft.role
     solo.raft.persisted(second)
-    assert (Role.LEADER, Term(3)) == (solo.raft.role, solo.raft.term)
+    assert (RaftRole.LEADER, Term(3)) == (solo.raft.role, solo.raft.term)
 
 
 def test_leader_sends_each_follower_one_append_for_all_proposals_of_a_turn() -> None:
@@ -160,7 +160,7 @@ def test_replica_left_out_by_an_uncommitted_configuration_may_still_campaign() -
     solo.campaign()
     asked = of(RequestVote, solo.turn())
     assert [(2, True)] == [(message.to, message.pre) for message in asked]
-    assert Role.PRE_CANDIDATE is solo.raft.role
+    assert RaftRole.PRE_CANDIDATE is solo.raft.role
     solo.step(heartbeat(solo.raft.term, commit=solo.raft.last_index))
     solo.turn()
     assert not solo.raft.promotable()
@@ -178,9 +178,9 @@ def test_removed_leader_does_not_count_itself_and_steps_down() -> None:
     solo.turn()
     solo.acknowledge(2)
     assert solo.raft.commit < index
-    assert Role.LEADER is solo.raft.role
+    assert RaftRole.LEADER is solo.raft.role
     solo.acknowledge(3)
-    assert (index, Role.FOLLOWER) == (solo.raft.commit, solo.raft.role)
+    assert (index, RaftRole.FOLLOWER) == (solo.raft.commit, solo.raft.role)
     assert [(2, index), (3, index)] == [(message.to, message.commit) for message in of(AppendEntries, solo.turn())]
 
 

@@ -8,8 +8,8 @@ from raftcache.raft.messages import (
     AppendEntriesReply,
     HardState,
     HeartbeatReply,
+    RaftRole,
     RequestVote,
-    Role,
     TimeoutNow,
     VoteReply,
 )
@@ -30,8 +30,8 @@ def test_majority_of_reachable_voters_decides(pre_vote: bool, size: int, down: t
     cluster.crash(*down)
     cluster[1].call("campaign")
     cluster.settle()
-    undecided = Role.PRE_CANDIDATE if pre_vote else Role.CANDIDATE
-    assert cluster[1].raft.role is (Role.LEADER if wins else undecided)
+    undecided = RaftRole.PRE_CANDIDATE if pre_vote else RaftRole.CANDIDATE
+    assert cluster[1].raft.role is (RaftRole.LEADER if wins else undecided)
     assert cluster[1].raft.term == (1 if pre_vote and not wins else 2)
 
 
@@ -59,7 +59,7 @@ def test_legitimate_leader_overwrites_logs_of_newer_terms(pre_vote: bool) -> Non
     # The first attempt may only teach 1 the newer term; the second wins it with the votes of 2, 4 and 5.
     cluster[1].call("campaign")
     cluster.settle()
-    if cluster[1].raft.role is not Role.LEADER:
+    if cluster[1].raft.role is not RaftRole.LEADER:
         assert cluster[1].raft.term == 3
         cluster.elect(1)
     cluster.tick(3)
@@ -67,17 +67,17 @@ def test_legitimate_leader_overwrites_logs_of_newer_terms(pre_vote: bool) -> Non
     cluster.assert_converged()
 
 
-@pytest.mark.parametrize("role", list(Role), ids=lambda role: role.name.lower())
+@pytest.mark.parametrize("role", list(RaftRole), ids=lambda role: role.name.lower())
 @pytest.mark.parametrize("pre", [False, True], ids=["vote", "pre-vote"])
-def test_vote_of_a_newer_term_is_answered_in_any_role(role: Role, pre: bool) -> None:
+def test_vote_of_a_newer_term_is_answered_in_any_role(role: RaftRole, pre: bool) -> None:
     """In every role a replica grants a vote or pre-vote of a newer term, and only the real vote changes its state."""
-    shell = Shell(1, pre_vote=role is Role.PRE_CANDIDATE, check_quorum=False)
+    shell = Shell(1, pre_vote=role is RaftRole.PRE_CANDIDATE, check_quorum=False)
     match role:
-        case Role.FOLLOWER:
+        case RaftRole.FOLLOWER:
             pass
-        case Role.PRE_CANDIDATE | Role.CANDIDATE:
+        case RaftRole.PRE_CANDIDATE | RaftRole.CANDIDATE:
             shell.call("campaign")
-        case Role.LEADER:
+        case RaftRole.LEADER:
             shell.become_leader()
     shell.run()
     assert shell.raft.role is role
@@ -89,7 +89,7 @@ def test_vote_of_a_newer_term_is_answered_in_any_role(role: Role, pre: bool) -> 
         assert shell.observe() == before
     else:
         after = shell.observe()
-        assert (after.role, after.term, after.vote) == (Role.FOLLOWER, before.term + 1, 2)
+        assert (after.role, after.term, after.vote) == (RaftRole.FOLLOWER, before.term + 1, 2)
 
 
 @MODES
@@ -101,15 +101,15 @@ def test_dueling_candidates_end_with_one_leader(pre_vote: bool) -> None:
     cluster[3].call("campaign")
     cluster.settle()
     # 1 was first at 2; 3 stays what it was, for nobody decides its election.
-    assert cluster[1].raft.role is Role.LEADER
-    assert cluster[3].raft.role in (Role.CANDIDATE, Role.PRE_CANDIDATE, Role.FOLLOWER)
+    assert cluster[1].raft.role is RaftRole.LEADER
+    assert cluster[3].raft.role in (RaftRole.CANDIDATE, RaftRole.PRE_CANDIDATE, RaftRole.FOLLOWER)
     cluster.heal()
     # 3 tries again with its shorter log.
     cluster[3].call("campaign")
     cluster.settle()
-    assert cluster[3].raft.role is not Role.LEADER
+    assert cluster[3].raft.role is not RaftRole.LEADER
     if pre_vote:
-        assert cluster[1].raft.role is Role.LEADER
+        assert cluster[1].raft.role is RaftRole.LEADER
         assert cluster[1].raft.term == 2
     cluster.wait_for_leader()
     cluster.tick(2)
@@ -125,7 +125,7 @@ def test_candidate_concedes_to_the_leader_and_takes_its_log() -> None:
     cluster.propose(3, b"force follower")
     cluster.heal()
     cluster.tick(2)
-    assert cluster[1].raft.role is Role.FOLLOWER
+    assert cluster[1].raft.role is RaftRole.FOLLOWER
     assert cluster[1].raft.leader == 3
     assert cluster[1].data() == [b"force follower"]
 
@@ -137,11 +137,11 @@ def test_single_voter_elects_itself(pre_vote: bool) -> None:
     shell.stalled = True
     shell.call("campaign")
     shell.run()
-    assert shell.raft.role is not Role.LEADER
+    assert shell.raft.role is not RaftRole.LEADER
     shell.stalled = False
     shell.sync()
     shell.run()
-    assert (shell.raft.role, shell.raft.term) == (Role.LEADER, 2)
+    assert (shell.raft.role, shell.raft.term) == (RaftRole.LEADER, 2)
 
 
 def test_all_servers_step_down_for_a_newer_term() -> None:
@@ -159,7 +159,7 @@ def test_all_servers_step_down_for_a_newer_term() -> None:
                 shell.run()
             last = shell.raft.last_index
             shell.deliver(message)
-            assert (shell.raft.role, shell.raft.term, shell.raft.last_index) == (Role.FOLLOWER, 5, last)
+            assert (shell.raft.role, shell.raft.term, shell.raft.last_index) == (RaftRole.FOLLOWER, 5, last)
             assert shell.raft.leader == (2 if isinstance(message, AppendEntries) else NO_REPLICA)
 
 
@@ -170,7 +170,7 @@ def test_lone_candidate_is_reset_by_its_leader(kind: str) -> None:
     cluster.elect(1)
     cluster.isolate(3)
     cluster.tick(2 * ELECTION_TICKS, only=3)
-    assert cluster[3].raft.role is Role.CANDIDATE
+    assert cluster[3].raft.role is RaftRole.CANDIDATE
     high = cluster[3].raft.term
     # The leader learns of the higher term by a refused heartbeat, steps down, and a new one gets 3 back.
     cluster.heal()
@@ -191,12 +191,12 @@ def test_replica_waits_for_its_whole_election_timeout() -> None:
     for seed in range(20):
         shell = Shell(1, pre_vote=False, seed=seed)
         shell.tick(ELECTION_TICKS - 1)
-        assert shell.raft.role is Role.FOLLOWER
+        assert shell.raft.role is RaftRole.FOLLOWER
         shell.deliver(beat(2, 1, 2))
         shell.tick(ELECTION_TICKS - 1)
-        assert shell.raft.role is Role.FOLLOWER
+        assert shell.raft.role is RaftRole.FOLLOWER
         shell.tick(ELECTION_TICKS)
-        assert shell.raft.role is Role.CANDIDATE
+        assert shell.raft.role is RaftRole.CANDIDATE
 
 
 @MODES
@@ -218,14 +218,14 @@ def test_own_vote_of_a_lost_election_does_not_count(pre_vote: bool) -> None:
     shell.run()
     shell.step(beat(2, 1, shell.raft.term + 1))
     shell.run()
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
     shell.stalled = False
     shell.sync()
     shell.run()
-    assert (shell.raft.role, shell.raft.leader) == (Role.FOLLOWER, 2)
+    assert (shell.raft.role, shell.raft.leader) == (RaftRole.FOLLOWER, 2)
     # A vote of the lost term, late: no use either.
     shell.deliver(VoteReply(ONE, TWO, Term(shell.raft.term), granted=True))
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
 
 
 def test_own_pre_vote_does_not_become_a_vote() -> None:
@@ -237,18 +237,18 @@ def test_own_pre_vote_does_not_become_a_vote() -> None:
     shell.step(VoteReply(ONE, TWO, Term(2), granted=True, pre=True))
     shell.step(VoteReply(ONE, THREE, Term(2), granted=True, pre=True))
     shell.run()
-    assert shell.raft.role is Role.CANDIDATE
+    assert shell.raft.role is RaftRole.CANDIDATE
     # The first write (if the pre-vote made one) is done; the vote itself is not durable yet.
     while len(shell.pending) > 1:
         shell.sync(1)
     shell.step(VoteReply(ONE, TWO, Term(2), granted=True, pre=True))
-    assert shell.raft.role is Role.CANDIDATE
+    assert shell.raft.role is RaftRole.CANDIDATE
     assert shell.image.hard_state == HardState(Term(1), NO_REPLICA)
     # With its own vote durable and one more it wins.
     shell.step(VoteReply(ONE, TWO, Term(2), granted=True))
-    assert shell.raft.role is Role.CANDIDATE
+    assert shell.raft.role is RaftRole.CANDIDATE
     shell.sync()
-    assert shell.raft.role is Role.LEADER
+    assert shell.raft.role is RaftRole.LEADER
 
 
 def test_own_acknowledgement_of_an_old_term_does_not_count() -> None:
@@ -263,7 +263,7 @@ def test_own_acknowledgement_of_an_old_term_does_not_count() -> None:
     shell.stalled = False
     shell.sync(1)
     shell.run()
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
     assert shell.raft.commit == 1
 
 
@@ -275,9 +275,9 @@ def test_votes_of_non_voters_and_strangers_do_not_count() -> None:
         VoteReply(ONE, ReplicaId(9), Term(2), granted=True),
         VoteReply(ONE, ONE, Term(2), granted=True),
     )
-    assert shell.raft.role is Role.CANDIDATE
+    assert shell.raft.role is RaftRole.CANDIDATE
     shell.deliver(VoteReply(ONE, TWO, Term(2), granted=True))
-    assert shell.raft.role is Role.LEADER
+    assert shell.raft.role is RaftRole.LEADER
 
 
 def test_voter_that_responds_twice_counts_once() -> None:
@@ -285,10 +285,10 @@ def test_voter_that_responds_twice_counts_once() -> None:
     shell = Shell(1, voters=(1, 2, 3, 4, 5), pre_vote=False).become_candidate()
     for _ in range(3):
         shell.deliver(VoteReply(ONE, TWO, Term(2), granted=True))
-    assert shell.raft.role is Role.CANDIDATE
+    assert shell.raft.role is RaftRole.CANDIDATE
     shell.deliver(VoteReply(ONE, TWO, Term(2), granted=False))
     shell.deliver(VoteReply(ONE, THREE, Term(2), granted=True))
-    assert shell.raft.role is Role.LEADER
+    assert shell.raft.role is RaftRole.LEADER
 
 
 def test_pre_vote_of_another_term_does_not_count() -> None:
@@ -297,7 +297,7 @@ def test_pre_vote_of_another_term_does_not_count() -> None:
     shell.call("campaign")
     shell.run()
     shell.deliver(VoteReply(ONE, TWO, Term(3), granted=True, pre=True))
-    assert shell.raft.role is Role.PRE_CANDIDATE or shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.PRE_CANDIDATE or shell.raft.role is RaftRole.FOLLOWER
     assert shell.raft.term <= 3
     assert shell.raft.vote == NO_REPLICA
 
@@ -308,7 +308,7 @@ def test_refused_pre_vote_of_a_newer_term_brings_the_term_along() -> None:
     shell.call("campaign")
     shell.run()
     shell.deliver(VoteReply(ONE, TWO, Term(7), granted=False, pre=True))
-    assert (shell.raft.role, shell.raft.term) == (Role.FOLLOWER, 7)
+    assert (shell.raft.role, shell.raft.term) == (RaftRole.FOLLOWER, 7)
 
 
 def test_pre_election_is_lost_by_a_majority_of_refusals() -> None:
@@ -318,9 +318,9 @@ def test_pre_election_is_lost_by_a_majority_of_refusals() -> None:
     shell.run()
     for peer in (2, 3):
         shell.deliver(VoteReply(ONE, ReplicaId(peer), Term(1), granted=False, pre=True))
-    assert shell.raft.role is Role.PRE_CANDIDATE
+    assert shell.raft.role is RaftRole.PRE_CANDIDATE
     shell.deliver(VoteReply(ONE, ReplicaId(4), Term(1), granted=False, pre=True))
-    assert (shell.raft.role, shell.raft.term, shell.raft.vote) == (Role.FOLLOWER, 1, NO_REPLICA)
+    assert (shell.raft.role, shell.raft.term, shell.raft.vote) == (RaftRole.FOLLOWER, 1, NO_REPLICA)
 
 
 def test_vote_survives_a_restart() -> None:
@@ -353,4 +353,4 @@ def test_timeout_now_of_an_old_term_is_ignored() -> None:
     """A `TimeoutNow` from an older term starts no campaign."""
     shell = Shell(1, term=5)
     shell.deliver(TimeoutNow(ONE, TWO, Term(4)))
-    assert (shell.raft.role, shell.raft.term) == (Role.FOLLOWER, 5)
+    assert (shell.raft.role, shell.raft.term) == (RaftRole.FOLLOWER, 5)

@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.errors import Overloaded
 from raftcache.ids import Index, Term
-from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, Role
+from raftcache.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, HeartbeatReply, RaftRole
 from raftcache.raft.progress import ProgressState
 from tests.framework.raft.cluster import Cluster, Shell, beat, entry, ids, only
 
@@ -201,7 +201,7 @@ def test_unreachable_report_of_a_stranger_or_by_a_follower_is_ignored() -> None:
     shell.call("report_unreachable", ids(9)[0])
     shell.deliver(beat(2, 1, 5))
     shell.call("report_unreachable", TWO)
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
 
 
 def test_uncommitted_bytes_are_bounded() -> None:

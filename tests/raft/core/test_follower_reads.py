@@ -13,10 +13,10 @@ from raftcache.raft.messages import (
     Heartbeat,
     HeartbeatReply,
     LogEntry,
+    RaftRole,
     ReadIndexReply,
     ReadIndexRequest,
     ReadState,
-    Role,
 )
 from tests.framework.raft.cluster import Shell, beat, ids, only
 
@@ -84,8 +84,8 @@ def test_new_leader_responds_only_after_its_first_commit() -> None:
     assert [ReadIndexReply(TWO, ONE, TERM, 7, Index(4))] == only(sent, ReadIndexReply)
 
 
-@pytest.mark.parametrize(("term", "role"), [(1, Role.LEADER), (3, Role.FOLLOWER)])
-def test_request_of_another_term_gets_no_read_index(term: int, role: Role) -> None:
+@pytest.mark.parametrize(("term", "role"), [(1, RaftRole.LEADER), (3, RaftRole.FOLLOWER)])
+def test_request_of_another_term_gets_no_read_index(term: int, role: RaftRole) -> None:
     """A leader ignores a request of an earlier term, and steps down at one of a later term."""
     leader = Shell(1).become_leader(acknowledged_by=(2, 3))
     sent = leader.deliver(ReadIndexRequest(ONE, TWO, Term(term), 7))

@@ -9,8 +9,8 @@ from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     InstallSnapshot,
+    RaftRole,
     RequestVote,
-    Role,
     SnapshotRequest,
     TimeoutNow,
 )
@@ -38,8 +38,8 @@ def test_up_to_date_target_takes_over_at_once() -> None:
     """An up-to-date target becomes leader without a tick, despite the lease, and the old leader follows it."""
     cluster = led_by_1()
     transfer_to(cluster, 2)
-    assert (cluster[2].raft.role, cluster[2].raft.term) == (Role.LEADER, 3)
-    assert cluster[1].raft.role is Role.FOLLOWER
+    assert (cluster[2].raft.role, cluster[2].raft.term) == (RaftRole.LEADER, 3)
+    assert cluster[1].raft.role is RaftRole.FOLLOWER
     cluster.tick()
     cluster.assert_converged()
 
@@ -73,7 +73,7 @@ def test_lagging_target_is_brought_up_to_date_first() -> None:
     cluster.heal()
     cluster.tick(3)
     assert [m.to for m in told] == [3]
-    assert cluster[3].raft.role is Role.LEADER
+    assert cluster[3].raft.role is RaftRole.LEADER
     assert cluster[3].data() == [b"x", b"y"]
 
 
@@ -104,7 +104,7 @@ def test_transfer_is_given_up_after_an_election_timeout() -> None:
     assert cluster[1].raft.lead_transferee == 3
     cluster.tick(ELECTION_TICKS)
     assert cluster[1].raft.lead_transferee == NO_REPLICA
-    assert cluster[1].raft.role is Role.LEADER
+    assert cluster[1].raft.role is RaftRole.LEADER
     cluster.propose(1, b"y")
     assert cluster[1].data() == [b"x", b"y"]
 
@@ -128,7 +128,7 @@ def test_newer_term_ends_a_transfer() -> None:
     cluster.isolate(3)
     transfer_to(cluster, 3)
     cluster[1].deliver(RequestVote(ONE, TWO, Term(9), Index(99), Term(9), transfer=True))
-    assert (cluster[1].raft.role, cluster[1].raft.lead_transferee) == (Role.FOLLOWER, NO_REPLICA)
+    assert (cluster[1].raft.role, cluster[1].raft.lead_transferee) == (RaftRole.FOLLOWER, NO_REPLICA)
 
 
 @pytest.mark.parametrize("change", ["remove", "demote"])
@@ -156,7 +156,7 @@ def test_leadership_can_be_transferred_back() -> None:
     transfer_to(cluster, 2)
     cluster[2].call("transfer_leadership", ONE)
     cluster.settle()
-    assert (cluster[1].raft.role, cluster[1].raft.term) == (Role.LEADER, 4)
+    assert (cluster[1].raft.role, cluster[1].raft.term) == (RaftRole.LEADER, 4)
 
 
 def test_second_transfer_to_another_supersedes_the_first() -> None:
@@ -165,7 +165,7 @@ def test_second_transfer_to_another_supersedes_the_first() -> None:
     cluster.isolate(3)
     transfer_to(cluster, 3)
     transfer_to(cluster, 2)
-    assert cluster[2].raft.role is Role.LEADER
+    assert cluster[2].raft.role is RaftRole.LEADER
 
 
 def test_second_transfer_to_the_same_target_does_not_extend_the_time() -> None:
@@ -188,12 +188,12 @@ def test_timeout_now_is_ignored_by_replicas_that_cannot_lead() -> None:
     ):
         shell.deliver(beat(2, 1, 2))
         shell.deliver(TimeoutNow(ONE, TWO, Term(2)))
-        assert (shell.raft.role, shell.raft.term) == (Role.FOLLOWER, 2)
+        assert (shell.raft.role, shell.raft.term) == (RaftRole.FOLLOWER, 2)
     lost = Shell(1)
     lost.deliver(beat(2, 1, 2))
     lost.call("request_snapshot", Index(1))
     lost.deliver(TimeoutNow(ONE, TWO, Term(2)))
-    assert (lost.raft.role, lost.raft.term) == (Role.FOLLOWER, 2)
+    assert (lost.raft.role, lost.raft.term) == (RaftRole.FOLLOWER, 2)
 
 
 def test_acknowledgement_of_less_than_everything_does_not_start_the_target() -> None:
@@ -245,9 +245,9 @@ def test_target_that_is_a_pre_candidate_takes_over_at_once() -> None:
     with cluster.dropping(lambda m: isinstance(m, RequestVote)):
         cluster[2].call("campaign")
         cluster.settle()
-    assert cluster[2].raft.role is Role.PRE_CANDIDATE
+    assert cluster[2].raft.role is RaftRole.PRE_CANDIDATE
     transfer_to(cluster, 2)
-    assert cluster[2].raft.role is Role.LEADER
+    assert cluster[2].raft.role is RaftRole.LEADER
 
 
 def test_target_that_missed_an_append_takes_over_at_once() -> None:
@@ -256,7 +256,7 @@ def test_target_that_missed_an_append_takes_over_at_once() -> None:
     with cluster.dropping(lambda m: isinstance(m, AppendEntries) and m.to == 3):
         cluster.propose(1, b"y")
     transfer_to(cluster, 3)
-    assert cluster[3].raft.role is Role.LEADER
+    assert cluster[3].raft.role is RaftRole.LEADER
     assert cluster[3].data()[:2] == [b"x", b"y"]
 
 
@@ -267,7 +267,7 @@ def test_lost_timeout_now_is_sent_again() -> None:
         transfer_to(cluster, 2)
     assert cluster[1].raft.lead_transferee == 2
     cluster.tick()
-    assert cluster[2].raft.role is Role.LEADER
+    assert cluster[2].raft.role is RaftRole.LEADER
 
 
 def test_leader_goes_on_where_the_target_cannot_lead() -> None:
@@ -287,7 +287,7 @@ def test_leader_goes_on_where_the_target_cannot_lead() -> None:
     cluster.tick(2 * ELECTION_TICKS)
     assert cluster[1].raft.is_transfer_candidate(TWO)
     transfer_to(cluster, 2)
-    assert cluster[2].raft.role is Role.LEADER
+    assert cluster[2].raft.role is RaftRole.LEADER
 
 
 def test_quorum_check_does_not_disqualify_a_transfer_candidate() -> None:
@@ -322,7 +322,7 @@ def test_transfer_works_with_every_setting() -> None:
         for check_quorum in (True, False):
             cluster = led_by_1(pre_vote=pre_vote, check_quorum=check_quorum)
             transfer_to(cluster, 3)
-            assert cluster[3].raft.role is Role.LEADER
+            assert cluster[3].raft.role is RaftRole.LEADER
             assert entry(1, 1).index == 1
 
 
@@ -334,6 +334,6 @@ def test_entries_appended_before_the_transfer_are_committed_by_the_target() -> N
     with cluster.dropping(lambda m: isinstance(m, AppendEntries) and m.to == 3):
         transfer_to(cluster, 2)
         cluster.tick(3)
-    cluster.tick_until(lambda: cluster[2].raft.role is Role.LEADER, ticks_max=2 * ELECTION_TICKS)
+    cluster.tick_until(lambda: cluster[2].raft.role is RaftRole.LEADER, ticks_max=2 * ELECTION_TICKS)
     cluster.tick(2)
     assert cluster[2].data() == [b"x", b"y"]

@@ -8,7 +8,7 @@ import pytest
 from raftcache.ids import Index, Term
 from raftcache.raft.configuration import ConfigurationChange
 from raftcache.raft.core import RaftConfig
-from raftcache.raft.messages import Heartbeat, HeartbeatReply, ReadState, RequestVote, Role, TimeoutNow, VoteReply
+from raftcache.raft.messages import Heartbeat, HeartbeatReply, RaftRole, ReadState, RequestVote, TimeoutNow, VoteReply
 from tests.framework.raft.cluster import ELECTION_TICKS, TICK_NS, Cluster, Shell, beat, ids, only
 
 ONE, TWO, THREE = ids(1, 2, 3)
@@ -186,7 +186,7 @@ def test_voter_does_not_campaign_during_the_vote_embargo() -> None:
     shell.deliver(beat(2, 1, 2))
     for _ in range(3 * ELECTION_TICKS):
         shell.call("tick")
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
     shell.now_ns += TIMEOUT_NS
     shell.call("tick")
-    assert shell.raft.role is Role.PRE_CANDIDATE
+    assert shell.raft.role is RaftRole.PRE_CANDIDATE

@@ -23,8 +23,8 @@ from raftcache.raft.messages import (
     Heartbeat,
     InstallSnapshot,
     LogEntry,
+    RaftRole,
     RequestVote,
-    Role,
     VoteReply,
 )
 from raftcache.raft.progress import ProgressState
@@ -168,9 +168,9 @@ def test_newcomer_counts_as_active_at_first() -> None:
     shell.run()
     shell.tick(ELECTION_TICKS)
     shell.run()
-    assert shell.raft.role is Role.LEADER
+    assert shell.raft.role is RaftRole.LEADER
     shell.tick(2 * ELECTION_TICKS)
-    assert shell.raft.role is not Role.LEADER
+    assert shell.raft.role is not RaftRole.LEADER
 
 
 def test_removed_member_is_forgotten() -> None:
@@ -216,7 +216,7 @@ def test_only_voters_campaign(voters: tuple[int, ...], learners: tuple[int, ...]
     assert shell.raft.promotable() is promotable
     shell.tick(3 * ELECTION_TICKS)
     shell.call("campaign")
-    assert (shell.raft.role is not Role.FOLLOWER) is promotable
+    assert (shell.raft.role is not RaftRole.FOLLOWER) is promotable
 
 
 def test_members_are_visited_in_ascending_order() -> None:
@@ -260,9 +260,9 @@ def test_joint_change_needs_both_majorities_to_commit_and_to_elect() -> None:
     shell.call("campaign")
     assert [m.to for m in only(shell.run(), RequestVote)] == [2, 3, 4, 5]
     shell.deliver(VoteReply(ONE, FOUR, Term(2), granted=True), VoteReply(ONE, FIVE, Term(2), granted=True))
-    assert shell.raft.role is Role.CANDIDATE
+    assert shell.raft.role is RaftRole.CANDIDATE
     shell.deliver(VoteReply(ONE, TWO, Term(2), granted=True))
-    assert shell.raft.role is Role.LEADER
+    assert shell.raft.role is RaftRole.LEADER
     index = shell.raft.last_index
     shell.acknowledge(4, index)
     shell.acknowledge(5, index)
@@ -280,7 +280,7 @@ def test_joint_configuration_is_lost_in_either_half() -> None:
         VoteReply(ONE, TWO, Term(2), granted=False),
         VoteReply(ONE, THREE, Term(2), granted=False),
     )
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
 
 
 def test_joint_configuration_is_left_on_its_own() -> None:
@@ -347,7 +347,7 @@ def test_learner_does_not_campaign_until_promoted() -> None:
     cluster.tick()
     cluster.isolate(3)
     cluster.tick(5 * ELECTION_TICKS, only=3)
-    assert cluster[3].raft.role is Role.FOLLOWER
+    assert cluster[3].raft.role is RaftRole.FOLLOWER
     cluster.heal()
     cluster.tick(2)
     cluster.change(1, adding(3))
@@ -356,7 +356,7 @@ def test_learner_does_not_campaign_until_promoted() -> None:
     cluster.expire_vote_embargo(2)
     cluster[3].call("campaign")
     cluster.settle()
-    assert cluster[3].raft.role is Role.LEADER
+    assert cluster[3].raft.role is RaftRole.LEADER
 
 
 def test_learner_votes_when_asked() -> None:
@@ -412,14 +412,14 @@ def test_removed_leader_does_not_count_itself_and_steps_down() -> None:
     index = shell.raft.last_index
     shell.acknowledge(2)
     assert shell.raft.commit < index  # 1 and 2 would be two of four; but only 2, 3 and 4 count
-    assert shell.raft.role is Role.LEADER
+    assert shell.raft.role is RaftRole.LEADER
     sent = shell.acknowledge(3)
     assert shell.raft.commit == index
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
     # The others learn of the commit before it goes.
     assert {a.to for a in only(sent, AppendEntries) if a.commit == index} >= {2, 3}
     shell.tick(5 * ELECTION_TICKS)
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
 
 
 def test_demoted_leader_steps_down_too() -> None:
@@ -429,7 +429,7 @@ def test_demoted_leader_steps_down_too() -> None:
     cluster.tick()
     cluster.change(1, learning(1))
     cluster.tick(2)
-    assert cluster[1].raft.role is Role.FOLLOWER
+    assert cluster[1].raft.role is RaftRole.FOLLOWER
     cluster.wait_for_leader(among=(2, 3))
     cluster.tick(2)
     assert cluster[1].raft.configuration == Configuration(voters=ids(2, 3), learners=ids(1))

@@ -10,9 +10,9 @@ from raftcache.raft.messages import (
     Configuration,
     Heartbeat,
     HeartbeatReply,
+    RaftRole,
     ReadIndexReply,
     ReadIndexRequest,
-    Role,
 )
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, ids, only
 
@@ -298,7 +298,7 @@ def test_partitioned_leader_never_serves_a_read() -> None:
     cluster.propose(2, b"new")
     context = cluster.read(1)
     cluster.tick(3 * ELECTION_TICKS)
-    assert cluster[1].raft.role is Role.LEADER
+    assert cluster[1].raft.role is RaftRole.LEADER
     assert states(cluster[1]) == []
     cluster.heal()
     cluster.tick(2)

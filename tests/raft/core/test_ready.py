@@ -10,8 +10,8 @@ from raftcache.raft.messages import (
     HardState,
     HeartbeatReply,
     LogEntry,
+    RaftRole,
     RequestVote,
-    Role,
     VoteReply,
 )
 from tests.framework.raft.cluster import Cluster, Shell, beat, entry, ids, only
@@ -260,7 +260,7 @@ def test_restart_brings_back_what_was_persisted() -> None:
         before.last_index,
         before.last_term,
     )
-    assert (after.role, after.leader, after.commit) == (Role.FOLLOWER, 0, 1)
+    assert (after.role, after.leader, after.commit) == (RaftRole.FOLLOWER, 0, 1)
 
 
 def test_restart_from_a_checkpoint_begins_there() -> None:
@@ -307,7 +307,7 @@ def test_status_agrees_with_the_replica() -> None:
     shell.propose(b"abc")
     shell.run()
     status = shell.raft.status()
-    assert (status.role, status.term, status.leader, status.vote) == (Role.LEADER, 2, 1, 1)
+    assert (status.role, status.term, status.leader, status.vote) == (RaftRole.LEADER, 2, 1, 1)
     assert (status.commit, status.applied, status.last_index, status.durable_index) == (2, 2, 3, 3)
     assert status.uncommitted_bytes == 3
     assert [p.replica for p in status.progress] == [1, 2, 3]

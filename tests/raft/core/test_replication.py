@@ -6,7 +6,7 @@ import pytest
 
 from raftcache.errors import NotLeader
 from raftcache.ids import Index, ReplicaId, Term
-from raftcache.raft.messages import AppendEntries, AppendEntriesReply, EntryKind, Heartbeat, HeartbeatReply, Role
+from raftcache.raft.messages import AppendEntries, AppendEntriesReply, EntryKind, Heartbeat, HeartbeatReply, RaftRole
 from raftcache.raft.progress import ProgressState
 from tests.framework.raft.cluster import ELECTION_TICKS, Cluster, Shell, beat, entry, ids, only
 
@@ -92,7 +92,7 @@ def test_old_entries_wait_for_an_entry_of_the_new_term(with_new_entry: bool) -> 
     held = cluster.hold(lambda m: isinstance(m, AppendEntries) and any(e.kind is EntryKind.EMPTY for e in m.entries))
     cluster.elect(2)
     cluster.tick(3)
-    assert (cluster[2].raft.role, cluster[2].raft.commit) == (Role.LEADER, 2)
+    assert (cluster[2].raft.role, cluster[2].raft.commit) == (RaftRole.LEADER, 2)
     if with_new_entry:
         cluster.release(held)
         cluster.settle()
@@ -322,7 +322,7 @@ def test_conflicts_are_found_with_one_probe_per_term(
     cluster.watchers.append(lambda m: refusals.append(m) if isinstance(m, AppendEntriesReply) and m.rejected else None)
     cluster[1].call("campaign")
     cluster.settle()
-    assert cluster[1].raft.role is Role.LEADER
+    assert cluster[1].raft.role is RaftRole.LEADER
     cluster.tick(2)
     cluster.assert_converged()
     assert len([r for r in refusals if r.from_ == 2]) <= probes

@@ -10,7 +10,7 @@ from raftcache.raft.messages import (
     Configuration,
     HeartbeatReply,
     InstallSnapshot,
-    Role,
+    RaftRole,
     SnapshotMeta,
     SnapshotRequest,
 )
@@ -88,17 +88,17 @@ def test_snapshot_turns_a_voter_into_a_learner() -> None:
     shell = Shell(1)
     shell.deliver(offer(shell, 11, 3, Configuration(voters=ids(2, 3), learners=ids(1))))
     shell.tick(3 * ELECTION_TICKS)
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
 
 
 def test_snapshot_turns_a_learner_into_a_voter() -> None:
     """A learner that missed its promotion learns of it from a snapshot, and campaigns."""
     shell = Shell(1, voters=(2, 3), learners=(1,), pre_vote=False)
     shell.tick(3 * ELECTION_TICKS)
-    assert shell.raft.role is Role.FOLLOWER
+    assert shell.raft.role is RaftRole.FOLLOWER
     shell.deliver(offer(shell, 11, 3))
     shell.tick(3 * ELECTION_TICKS)
-    assert shell.raft.role is Role.CANDIDATE
+    assert shell.raft.role is RaftRole.CANDIDATE
 
 
 def test_learner_receives_a_snapshot() -> None:
@@ -299,7 +299,7 @@ def test_transfer_to_a_follower_that_needs_a_snapshot() -> None:
     cluster[1].compact()
     cluster.restart(3)
     cluster[1].call("transfer_leadership", THREE)
-    cluster.tick_until(lambda: cluster[3].raft.role is Role.LEADER, ticks_max=ELECTION_TICKS)
+    cluster.tick_until(lambda: cluster[3].raft.role is RaftRole.LEADER, ticks_max=ELECTION_TICKS)
     cluster.tick(2)
     cluster.assert_converged()
 
@@ -323,7 +323,7 @@ def test_lost_state_is_brought_back_by_a_snapshot_without_losing_the_log() -> No
     with cluster.dropping(lambda m: isinstance(m, InstallSnapshot)):
         index = cluster.propose(1, b"8")
         assert cluster[1].raft.commit == index
-        assert shell.raft.role is Role.FOLLOWER
+        assert shell.raft.role is RaftRole.FOLLOWER
     cluster.tick(3 * ELECTION_TICKS)
     assert not shell.raft.snapshot_wanted
     assert shell.raft.last_index > last
@@ -376,7 +376,7 @@ def test_replica_without_its_state_votes_but_does_not_campaign() -> None:
     cluster[2].call("request_snapshot", Index(1))
     cluster.tick(5 * ELECTION_TICKS, only=2)
     cluster[2].call("campaign")
-    assert cluster[2].raft.role is Role.FOLLOWER
+    assert cluster[2].raft.role is RaftRole.FOLLOWER
     cluster.tick(5 * ELECTION_TICKS)
     assert [shell.id for shell in cluster.leaders()] == [3]
 
@@ -390,7 +390,7 @@ def test_leader_whose_state_is_lost_steps_down() -> None:
         shell.checkpoint()
     cluster[1].call("request_snapshot", Index(1))
     cluster.settle()
-    assert cluster[1].raft.role is Role.FOLLOWER
+    assert cluster[1].raft.role is RaftRole.FOLLOWER
     cluster.wait_for_leader(among=(2, 3))
     cluster.tick(3 * ELECTION_TICKS)
     assert not cluster[1].raft.snapshot_wanted

@@ -5,7 +5,7 @@ import pytest
 from raftcache.catalog.changes.membership import learner_lag
 from raftcache.errors import Unavailable
 from raftcache.ids import NO_REPLICA, ReplicaId
-from raftcache.raft.messages import AppendEntriesReply, Message, Role, SnapshotRequest, TimeoutNow, VoteReply
+from raftcache.raft.messages import AppendEntriesReply, Message, RaftRole, SnapshotRequest, TimeoutNow, VoteReply
 from tests.framework.raft.cluster import Cluster
 from tests.framework.raft.memory_storage import entry
 from tests.framework.raft.single_replica import TIMEOUT, Solo, append, ask_vote, heartbeat, of
@@ -43,7 +43,7 @@ def test_it_neither_campaigns_nor_asks_for_a_snapshot() -> None:
     for _ in range(3 * TIMEOUT):
         solo.tick()
         sent += solo.turn()
-    assert ([], Role.FOLLOWER, NO_REPLICA) == (sent, solo.raft.role, solo.raft.leader)
+    assert ([], RaftRole.FOLLOWER, NO_REPLICA) == (sent, solo.raft.role, solo.raft.leader)
 
 
 def test_it_asks_for_a_snapshot_once_its_state_is_declared_lost() -> None:
@@ -61,7 +61,7 @@ def test_transfer_to_it_ends_without_a_tick() -> None:
     cluster[1].call("transfer_leadership", VERIFYING)
     cluster.settle()
     assert 1 == len(of(TimeoutNow, sent))
-    assert (Role.LEADER, NO_REPLICA) == (cluster[1].raft.role, cluster[1].raft.lead_transferee)
+    assert (RaftRole.LEADER, NO_REPLICA) == (cluster[1].raft.role, cluster[1].raft.lead_transferee)
     cluster.propose(1, b"write")
     assert [b"write"] == cluster[1].data()
 

@@ -8,8 +8,8 @@ from raftcache.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     InstallSnapshot,
+    RaftRole,
     RequestVote,
-    Role,
     SnapshotMeta,
     SnapshotRequest,
     TimeoutNow,
@@ -57,7 +57,7 @@ def test_replica_without_state_neither_campaigns_nor_applies() -> None:
     solo.campaign()
     solo.step(TimeoutNow(ReplicaId(1), ReplicaId(2), Term(1)))
     assert [] == of(RequestVote, solo.turn())
-    assert (Role.FOLLOWER, Index(0)) == (solo.raft.role, solo.raft.applied)
+    assert (RaftRole.FOLLOWER, Index(0)) == (solo.raft.role, solo.raft.applied)
 
 
 def test_replica_without_state_votes_and_acknowledges() -> None:
@@ -117,7 +117,7 @@ def test_leader_that_loses_its_state_steps_down() -> None:
     solo = Solo()
     solo.lead()
     solo.raft.request_snapshot(Index(0))
-    assert Role.FOLLOWER is solo.raft.role
+    assert RaftRole.FOLLOWER is solo.raft.role
     with pytest.raises(NotLeader):
         solo.raft.propose(b"x")
 
@@ -176,7 +176,7 @@ def test_replica_with_a_damaged_log_does_not_campaign() -> None:
     solo = lost_tail()
     for _ in range(5 * TIMEOUT):
         solo.tick()
-    assert Role.FOLLOWER is solo.raft.role
+    assert RaftRole.FOLLOWER is solo.raft.role
     assert [] == solo.turn()
 
 

@@ -32,8 +32,8 @@ from raftcache.raft.messages import (
     EntryKind,
     HardState,
     Message,
+    RaftRole,
     RequestVote,
-    Role,
     VoteReply,
 )
 from raftcache.raft.quorum import majority_of
@@ -64,7 +64,7 @@ class _Seen:
     raft: Raft
     shard: ShardId
     term: int = 0
-    role: Role = Role.FOLLOWER
+    role: RaftRole = RaftRole.FOLLOWER
     commit: int = 0
     last_index: int = 0
     last_term: int = 0
@@ -237,7 +237,7 @@ class InvariantChecker:
             self._fail("assertion", replica, f"stopped: {replica.stopped}")
             return
         if seen is None or seen.raft is not raft:
-            seen = _Seen(raft, replica.shard, raft.term, Role.FOLLOWER, 0, log.last_index, log.last_term)
+            seen = _Seen(raft, replica.shard, raft.term, RaftRole.FOLLOWER, 0, log.last_index, log.last_term)
             self._seen[replica.replica_id] = seen
             engine = node.engine
             assert engine is not None, "it has replicas"
@@ -250,12 +250,12 @@ class InvariantChecker:
             self._fail("going back", replica, f"term {seen.term} -> {raft.term}, commit {seen.commit} -> {log.commit}")
         if raft.role is not seen.role or raft.term != seen.term:
             self._on_role(replica, committed)
-        elif raft.role is Role.LEADER and log.last_index < seen.last_index:
+        elif raft.role is RaftRole.LEADER and log.last_index < seen.last_index:
             # Raft §5.3, Leader Append-Only.
             self._fail("leader append-only", replica, f"the log shrinks from {seen.last_index} to {log.last_index}")
         if log.last_index != seen.last_index or log.last_term != seen.last_term:
             self._on_log(replica, committed, seen)
-            if raft.role is Role.LEADER and raft.configuration_index > seen.last_index:
+            if raft.role is RaftRole.LEADER and raft.configuration_index > seen.last_index:
                 for check in self.on_configured:
                     check(node, replica)
         if log.commit > seen.commit:
@@ -285,7 +285,7 @@ class InvariantChecker:
 
     def _on_role(self, replica: Replica, committed: _CommittedLog) -> None:
         raft = replica.raft
-        if raft.role is not Role.LEADER:
+        if raft.role is not RaftRole.LEADER:
             return
         self.count("elections won")
         # Raft §5.2, Election Safety: at most one leader per term.
@@ -355,7 +355,7 @@ class InvariantChecker:
         if not news:
             return
         committed.top = commit
-        if raft.role is not Role.LEADER:
+        if raft.role is not RaftRole.LEADER:
             return
         # Raft §5.4.2: only entries of the own term are committed by counting.
         if raft.log.term(commit) != raft.term:
