@@ -9,6 +9,7 @@ Rules of this file:
 - The limits apply to all ports together. A client that meets a limit is told which one.
 - No client is trusted. When all connections together hold too much memory, the one that holds most is closed, and the
   others are not affected. Redis evicts its clients in the same way.
+- Connections that have not signed in go first, both when memory and when connections run out.
 """
 
 import asyncio
@@ -156,6 +157,10 @@ class ClientLimiter:
         """The listeners that are open."""
         self.held_bytes = 0
         """The bytes of buffered requests and unsent responses in all connections."""
+        self.anonymous: dict[ServedConnection, None] = {}
+        """The connections whose clients must sign in and have not yet, oldest first. The protocol servers add a
+        connection when it opens, and remove it when it signs in.
+        """
         self._evicting = False
 
     def overloaded_error(self) -> Overloaded:
@@ -200,21 +205,24 @@ class ClientLimiter:
         """Subtracts all bytes that `connection` holds from the total, because it is closed or evicted."""
         self.charge(-connection.held_bytes)
         connection.held_bytes = 0
+        self.anonymous.pop(connection, None)
 
     def _evict(self) -> None:
-        """Closes the connections that hold most memory, until the total is within the limit."""
+        """Closes the connections that hold most memory, until the total is within the limit. Those that have not signed in
+        go first.
+        """
         self._evicting = False
         while self.held_bytes > self.limits.held_bytes_max:
-            largest = max(
-                [each for port in self.listeners for each in port.connections], key=lambda each: each.held_bytes
-            )
+            anonymous = [each for each in self.anonymous if each.held_bytes]
+            candidates = anonymous or [each for port in self.listeners for each in port.connections]
+            largest = max(candidates, key=lambda each: each.held_bytes)
             assert largest.held_bytes, f"no connection holds the {self.held_bytes} bytes that are counted"
             largest.evict()
             self.release_connection(largest)
 
     def admit_connection(self, connection: ServedConnection, descriptor: int) -> bool:
         """Checks a new connection against the limits on connections and file descriptors, and makes it send an error if
-        it exceeds one.
+        it exceeds one. If there are connections that have not signed in, the oldest of them is closed instead.
 
         Returns False if the connection must be closed at once, because too many others are already being refused.
         """
@@ -223,7 +231,7 @@ class ClientLimiter:
             (sum(len(port.connections) for port in self.listeners), limits.connections_max, "limits.connections_max"),
             (descriptor, limits.descriptors_max, "open files for clients; LimitNOFILE"),
         ):
-            if count >= limit:
+            if count >= limit + REFUSED_CONNECTIONS_MAX or (count >= limit and not self._close_oldest_anonymous()):
                 error = Unavailable(
                     f"this node has too many connections ({setting}: {limit}): use another node, or retry later",
                     metadata={"setting": setting, "limit": str(limit)},
@@ -232,6 +240,18 @@ class ClientLimiter:
                 if count >= limit + REFUSED_CONNECTIONS_MAX:
                     return False
                 connection.refuse(error)
+        return True
+
+    def _close_oldest_anonymous(self) -> bool:
+        """Closes the oldest connection that has not signed in, to make room for a new one. Returns whether there was
+        one.
+        """
+        if not self.anonymous:
+            return False
+        oldest = next(iter(self.anonymous))
+        del self.anonymous[oldest]
+        self.on_refused(oldest.address, "", "this connection has not signed in, and the node has too many connections")
+        oldest.abort()
         return True
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 from unittest.mock import patch
 
+from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.grpc.server import http2_connection
@@ -63,6 +64,7 @@ class _Scene:
         handlers = Handlers(
             error_status=lambda error: ErrorStatus(14, str(error), b"details"),
             too_large=lambda method, size: BatchTooLarge(f"{method}: {size}"),
+            authorizer=standalone_authorizer(),
             unary={"/a/Unary": self._service},
             # No awaited methods: they need a real loop.
             streams={"/a/Stream": self._streams} | HealthService(("a",)).stream_methods(),

@@ -30,6 +30,8 @@ def build_handlers(
     return Handlers(
         error_status=error_status_of,
         too_large=gateway.too_large_error,
+        authorizer=gateway.authorizer,
+        open_methods=frozenset((*health.awaited_methods(), *health.stream_methods())),
         unary=dict.fromkeys(kv.unary_methods, kv),
         awaited=admin_methods(admin, gateway) | health.awaited_methods(),
         streams={

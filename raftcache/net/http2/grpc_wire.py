@@ -61,6 +61,9 @@ CLUSTER_FIELD: Final = b"raftcache-cluster"
 cluster refuses the call.
 """
 
+AUTHORIZATION_FIELD: Final = b"authorization"
+"""The request metadata key for the caller's credentials: `Bearer TOKEN`, or `Basic` with `user:password` in base64."""
+
 TRACEPARENT_FIELD: Final = b"traceparent"
 """The request metadata key for the W3C trace context of the caller's span."""
 
@@ -185,6 +188,15 @@ def is_grpc(content_type: bytes) -> bool:
     """Returns whether `content_type` is one of gRPC's content types."""
     # gRPC-Web ("application/grpc-web") is another protocol.
     return content_type == b"application/grpc" or content_type.startswith((b"application/grpc+", b"application/grpc;"))
+
+
+def authorization_of(fields: Fields) -> bytes:
+    """Returns the value of the last `authorization` header of a request, or no bytes if it has none."""
+    found = b""
+    for name, value in fields:
+        if name == AUTHORIZATION_FIELD:
+            found = value
+    return found
 
 
 def metadata_of(fields: Fields) -> dict[str, str | bytes]:

@@ -16,6 +16,7 @@ from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListen
 from raftcache.net.tls import ClientPortTls
 from raftcache.server.listeners import ProtocolServer, build_grpc_server
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
+from tests.framework.auth import AuthBench
 from tests.framework.gateway.memory_node import MemoryAdministration, MemoryNode
 
 SETTINGS = GatewaySettings(
@@ -38,6 +39,8 @@ class ServerHarness:
     """The server implementation, as in the setting `grpc.server`."""
     limits: ClientLimits = field(default_factory=ClientLimits)
     node: MemoryNode = field(default_factory=lambda: MemoryNode(clock=SystemClock()))
+    auth: AuthBench | None = None
+    """The users and roles by which `node` is served. None: access control is off."""
     gateway: Gateway | None = None
     """The gateway to serve. None: one over `node`, with small limits."""
     administration: MemoryAdministration = field(default_factory=MemoryAdministration)
@@ -56,10 +59,12 @@ class ServerHarness:
             on_refused=lambda *what: self.refused.append(what),
             on_bug=self.bugs.append,
         )
-        handlers = build_handlers(
-            self.gateway or self.node.gateway(SETTINGS), self.administration, self.health, self.node.watches
+        self.handlers = build_handlers(
+            self.gateway or self.node.gateway(SETTINGS, self.auth), self.administration, self.health, self.node.watches
         )
-        self.server: ProtocolServer = build_grpc_server(self.kind, handlers, self.clients, message_bytes_max=512 << 10)
+        self.server: ProtocolServer = build_grpc_server(
+            self.kind, self.handlers, self.clients, message_bytes_max=512 << 10
+        )
 
     async def start(self, tls: ClientPortTls | None = None) -> None:
         """Listens on a free port."""

@@ -6,6 +6,7 @@ It replies at once. If `hold` is set, it replies only on `release`, so that a te
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from raftcache.auth.authorizer import standalone_authorizer
 from raftcache.auth.login import Login
 from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
 from raftcache.catalog.metadata import split_slots
@@ -26,6 +27,7 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import Command, Failure, PutMany, Result
+from tests.framework.auth import AuthBench
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.fakes.records import MemoryRecords
 
@@ -162,9 +164,10 @@ class MemoryNode:
         """Raises `Unavailable`, because this node has no log to watch."""
         raise Unavailable("this node keeps no history")
 
-    def gateway(self, settings: GatewaySettings | None = None) -> Gateway:
-        """Returns a new gateway over this node."""
-        return Gateway(self, self, self.clock, self.limits, settings or GatewaySettings())
+    def gateway(self, settings: GatewaySettings | None = None, auth: AuthBench | None = None) -> Gateway:
+        """Returns a new gateway over this node, with the users and roles of `auth` or without access control."""
+        authorizer = standalone_authorizer() if auth is None else auth.authorizer
+        return Gateway(self, self, self.clock, self.limits, settings or GatewaySettings(), authorizer)
 
 
 @contextmanager

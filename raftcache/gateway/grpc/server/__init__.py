@@ -8,6 +8,7 @@ is the project's own, on `raftcache.net.http2`, because grpcio costs 30 to 40 ti
 - `http2_connection`: one client connection of that server, with its flow control, timeouts and shutdown.
 - `http2_calls`: the unary and streaming calls on such a connection.
 - `grpcio_server`: the alternative server on grpcio, which the tests also use as a reference.
+- `sign_in`: finds the credentials of a call, and refuses clients that are not signed in.
 - `call_queue`: the queue that passes unary calls to the services within a time budget.
 - `parsing`: parses protobuf requests in bounded time and memory.
 - `status`: converts errors to gRPC statuses.

@@ -2,11 +2,15 @@
 them.
 """
 
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
+from raftcache.auth.login import Login
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.grpc.server.handlers import CallSink, GrpcCall, Handlers, UnaryService
+from raftcache.gateway.grpc.server.sign_in import SignInGate
 from raftcache.gateway.listener import ClientLimiter
 from raftcache.time_budget import TimeBudget
 
@@ -22,8 +26,15 @@ class CallQueue:
     bounds their number and bytes.
     """
 
-    def __init__(self, handlers: Handlers, clients: ClientLimiter, sink: CallSink) -> None:
+    def __init__(
+        self, handlers: Handlers, clients: ClientLimiter, sink: CallSink, schedule: Callable[[], None]
+    ) -> None:
+        """Creates an empty queue, whose calls get their responses through `sink`. `schedule` must arrange for a call of
+        `dispatch`; the queue uses it when calls that have waited for a password check can go on.
+        """
         self._handlers = handlers
+        self._gate = SignInGate(handlers)
+        self._schedule = schedule
         self._clients = clients
         self._sink = sink
         self._submits = handlers.attach(sink)
@@ -31,6 +42,10 @@ class CallQueue:
         alive.
         """
         self._calls: dict[int, list[GrpcCall]] = {service: [] for service in self._submits}
+        self._parked: dict[tuple[int, Login], list[GrpcCall]] = {}
+        """The calls that wait for a password check, by service and login. They were accepted just before access control
+        was switched on.
+        """
         self._budget = TimeBudget(clients.clock)
 
     def calls_of(self, service: UnaryService) -> list[GrpcCall]:
@@ -47,7 +62,7 @@ class CallQueue:
         left = False
         for service, calls in self._calls.items():
             while calls:
-                self._submit(service, _take_chunk(calls))
+                self._submit(service, self._take_chunk(service, calls))
                 if calls and self._budget.spent():
                     left = True
                     break
@@ -65,17 +80,44 @@ class CallQueue:
             error_status = self._handlers.error_status(RaftCacheError(BUG))
             self._sink.deliver([(call, error_status) for call in calls])
 
+    def _take_chunk(self, service: int, calls: list[GrpcCall]) -> list[GrpcCall]:
+        """Removes the first of the service's `calls`, up to `CHUNK_CALLS_MAX` calls or about `CHUNK_BYTES_MAX` bytes, and
+        returns those that need not wait for a password check.
+        """
+        authorizer = self._gate.authorizer
+        count = size = 0
+        all_ready = True
+        for call in calls:
+            count += 1
+            size += len(call.message)
+            if authorizer.enabled and not authorizer.is_ready(call.peer.login):
+                all_ready = False
+            if count == CHUNK_CALLS_MAX or size >= CHUNK_BYTES_MAX:
+                break
+        first = calls[:count]
+        del calls[:count]
+        return first if all_ready else [each for each in first if not self._maybe_park(service, each)]
 
-def _take_chunk(calls: list[GrpcCall]) -> list[GrpcCall]:
-    """Removes and returns the first calls of the list, up to `CHUNK_CALLS_MAX` calls or about `CHUNK_BYTES_MAX`
-    bytes.
-    """
-    count = size = 0
-    for call in calls:
-        count += 1
-        size += len(call.message)
-        if count == CHUNK_CALLS_MAX or size >= CHUNK_BYTES_MAX:
-            break
-    first = calls[:count]
-    del calls[:count]
-    return first
+    def _maybe_park(self, service: int, call: GrpcCall) -> bool:
+        """Sets the call aside until its client's password is checked, if that is necessary. Returns whether it did."""
+        authorizer, login = self._gate.authorizer, call.peer.login
+        if (service, login) in self._parked:
+            self._parked[service, login].append(call)
+        elif authorizer.is_ready(login):
+            return False
+        else:
+            self._parked[service, login] = [call]
+            authorizer.when_ready(login, partial(self._unpark, service, login))
+        return True
+
+    def _unpark(self, service: int, login: Login) -> None:
+        """Puts the calls that have waited for the password check of `login` back at the front of the service's queue, or
+        refuses them if the client is not signed in.
+        """
+        calls = self._parked.pop((service, login))
+        refusal = self._gate.refusal(login, calls[0].method)
+        if refusal is None:
+            self._calls[service][:0] = calls
+            self._schedule()
+        else:
+            self._sink.deliver([(call, refusal) for call in calls])

@@ -9,6 +9,7 @@ Rules of this file:
 - Each call has one future, which stays in this module. The calls of one event-loop iteration are dispatched together.
 - A generic handler finds the methods, with raw bytes both ways. There are no interceptors and no registered methods,
   because each would add cost to every call.
+- Unary methods are registered as client streams, so that a request is read only after its client has signed in.
 - Streams are async generators, because interceptors that wrap the server from outside break the other style.
 - A bug in a service must not leave callers waiting. They get INTERNAL, which promises nothing, and `on_bug` is called.
 
@@ -17,13 +18,15 @@ without this project's error details: a message beyond `message_bytes_max` is RE
 beyond `connections_max` is closed.
 
 Caveats: grpcio converts a caller's timeout to wall-clock time and back, so a step of the wall clock shifts the
-deadlines of calls in flight. grpcio itself costs about 125 us per call.
+deadlines of calls in flight. grpcio itself costs about 125 us per call. It does not expose its connections, so those that
+never sign in cannot be closed, and they count against `connections_max`.
 """
 
 import asyncio
 import errno
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, TypeAlias
+from urllib.parse import unquote
 
 import grpc
 
@@ -43,9 +46,10 @@ from raftcache.gateway.grpc.server.handlers import (
     UnaryService,
     stopping_error,
 )
+from raftcache.gateway.grpc.server.sign_in import LoginCache, SignInGate
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientLimiter, ClientLimits
 from raftcache.net.addresses import format_address
-from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, DETAILS_TRAILER, INTERNAL
+from raftcache.net.http2.grpc_wire import AUTHORIZATION_FIELD, CLUSTER_FIELD, DETAILS_TRAILER, INTERNAL
 from raftcache.net.tls import ClientPortTls
 
 PING_INTERVAL_MIN_MS = 250
@@ -56,6 +60,8 @@ and grpcio's default of 5 min would disconnect it as abusive.
 _CODES = {code.value[0]: code for code in grpc.StatusCode}
 _DETAILS_TRAILER = DETAILS_TRAILER.decode()
 _CLUSTER_FIELD = CLUSTER_FIELD.decode()
+_AUTHORIZATION_FIELD = AUTHORIZATION_FIELD.decode()
+_NO_REQUEST = ErrorStatus(INTERNAL, "the request is not exactly one message")
 _BUG = ErrorStatus(INTERNAL, BUG)
 _EVICTED = ErrorStatus(
     grpc.StatusCode.UNAVAILABLE.value[0],
@@ -69,15 +75,22 @@ _MethodHandler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
 class GrpcioPeer:
     """The client of one call, as grpcio's call context describes it. It implements `Peer`."""
 
-    __slots__ = ("_context",)
+    __slots__ = ("_context", "address", "login", "metadata")
 
-    def __init__(self, context: _Context) -> None:
+    def __init__(self, context: _Context, logins: LoginCache) -> None:
         self._context = context
-
-    @property
-    def address(self) -> str:
-        """The client's socket address, such as `ipv4:127.0.0.1:40000`."""
-        return self._context.peer()
+        # grpcio gives a URI, such as `ipv6:%5B::1%5D:40000`.
+        self.address = unquote(context.peer().partition(":")[2])
+        """The client's socket address, such as `127.0.0.1:40000`."""
+        self.metadata: Mapping[str, str | bytes] = {
+            str(key): value for key, value in context.invocation_metadata() or ()
+        }
+        """The metadata that the client sent with the call."""
+        authorization = str(self.metadata.get(_AUTHORIZATION_FIELD, "")).encode("utf-8", "replace")
+        self.login: Login = logins.login_of(
+            self.address, authorization, () if authorization else tuple(self.identities)
+        )
+        """The credentials that the client has given with this call."""
 
     @property
     def identities(self) -> Sequence[str]:
@@ -85,19 +98,9 @@ class GrpcioPeer:
         return [identity.decode("utf-8", "replace") for identity in self._context.peer_identities() or ()]
 
     @property
-    def login(self) -> Login:
-        """The credentials that the client has given with this call."""
-        return Login(self.address)
-
-    @property
     def cluster(self) -> str:
         """The id of the cluster that the call is meant for, or empty if the client names none."""
         return str(self.metadata.get(_CLUSTER_FIELD, ""))
-
-    @property
-    def metadata(self) -> Mapping[str, str | bytes]:
-        """The metadata that the client sent with the call."""
-        return {str(key): value for key, value in self._context.invocation_metadata() or ()}
 
 
 class GrpcioServer:
@@ -114,7 +117,11 @@ class GrpcioServer:
         self._handlers = handlers
         self._clients = clients
         self._message_bytes_max = message_bytes_max
-        self._queue = CallQueue(handlers, clients, self)
+        self._gate = SignInGate(handlers)
+        self._logins = LoginCache(clients.limits.connections_max)
+        self._anonymous_streams = 0
+        """The number of open health watches whose clients were not signed in. They do not count as in flight."""
+        self._queue = CallQueue(handlers, clients, self, self._schedule)
         self._scheduled = False
         """Whether `_flush` will run in the next event-loop iteration."""
         self._streams: set[StreamHandler] = set()
@@ -186,8 +193,14 @@ class GrpcioServer:
 
     def _flush(self) -> None:
         """Dispatches the queued unary calls, and schedules itself again if the time budget left some."""
-        self._scheduled = self._queue.dispatch()
-        if self._scheduled:
+        self._scheduled = False
+        if self._queue.dispatch():
+            self._schedule()
+
+    def _schedule(self) -> None:
+        """Makes sure that the queued unary calls are dispatched in the next event-loop iteration."""
+        if not self._scheduled:
+            self._scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _method_handlers(self) -> dict[str, _MethodHandler]:
@@ -197,7 +210,7 @@ class GrpcioServer:
         handlers: dict[str, _MethodHandler] = {}
         unary = {method: self._as_awaited(service) for method, service in self._handlers.unary.items()}
         for method, handle_call in {**unary, **self._handlers.awaited}.items():
-            handlers[method] = grpc.unary_unary_rpc_method_handler(self._unary_handler(method, handle_call))
+            handlers[method] = grpc.stream_unary_rpc_method_handler(self._unary_handler(method, handle_call))
         for method, streamed in self._handlers.streams.items():
             handlers[method] = grpc.stream_stream_rpc_method_handler(self._stream_handler(method, streamed))
         return handlers
@@ -210,9 +223,7 @@ class GrpcioServer:
 
         async def handle_call(call: GrpcCall) -> bytes | ErrorStatus:
             call.token = future = loop.create_future()
-            if not self._scheduled:
-                self._scheduled = True
-                loop.call_soon(self._flush)
+            self._schedule()
             calls.append(call)
             response: bytes | ErrorStatus = await future
             return response
@@ -229,10 +240,10 @@ class GrpcioServer:
             self._clients.on_ended,
         )
 
-        async def handle(message: bytes, context: _Context) -> bytes:
+        async def handle(_: AsyncIterator[bytes], context: _Context) -> bytes:
             began_ns = monotonic_ns()
             try:
-                reply = await self._run_call(self._make_call(method, message, context), handle_call)
+                reply = await self._read_and_run(self._make_call(method, context), context, handle_call)
             except asyncio.CancelledError:
                 on_ended(name, grpc.StatusCode.CANCELLED.name, monotonic_ns() - began_ns)
                 raise
@@ -245,13 +256,35 @@ class GrpcioServer:
 
         return handle
 
+    async def _sign_in(self, call: GrpcCall) -> ErrorStatus | None:
+        """Waits for the check of the call's password, if one is necessary. Returns the status with which the call is
+        refused because its client is not signed in, or None to accept it.
+        """
+        if call.method in self._handlers.open_methods:
+            return None
+        await self._gate.wait_until_ready(call.peer.login)
+        return self._gate.refusal(call.peer.login, call.method)
+
+    async def _read_and_run(self, call: GrpcCall, context: _Context, handle_call: AwaitedMethod) -> bytes | ErrorStatus:
+        """Signs the client of a unary call in, reads the request into `call`, and runs it. Returns its response or error
+        status.
+        """
+        refusal = await self._sign_in(call)
+        if refusal is not None:
+            return refusal
+        message = await context.read()
+        if not isinstance(message, bytes):
+            return _NO_REQUEST
+        call.message = message
+        return await self._sign_in(call) or await self._run_call(call, handle_call)
+
     async def _run_call(self, call: GrpcCall, handle_call: AwaitedMethod) -> bytes | ErrorStatus:
         """Runs one unary call under the in-flight limits, and returns its response or error status. An exception in the
         service becomes INTERNAL.
         """
         overloaded = call.admit(self._clients)
         if overloaded is not None:
-            return self._handlers.error_status(overloaded)
+            return self._gate.limit_status(call.peer.login, overloaded)
         try:
             return await handle_call(call)
         except asyncio.CancelledError as error:
@@ -268,16 +301,12 @@ class GrpcioServer:
             if call.token is None:  # An awaited method ends with its call. A service holds the message until `deliver`.
                 call.release(self._clients)
 
-    def _make_call(self, method: str, message: bytes, context: _Context) -> GrpcCall:
-        """Builds the `GrpcCall` that a service gets from grpcio's call context, with the remaining timeout converted to
-        a monotonic deadline.
+    def _make_call(self, method: str, context: _Context) -> GrpcCall:
+        """Builds a `GrpcCall` without a message from grpcio's call context, with the remaining timeout converted to a
+        monotonic deadline.
         """
         deadline_ns = _deadline_ns(context.time_remaining(), self._clients.clock.monotonic_ns())
-        return GrpcCall(method, message, deadline_ns, GrpcioPeer(context), None)
-
-    def _overloaded(self) -> ErrorStatus:
-        """Returns the gRPC status for a call that is refused because the node has too many calls in flight."""
-        return self._handlers.error_status(self._clients.overloaded_error())
+        return GrpcCall(method, b"", deadline_ns, GrpcioPeer(context, self._logins), None)
 
     async def _abort(self, context: _Context, error_status: ErrorStatus) -> None:
         """Ends a call with an error status. It never returns, because grpcio's `abort` raises."""
@@ -286,25 +315,44 @@ class GrpcioServer:
 
     # --- Streams ------------------------------------------------------------------------------------------------------
 
+    def _stream_refusal(self, login: Login) -> ErrorStatus | None:
+        """Returns the status for a new stream if the node is at a limit or stopping, and else None."""
+        limits = self._clients.limits
+        if (
+            self._clients.in_flight >= limits.in_flight_max
+            if self._gate.authorizer.is_signed_in(login)
+            else self._anonymous_streams >= limits.connections_max
+        ):
+            return self._gate.limit_status(login, self._clients.overloaded_error())
+        return self._handlers.error_status(stopping_error()) if self._stopping else None
+
+    def _count_stream(self, difference: int, *, signed_in: bool) -> None:
+        """Adds `difference` to the node's calls in flight, or to the anonymous streams if the client is not signed in."""
+        if signed_in:
+            self._clients.in_flight += difference
+        else:
+            self._anonymous_streams += difference
+
     def _stream_handler(self, method: str, service: StreamService) -> Callable[..., Any]:
         """Returns the async generator function that grpcio runs for each call of a streaming method."""
 
         async def handle(requests: AsyncIterator[bytes], context: _Context) -> AsyncIterator[bytes]:
-            if self._clients.in_flight >= self._clients.limits.in_flight_max:
-                await self._abort(context, self._overloaded())
-            if self._stopping:
-                await self._abort(context, self._handlers.error_status(stopping_error()))
+            call = self._make_call(method, context)
+            refusal = await self._sign_in(call) or self._stream_refusal(call.peer.login)
+            if refusal is not None:
+                await self._abort(context, refusal)
+            signed_in = self._gate.authorizer.is_signed_in(call.peer.login)
             stream = _GrpcioStreamSink(self._unsent)
             try:
-                handler = service.open(self._make_call(method, b"", context), stream)
+                handler = service.open(call, stream)
             except Exception as error:  # noqa: BLE001 - the supervisor of handlers: one stream's bug leaves no caller waiting
                 self._clients.on_bug(error)
                 await self._abort(context, _BUG)
             self._streams.add(handler)
-            self._clients.in_flight += 1
+            self._count_stream(1, signed_in=signed_in)
             # The one task outside of a TaskGroup: a generator must not hold a group open across a `yield`. It is named,
             # held here, and ends with the stream in every case.
-            reading = stream.read(requests, handler, self._clients.on_bug)
+            reading = stream.read(self._when_ready(requests, call), handler, self._clients.on_bug)
             reader = asyncio.get_running_loop().create_task(reading, name=f"read {method}")
 
             def cut_off(_: object = None) -> None:
@@ -323,11 +371,18 @@ class GrpcioServer:
             finally:
                 cut_off()
                 self._streams.discard(handler)
-                self._clients.in_flight -= 1
+                self._count_stream(-1, signed_in=signed_in)
             if stream.error_status is not None:
                 await self._abort(context, stream.error_status)
 
         return handle
+
+    async def _when_ready(self, requests: AsyncIterator[bytes], call: GrpcCall) -> AsyncIterator[bytes]:
+        """Yields the messages of a streaming call, each as soon as no check of the call's password is outstanding."""
+        async for message in requests:
+            if call.method not in self._handlers.open_methods:
+                await self._gate.wait_until_ready(call.peer.login)
+            yield message
 
 
 class _UnsentBytes:

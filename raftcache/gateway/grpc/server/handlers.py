@@ -6,6 +6,8 @@
 Rules of this file:
 - It has only plain data and protocols: no protobuf types, no grpcio, no HTTP/2 state.
 - Calls and responses travel in lists, a few per event-loop iteration. Only the `GrpcCall` is created per call.
+- A service gets a call only if its client has signed in, unless the method is in `Handlers.open_methods`. It never
+  waits for a password check, but it must ask the authorizer for the client's rights.
 - Every call gets exactly one response. The server drops it if the caller has gone.
 - Everything runs on the event loop's thread. `submit`, `receive`, `deliver` and `send` are synchronous and short.
 - Times are monotonic nanoseconds of the node's clock.
@@ -19,6 +21,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Protocol
 
+from raftcache.auth.authorizer import Authorizer
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
 from raftcache.gateway.caller import Peer
 from raftcache.gateway.listener import ClientLimiter
@@ -180,6 +183,10 @@ class Handlers:
     """The function `too_large(method, size)`, which returns the error for a request that the server did not read
     because it has at least `size` bytes.
     """
+    authorizer: Authorizer
+    """Decides whether the client of a call is signed in."""
+    open_methods: frozenset[str] = frozenset()
+    """The awaited and streaming methods that are served without a sign-in. Their requests must be small."""
     unary: Mapping[str, UnaryService] = field(default_factory=dict)
     awaited: Mapping[str, AwaitedMethod] = field(default_factory=dict)
     streams: Mapping[str, StreamService] = field(default_factory=dict)

@@ -35,7 +35,7 @@ class HealthService:
         """
         self._services = ("", *services)
         self._statuses: dict[str, int] = {LIVENESS: _Status.SERVING}
-        self._watchers: list[_HealthWatch] = []
+        self._watchers: dict[_HealthWatch, None] = {}
         self.set(serving=False, ready=False)
 
     def awaited_methods(self) -> dict[str, AwaitedMethod]:
@@ -92,13 +92,12 @@ class HealthService:
     def open(self, call: GrpcCall, sink: StreamSink) -> "_HealthWatch":
         """Starts the handler of a new health `Watch` stream."""
         watcher = _HealthWatch(self, sink)
-        self._watchers.append(watcher)
+        self._watchers[watcher] = None
         return watcher
 
     def forget(self, watcher: "_HealthWatch") -> None:
         """Unregisters a health `Watch` stream that has ended."""
-        if watcher in self._watchers:
-            self._watchers.remove(watcher)
+        self._watchers.pop(watcher, None)
 
 
 class _HealthWatch:

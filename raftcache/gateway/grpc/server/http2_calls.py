@@ -1,6 +1,6 @@
 """The gRPC calls of the HTTP/2 server. Each connects one HTTP/2 stream with the service that handles it.
 
-    HeadersReceived ─► a new call, of the class for its method
+    HeadersReceived ─► a new call, of the class for its method; first a `ParkedCall` if a password must be checked
     DataReceived ────► on_data ─► MessageReader ─► service
     StreamReset ─────► on_reset
 
@@ -48,6 +48,21 @@ RESPONSE_GRACE_NS: Final = 500 * NS_PER_MS
 """How long after a call's deadline the server itself ends it with DEADLINE_EXCEEDED. Normally the service responds
 first, because only it knows whether the request had an effect.
 """
+OPEN_MESSAGE_BYTES_MAX: Final = 4 << 10
+"""The size of the largest request to a method that needs no sign-in, also after decompression."""
+
+
+class CallTarget:
+    """What the headers of a gRPC request mean on one connection: which method is called, and by whom. Calls with equal
+    headers share one object.
+    """
+
+    __slots__ = ("head", "login", "route")
+
+    def __init__(self, head: RequestHead, route: MethodRoute, login: Login) -> None:
+        self.head = head
+        self.route = route
+        self.login = login
 
 
 class Http2Call:
@@ -60,6 +75,7 @@ class Http2Call:
         "expires_ns",
         "finished",
         "head",
+        "login",
         "reader",
         "reserved_bytes",
         "route",
@@ -68,13 +84,16 @@ class Http2Call:
         "submitted",
     )
 
-    def __init__(self, connection: GrpcConnection, stream: Http2Stream, head: RequestHead, route: MethodRoute) -> None:
+    def __init__(self, connection: GrpcConnection, stream: Http2Stream, target: CallTarget, started_ns: int) -> None:
         self.connection = connection
         self.stream = stream
-        self.head = head
-        self.route = route
-        self.started_ns = now_ns = connection.now_ns
-        self.expires_ns = now_ns + REQUEST_TIMEOUT_NS
+        self.head = target.head
+        self.route = target.route
+        self.login = target.login
+        """The credentials that the client has given with this call."""
+        self.started_ns = started_ns
+        """The time at which the call's headers arrived."""
+        self.expires_ns = started_ns + REQUEST_TIMEOUT_NS
         """The time at which the server ends this call with a timeout."""
         self.finished = False
         """Whether the call has ended, by its response or by a reset."""
@@ -95,11 +114,6 @@ class Http2Call:
     def identities(self) -> Sequence[str]:
         """The subject alternative names in the client's certificate, or else its common name."""
         return self.connection.identities
-
-    @property
-    def login(self) -> Login:
-        """The credentials that the client has given with this call."""
-        return self.connection.login
 
     @property
     def cluster(self) -> str:
@@ -135,16 +149,17 @@ class Http2Call:
         """
         reader = self.reader
         if reader is None:
-            reader = self.reader = MessageReader(self.connection.server.message_bytes_max, gzip=self.head.gzip)
+            bytes_max = OPEN_MESSAGE_BYTES_MAX if self.route.is_open else self.connection.server.message_bytes_max
+            reader = self.reader = MessageReader(bytes_max, gzip=self.head.gzip)
         self.connection.buffered_bytes += len(data)
         reader.feed(data)
         return reader
 
     def error_status_of(self, error: WireError) -> ErrorStatus:
         """Returns the gRPC status for a request that could not be read. For one that is too large, the status names the
-        limit.
+        limit, unless the method needs no sign-in.
         """
-        if not isinstance(error, MessageTooLarge):
+        if self.route.is_open or not isinstance(error, MessageTooLarge):
             return error.error_status
         handlers = self.connection.server.handlers
         return handlers.error_status(handlers.too_large(self.head.method, error.size))
@@ -170,14 +185,9 @@ class RefusedCall(Http2Call):
     __slots__ = ("_error_status", "_timer_started")
 
     def __init__(
-        self,
-        connection: GrpcConnection,
-        stream: Http2Stream,
-        head: RequestHead,
-        route: MethodRoute,
-        error_status: ErrorStatus,
+        self, connection: GrpcConnection, stream: Http2Stream, target: CallTarget, error_status: ErrorStatus
     ) -> None:
-        super().__init__(connection, stream, head, route)
+        super().__init__(connection, stream, target, connection.now_ns)
         self._error_status = error_status
         self._timer_started = False
 
@@ -206,6 +216,46 @@ class RefusedCall(Http2Call):
         if not self.finished:
             self.on_reset()
             self.connection.send_error(self.stream, self._error_status)
+
+
+class ParkedCall(Http2Call):
+    """A gRPC call that waits for the check of its client's password. Its connection then replaces it by a call of another
+    class.
+
+    It keeps the request bytes without reading them, and opens no flow-control window, so it holds at most the stream's
+    initial window. It does not count as in flight.
+    """
+
+    __slots__ = ("data", "ended", "target")
+
+    def __init__(self, connection: GrpcConnection, stream: Http2Stream, target: CallTarget) -> None:
+        super().__init__(connection, stream, target, connection.now_ns)
+        self.expires_ns = min(self.expires_ns, self.deadline_ns)
+        self.target = target
+        self.data = bytearray()
+        """The request bytes that have arrived so far."""
+        self.ended = False
+        """Whether the client has sent everything."""
+
+    def on_data(self, data: bytes, ended: bool) -> None:
+        """Keeps request bytes for the call that will replace this one."""
+        self.data += data
+        self.connection.buffered_bytes += len(data)
+        self.ended = ended
+
+    def on_reset(self) -> None:
+        """Stops waiting for the password check, and detaches the call and its bytes from the connection."""
+        if not self.finished:
+            self.finished = True
+            self.stream.call = None
+            self.connection.buffered_bytes -= len(self.data)
+            self.connection.forget_parked(self)
+
+    def expire(self) -> None:
+        """Ends the call with DEADLINE_EXCEEDED, because its time is up before its password was checked."""
+        self.on_reset()
+        message = "the deadline passed while the password was being checked; nothing was done"
+        self.connection.send_error(self.stream, ErrorStatus(grpc_wire.DEADLINE_EXCEEDED, message))
 
 
 class UnaryCall(Http2Call):
@@ -247,7 +297,7 @@ class UnaryCall(Http2Call):
         call = GrpcCall(self.head.method, message, deadline_ns, self, self)
         overloaded = call.admit(server.clients)
         if overloaded is not None:
-            self.fail(server.handlers.error_status(overloaded))
+            self.fail(server.gate.limit_status(self.login, overloaded))
             return
         self.submitted = True
         self.expires_ns = deadline_ns + RESPONSE_GRACE_NS
@@ -324,6 +374,8 @@ class AwaitedCall(UnaryCall):
         server = self.connection.server
         assert self.route.awaited is not None, f"{call.method} is not awaited"
         try:
+            if not self.route.is_open:
+                await server.gate.wait_until_ready(self.login)
             response = await self.route.awaited(call)
         except asyncio.CancelledError as cancel:
             if self.finished:
@@ -347,10 +399,12 @@ class StreamCall(Http2Call):
     handler's `StreamSink`.
     """
 
-    __slots__ = ("_client_ended", "_deferred", "_half_close_reported", "_handler", "_head_sent")
+    __slots__ = ("_client_ended", "_deferred", "_half_close_reported", "_handler", "_head_sent", "_signed_in")
 
-    def __init__(self, connection: GrpcConnection, stream: Http2Stream, head: RequestHead, route: MethodRoute) -> None:
-        super().__init__(connection, stream, head, route)
+    def __init__(self, connection: GrpcConnection, stream: Http2Stream, target: CallTarget, started_ns: int) -> None:
+        super().__init__(connection, stream, target, started_ns)
+        self._signed_in = connection.server.gate.authorizer.is_signed_in(target.login)
+        """Whether the client was signed in when the stream began. Only such streams count as in flight."""
         self._handler: StreamHandler | None = None
         self._head_sent = False
         self._client_ended = False
@@ -358,13 +412,13 @@ class StreamCall(Http2Call):
         self._half_close_reported = False
         """Whether the handler was told, by `half_close`, that the client has sent its last message."""
         self._deferred = False
-        """Whether this stream waits in the queue of the server's time budget."""
+        """Whether this stream waits in the queue of the server's time budget, or for a password check."""
 
     def open(self) -> None:
         """Counts the call as in flight, and creates its handler from the method's `StreamService`."""
         assert self.route.stream_service is not None, f"{self.head.method} is no stream"
         clients = self.connection.server.clients
-        clients.in_flight += 1
+        self._count(1)
         self.expires_ns = self.deadline_ns
         self.feed(b"")
         try:
@@ -377,6 +431,15 @@ class StreamCall(Http2Call):
         else:
             if self.finished:
                 self._handler.cancel()
+
+    def _count(self, difference: int) -> None:
+        """Adds `difference` to the node's calls in flight, or to the connection's anonymous streams if the client is not
+        signed in.
+        """
+        if self._signed_in:
+            self.connection.server.clients.in_flight += difference
+        else:
+            self.connection.anonymous_streams += difference
 
     # --- From the client ----------------------------------------------------------------------------------------------
 
@@ -401,6 +464,24 @@ class StreamCall(Http2Call):
         handler = self._handler
         if self.finished or handler is None or self._deferred:
             return
+        authorizer = self.connection.server.gate.authorizer
+        if self.route.is_open or authorizer.is_ready(self.login):
+            self._read_supervised(handler)
+        else:
+            self._deferred = True
+            authorizer.when_ready(self.login, self._on_password_checked)
+
+    def _on_password_checked(self) -> None:
+        """Continues to read after the stream has waited for a password check. If the check was refused as one too many,
+        the handler learns that from the authorizer.
+        """
+        self._deferred = False
+        if not self.finished and self._handler is not None:
+            self._read_supervised(self._handler)
+            self.connection.server.schedule_flush(self.connection)
+
+    def _read_supervised(self, handler: StreamHandler) -> None:
+        """Passes the client's buffered messages to `handler`. A malformed message or a bug ends the stream."""
         try:
             self._read(handler)
         except WireError as malformed:
@@ -522,6 +603,6 @@ class StreamCall(Http2Call):
             self.finished = True
             self.stream.call = None
             self.release()
-            self.connection.server.clients.in_flight -= 1
+            self._count(-1)
             if self._handler is not None:
                 self._handler.cancel()

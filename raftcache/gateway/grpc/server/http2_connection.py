@@ -11,6 +11,8 @@ Rules of this file:
   reading continues, because the WINDOW_UPDATE must get through.
 - A connection's memory is bounded: `STREAM_WINDOW` per stream, `RESERVED_BYTES_MAX` more for large messages, and
   `UNSENT_BYTES_MAX` for responses.
+- A call is signed in by its headers, before its request is read. A connection is *anonymous* until one of its calls has
+  signed in. Everything that it holds is counted, and it is the first to be closed when the node reaches a limit.
 """
 
 from __future__ import annotations
@@ -18,20 +20,30 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections import deque
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, assert_never
 
 from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
-from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
 from raftcache.gateway.caller import certificate_names
 from raftcache.gateway.grpc.server.handlers import STREAMS_MAX, ErrorStatus, stopping_error
-from raftcache.gateway.grpc.server.http2_calls import AwaitedCall, Http2Call, RefusedCall, StreamCall, UnaryCall
+from raftcache.gateway.grpc.server.http2_calls import (
+    AwaitedCall,
+    CallTarget,
+    Http2Call,
+    ParkedCall,
+    RefusedCall,
+    StreamCall,
+    UnaryCall,
+)
+from raftcache.gateway.grpc.server.sign_in import LoginCache
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
 from raftcache.net.addresses import format_address
 from raftcache.net.http2 import frames, grpc_wire
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.errors import ENHANCE_YOUR_CALM
-from raftcache.net.http2.grpc_wire import parse_request_head
+from raftcache.net.http2.grpc_wire import authorization_of, parse_request_head
 from raftcache.net.http2.server import Http2ServerConnection
 from raftcache.net.http2.stream import (
     ConnectionEnded,
@@ -78,6 +90,16 @@ after a GOAWAY with an error.
 """
 LINGER_NS: Final = 30 * NS_PER_SECOND
 """How long a client may take to read its last responses on a connection that is closing."""
+LOGINS_MAX: Final = 32
+"""How many different credentials are remembered per connection. A proxy may send the calls of many users over one."""
+SIGN_IN_TIMEOUT_NS: Final = 10 * NS_PER_SECOND
+"""The age at which a connection is closed gracefully if none of its calls has signed in, unless it watches the node's
+health. gRPC clients reconnect for their next call.
+"""
+ANONYMOUS_STREAMS_MAX: Final = 16
+"""How many health watches one connection may have open without signing in. A load balancer needs one."""
+ANONYMOUS_CALL_BYTES: Final = 8 << 10
+"""The memory that is counted for the headers and objects of each open call, on a connection that has not signed in."""
 _KEEPALIVE_PING: Final = b"alive?  "
 _GOAWAY_PING: Final = b"goaway  "
 _NOT_REDIS: Final = (
@@ -103,8 +125,15 @@ class GrpcConnection(asyncio.Protocol):
         self.held_bytes = 0
         """The bytes of buffered requests and unsent responses, as last reported to the `ClientLimiter`."""
         self.address = "?"
-        self.login = Login(self.address)
-        self.error_status: ErrorStatus | None = None
+        self.anonymous_streams = 0
+        """The number of open streams whose client was not signed in, which only the health service accepts."""
+        self._authorizer = server.gate.authorizer
+        self._anonymous = False
+        """Whether access control was on when the client connected, and none of its calls has signed in since."""
+        self._logins = LoginCache(LOGINS_MAX)
+        self._parked: dict[Login, dict[ParkedCall, None]] = {}
+        """The calls that wait for each password check that is under way, in the order of their arrival."""
+        self._limit_error: RaftCacheError | None = None
         """The error that all calls get if this connection exceeds the connection limit, or None. Such a connection
         stays open for a moment: if it closed at once, gRPC clients would assume a restart and reconnect without
         backoff.
@@ -152,6 +181,10 @@ class GrpcConnection(asyncio.Protocol):
             transport.abort()  # type: ignore[attr-defined]
             return
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)  # type: ignore[attr-defined]
+        if not self._authorizer.is_signed_in(self._login_of(b"")):
+            self._anonymous = True
+            if self._limit_error is None:
+                self.server.clients.anonymous[self] = None
 
     def data_received(self, data: bytes) -> None:
         """Parses bytes from the client as HTTP/2, and starts or continues its gRPC calls. A Redis client that has
@@ -205,7 +238,11 @@ class GrpcConnection(asyncio.Protocol):
             self._transport.resume_reading()
 
     def pause_writing(self) -> None:
-        """Stops sending response data and reading requests, because the transport's write buffer is full."""
+        """Stops sending response data and reading requests, because the transport's write buffer is full. A client
+        that has not signed in is disconnected instead.
+        """
+        if self._anonymous:
+            asyncio.get_running_loop().call_soon(self.abort)
         self._writable = False
         self.http2.sender.set_writable(False)
         if self._transport is not None:
@@ -249,6 +286,8 @@ class GrpcConnection(asyncio.Protocol):
         if closes:
             self._unparsed = b""
         held = self.buffered_bytes + len(self._unparsed) + sender.unsent
+        if self._anonymous:
+            held += len(self.http2.streams) * ANONYMOUS_CALL_BYTES + transport.get_write_buffer_size()
         if held != self.held_bytes:
             difference, self.held_bytes = held - self.held_bytes, held
             self.server.clients.charge(difference)
@@ -273,7 +312,7 @@ class GrpcConnection(asyncio.Protocol):
         for event in events:
             match event:
                 case HeadersReceived():
-                    self._start_call(event)
+                    self._on_headers(event)
                 case DataReceived():
                     call = event.stream.call
                     if call is not None and not event.stream.local_ended:
@@ -292,50 +331,100 @@ class GrpcConnection(asyncio.Protocol):
                 case _:
                     assert_never(event)
 
-    def _start_call(self, event: HeadersReceived) -> None:
-        """Creates the call for a new stream, according to its method, and passes it the request bytes that came with
-        the headers.
-        """
+    def _on_headers(self, event: HeadersReceived) -> None:
+        """Starts the call of a new stream, or parks it if its password must be checked first."""
         headers, stream = event.headers, event.stream
         if stream.local_ended:
             return  # a later frame of the same read has reset it
-        meaning = headers.parsed
-        if meaning is None:
+        if headers.parsed is None:
             head = parse_request_head(headers)
-            meaning = headers.parsed = (head, self.server.routes.get(head.method))
-        head, route = meaning
-        error_status = head.error or self.error_status
-        if head.http_status != b"200":
-            self.http2.sender.send_headers(stream, ((b":status", head.http_status),), end=True)
-            return
-        if route is None:
-            error_status = error_status or ErrorStatus(
-                grpc_wire.UNIMPLEMENTED, f"there is no method {head.method[:128]}"
-            )
-        elif route.stream_service is not None:
-            error_status = error_status or self._stream_error_status()
-        call: Http2Call
-        if route is None or error_status is not None:
-            assert error_status is not None, head
-            call = RefusedCall(self, stream, head, route or self.server.unknown_route, error_status)
-        elif route.service is not None:
-            call = UnaryCall(self, stream, head, route)
-        elif route.awaited is not None:
-            call = AwaitedCall(self, stream, head, route)
+            route = self.server.routes.get(head.method, self.server.unknown_route)
+            headers.parsed = CallTarget(head, route, self._login_of(authorization_of(head.fields)))
+        target: CallTarget = headers.parsed
+        login = target.login
+        if target.head.http_status != b"200":
+            self.http2.sender.send_headers(stream, ((b":status", target.head.http_status),), end=True)
+        elif (self._authorizer.is_ready(login) and not (self._parked and login in self._parked)) or (
+            target.route.is_open or self._limit_error is not None
+        ):
+            self._start_call(stream, target, self.now_ns, event.data, event.ended)
         else:
-            call = StreamCall(self, stream, head, route)
+            stream.call = parked = ParkedCall(self, stream, target)
+            parked.on_data(event.data, event.ended)
+            self._park(parked)
+
+    def _start_call(self, stream: Http2Stream, target: CallTarget, started_ns: int, data: bytes, ended: bool) -> None:
+        """Creates the call for a stream whose headers arrived at `started_ns`, according to its method, and passes it
+        the request bytes that have arrived so far. `ended` says that the client has sent everything.
+        """
+        error_status = self._refusal(target)
+        call: Http2Call
+        if error_status is not None:
+            call = RefusedCall(self, stream, target, error_status)
+        elif target.route.service is not None:
+            call = UnaryCall(self, stream, target, started_ns)
+        elif target.route.awaited is not None:
+            call = AwaitedCall(self, stream, target, started_ns)
+        else:
+            call = StreamCall(self, stream, target, started_ns)
         stream.call = call
         if isinstance(call, StreamCall):
             call.open()
-        if event.data or event.ended or error_status is not None:
-            call.on_data(event.data, event.ended)
+        if data or ended or error_status is not None:
+            call.on_data(data, ended)
 
-    def _stream_error_status(self) -> ErrorStatus | None:
-        """Returns the error for a new streaming call if the node is overloaded or stopping, and else None."""
-        clients, handlers = self.server.clients, self.server.handlers
-        if clients.in_flight >= clients.limits.in_flight_max:
-            return handlers.error_status(clients.overloaded_error())
-        return handlers.error_status(stopping_error()) if self._listener.stopping else None
+    def _refusal(self, target: CallTarget) -> ErrorStatus | None:
+        """Returns the status with which a new call is refused before its request is read, or None to accept it."""
+        server, head, route, login = self.server, target.head, target.route, target.login
+        signed_in = self._authorizer.is_signed_in(login)
+        if signed_in and self._anonymous:
+            self._anonymous = False
+            server.clients.anonymous.pop(self, None)
+        if head.error is not None:
+            return head.error
+        if self._limit_error is not None:
+            return server.gate.limit_status(login, self._limit_error)
+        if route is server.unknown_route:
+            return ErrorStatus(grpc_wire.UNIMPLEMENTED, f"there is no method {head.method[:128]}")
+        if not signed_in and not route.is_open:
+            return server.gate.refusal(login, head.method)
+        if route.stream_service is None:
+            return None
+        if not signed_in and self.anonymous_streams >= ANONYMOUS_STREAMS_MAX:
+            message = f"a connection may have {ANONYMOUS_STREAMS_MAX} streams open without signing in"
+            return server.handlers.error_status(Overloaded(message))
+        if signed_in and server.clients.in_flight >= server.clients.limits.in_flight_max:
+            return server.handlers.error_status(server.clients.overloaded_error())
+        return server.handlers.error_status(stopping_error()) if self._listener.stopping else None
+
+    # --- Signing in ---------------------------------------------------------------------------------------------------
+
+    def _login_of(self, authorization: bytes) -> Login:
+        """Returns the `Login` for the calls on this connection whose `authorization` header has this value."""
+        return self._logins.login_of(self.address, authorization, tuple(self.identities))
+
+    def _park(self, call: ParkedCall) -> None:
+        """Makes the call wait, behind earlier ones with the same credentials, until its password is checked."""
+        login = call.login
+        if login in self._parked:
+            self._parked[login][call] = None
+        else:
+            self._parked[login] = {call: None}
+            self._authorizer.when_ready(login, partial(self._unpark, login))
+
+    def _unpark(self, login: Login) -> None:
+        """Starts or refuses the calls that have waited for the password check of `login`, in the order of their
+        arrival.
+        """
+        for parked in self._parked.pop(login):
+            parked.on_reset()
+            self._start_call(parked.stream, parked.target, parked.started_ns, bytes(parked.data), parked.ended)
+        self.server.schedule_flush(self)
+
+    def forget_parked(self, call: ParkedCall) -> None:
+        """Removes a call that has ended from those that wait for a password check, if it is among them."""
+        if call.login in self._parked:
+            self._parked[call.login].pop(call, None)
 
     def send_error(self, stream: Http2Stream, error_status: ErrorStatus) -> None:
         """Ends the call on `stream` with an error status and no message (a trailers-only response)."""
@@ -416,11 +505,11 @@ class GrpcConnection(asyncio.Protocol):
         """Marks this connection as over the connection limit. All its calls fail with `error`, and it is closed after
         about a second.
         """
-        self.error_status = self.server.handlers.error_status(error)
+        self._limit_error = error
 
     def check_timeouts(self, now_ns: int) -> None:
         """Ends the calls whose deadline has passed. Once a second it also sends keepalive pings, and enforces the
-        timeouts of the preface, of pings and of a shutdown.
+        timeouts of the preface, of signing in, of pings and of a shutdown.
         """
         if self.http2.streams:
             self._expire(now_ns)
@@ -437,10 +526,12 @@ class GrpcConnection(asyncio.Protocol):
         elif self._half_closed_ns:
             if now_ns - self._half_closed_ns > LINGER_NS:
                 self.abort()
-        elif self.error_status is not None and now_ns - self.opened_ns > GOAWAY_TIMEOUT_NS:
-            self._end(self.error_status.message)
+        elif self._limit_error is not None and now_ns - self.opened_ns > GOAWAY_TIMEOUT_NS:
+            self._end("too many connections" if self._anonymous else self._limit_error.message)
         elif not self.http2.settings_received and now_ns - self.opened_ns > PREFACE_TIMEOUT_NS:
             self.abort()
+        elif self._has_failed_to_sign_in(now_ns):
+            self.close_gracefully(now_ns)
         elif self._ping_sent_ns:
             if now_ns - self._ping_sent_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
                 self.abort()
@@ -451,6 +542,17 @@ class GrpcConnection(asyncio.Protocol):
         if self._goaway_ns and now_ns - self._goaway_ns > GOAWAY_TIMEOUT_NS:
             self._accept_no_more()
             self.flush()
+
+    def _has_failed_to_sign_in(self, now_ns: int) -> bool:
+        """Returns whether the connection must be asked to close, because no call has signed in within
+        `SIGN_IN_TIMEOUT_NS` and it does not watch the node's health.
+        """
+        return (
+            self._anonymous
+            and self._authorizer.enabled
+            and not (self.anonymous_streams or self._goaway_ns)
+            and now_ns - self.opened_ns > SIGN_IN_TIMEOUT_NS
+        )
 
     def _ignores_goaway(self, now_ns: int) -> bool:
         """Returns whether the client was idle when the node sent GOAWAY, has not reacted for `GOAWAY_TIMEOUT_NS`, and has
@@ -499,6 +601,8 @@ class GrpcConnection(asyncio.Protocol):
         one holds the most.
         """
         self._end("this connection holds too much of the server's memory")
+        if self._anonymous:
+            self.abort()  # Its write buffer was counted too.
 
     def _end(self, why: str) -> None:
         """Ends the connection and all its calls with a GOAWAY of ENHANCE_YOUR_CALM, which gives `why` as the reason."""

@@ -27,6 +27,7 @@ from raftcache.gateway.grpc.server.handlers import (
 )
 from raftcache.gateway.grpc.server.http2_calls import StreamCall, UnaryCall
 from raftcache.gateway.grpc.server.http2_connection import GrpcConnection
+from raftcache.gateway.grpc.server.sign_in import SignInGate
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.net.http2 import grpc_wire
 from raftcache.net.http2.sender import OUT_BYTES_MAX
@@ -46,6 +47,8 @@ class MethodRoute:
     stream_service: StreamService | None = None
     calls: list[GrpcCall] = field(default_factory=list)
     """The queue of calls that wait for the unary service. All methods of one service share this list."""
+    is_open: bool = False
+    """Whether the method is served without a sign-in."""
 
 
 class Http2GrpcServer:
@@ -61,7 +64,8 @@ class Http2GrpcServer:
         self.clients = clients
         self.clock = clients.clock
         self.message_bytes_max = message_bytes_max
-        self._queue = CallQueue(handlers, clients, self)
+        self.gate = SignInGate(handlers)
+        self._queue = CallQueue(handlers, clients, self, self.schedule)
         self.budget = SharedBudget(self.clock, self._call_soon)
         """The time that all connections and streams together may spend on received data in one event loop iteration."""
         self.routes = self._all_routes()
@@ -85,9 +89,13 @@ class Http2GrpcServer:
             name: MethodRoute(_short_name(name), service=service, calls=self._queue.calls_of(service))
             for name, service in handlers.unary.items()
         }
-        routes |= {name: MethodRoute(_short_name(name), awaited=method) for name, method in handlers.awaited.items()}
         routes |= {
-            name: MethodRoute(_short_name(name), stream_service=service) for name, service in handlers.streams.items()
+            name: MethodRoute(_short_name(name), awaited=method, is_open=name in handlers.open_methods)
+            for name, method in handlers.awaited.items()
+        }
+        routes |= {
+            name: MethodRoute(_short_name(name), stream_service=service, is_open=name in handlers.open_methods)
+            for name, service in handlers.streams.items()
         }
         return routes
 

@@ -3,49 +3,39 @@
 import asyncio
 import contextlib
 import errno
+import re
 import socket
 import ssl
+from dataclasses import replace
 
 import grpc
 import pytest
 
-from raftcache.clock import SystemClock
 from raftcache.gateway import listener
 from raftcache.gateway.caller import Peer
-from raftcache.gateway.gateway import Gateway, GatewaySettings
+from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.net import tls_server
 from raftcache.net.http2.frames import PREFACE, settings
 from raftcache.net.tls import ClientPortTls
+from raftcache.server.listeners import build_grpc_server
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.gateway.grpc_server import ServerHarness, serving
-from tests.framework.gateway.memory_node import MemoryNode
 from tests.framework.network.certificates import Authority
 
 
-class Witness:
-    """A wrapper of the key-value service that remembers who made the last call."""
+async def witnessed(kind: str, tls: ClientPortTls | None) -> tuple[ServerHarness, list[Peer]]:
+    """Starts a gRPC server whose method `Get` only remembers its callers, and returns it with the list of them."""
+    callers: list[Peer] = []
 
-    def __init__(self) -> None:
-        self.identities: list[str] = []
-        self.metadata: dict[str, str | bytes] = {}
-        self.address = ""
+    async def remember(call: GrpcCall) -> bytes:
+        callers.append(call.peer)
+        return b""
 
-    def remember(self, peer: Peer) -> None:
-        self.identities = list(peer.identities)
-        self.metadata = dict(peer.metadata)
-        self.address = peer.address
-
-
-async def witnessed(kind: str, tls: ClientPortTls | None) -> tuple[ServerHarness, Witness]:
-    """A gRPC server, and who sees its callers."""
-    node, witness = MemoryNode(clock=SystemClock()), Witness()
-
-    class WitnessedGateway(Gateway):
-        def authorize(self, peer: Peer, method: str, operation: object) -> None:
-            witness.remember(peer)
-
-    gateway = WitnessedGateway(node, node, node.clock, node.limits, GatewaySettings())
-    return await serving(kind, tls=tls, node=node, gateway=gateway), witness
+    bench = ServerHarness(kind)
+    handlers = replace(bench.handlers, unary={}, awaited={"/raftcache.v1.KvService/Get": remember})
+    bench.server = build_grpc_server(kind, handlers, bench.clients, message_bytes_max=1 << 20)
+    await bench.start(tls)
+    return bench, callers
 
 
 async def get(channel: grpc.aio.Channel) -> None:
@@ -54,13 +44,14 @@ async def get(channel: grpc.aio.Channel) -> None:
 
 
 async def test_the_peer_is_known_by_address_and_metadata(kind: str) -> None:
-    """Without TLS a caller has an address and metadata, and no identity."""
-    bench, witness = await witnessed(kind, None)
+    """Without TLS a caller has an address and metadata, and no certificate names."""
+    bench, callers = await witnessed(kind, None)
     await get(bench.channel)
     await bench.stop()
-    assert [] == witness.identities
-    assert "127.0.0.1" in witness.address
-    assert ("t", b"\x00\xff") == (witness.metadata["x-token"], witness.metadata["x-token-bin"])
+    (caller,) = callers
+    assert () == caller.login.certificate_names
+    assert re.fullmatch(r"127\.0\.0\.1:\d+", caller.login.address)
+    assert ("t", b"\x00\xff") == (caller.metadata["x-token"], caller.metadata["x-token-bin"])
 
 
 async def test_tls_needs_no_client_certificate(kind: str) -> None:
@@ -86,12 +77,12 @@ async def test_mutual_tls_names_the_client_and_refuses_strangers(kind: str) -> N
         authority.issue("client.test"),
         Authority().issue("client.test"),
     )
-    bench, witness = await witnessed(kind, ClientPortTls(server.chain, server.key, authority.chain))
+    bench, callers = await witnessed(kind, ClientPortTls(server.chain, server.key, authority.chain))
     address = f"127.0.0.1:{bench.port}"
     credentials = grpc.ssl_channel_credentials(authority.chain, client.key, client.chain)
     async with grpc.aio.secure_channel(address, credentials) as channel:
         await get(channel)
-    assert "client.test" in witness.identities
+    assert "client.test" in callers[0].login.certificate_names
     for credentials in (
         grpc.ssl_channel_credentials(authority.chain),
         grpc.ssl_channel_credentials(authority.chain, stranger.key, stranger.chain),

@@ -1,0 +1,95 @@
+"""Signs gRPC calls in, for both servers: finds the `Login` of a call, and refuses the call before its request is read.
+
+    authorization header ─► LoginCache ─► Login ─► password unchecked? ─► the call waits
+                                                   not signed in? ──────► UNAUTHENTICATED
+                                                   signed in ───────────► the service, which checks the rights
+
+Rules of this file:
+- Only the methods in `Handlers.open_methods` are served without a sign-in. A new method needs one by default.
+- A client that is not signed in learns nothing about the node, not even which limit it has met.
+- A password can become unchecked again after a call has begun, because access control is switched on. So the servers ask
+  once more just before they pass a message to a service.
+"""
+
+import asyncio
+from typing import Final
+
+from raftcache.auth.authorizer import Authorizer
+from raftcache.auth.login import Login, login_from_header
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.grpc.server.handlers import ErrorStatus, Handlers
+
+AUTHORIZATION_BYTES_MAX: Final = 2_048
+"""The length beyond which an `authorization` header is invalid without a look at it. The longest user name and password
+take less in base64.
+"""
+_STATUSES_CACHED_MAX: Final = 64
+
+
+class LoginCache:
+    """The `Login` objects of recent gRPC calls, so that calls with the same client and credentials share one, and their
+    credentials are checked once. When it is full, it forgets the oldest.
+    """
+
+    def __init__(self, logins_max: int) -> None:
+        self._logins_max = logins_max
+        self._logins: dict[tuple[str, bytes, tuple[str, ...]], Login] = {}
+
+    def login_of(self, address: str, authorization: bytes, certificate_names: tuple[str, ...]) -> Login:
+        """Returns the `Login` of the client at `address` (`host:port`) that has sent the header value `authorization`,
+        which may be empty, and has shown a certificate with `certificate_names`.
+        """
+        if len(authorization) > AUTHORIZATION_BYTES_MAX:
+            authorization = b"invalid"
+        # The names are a part of the key, because a later connection from the same address may have another certificate.
+        key = (address, authorization, certificate_names)
+        login = self._logins.get(key)
+        if login is None:
+            if len(self._logins) >= self._logins_max:
+                del self._logins[next(iter(self._logins))]
+            login = login_from_header(address, authorization, certificate_names)
+            self._logins[key] = login
+        return login
+
+
+class SignInGate:
+    """Tells a gRPC server whether the client of a call is signed in, and what to answer if it is not."""
+
+    def __init__(self, handlers: Handlers) -> None:
+        self.authorizer: Authorizer = handlers.authorizer
+        self._handlers = handlers
+        self._statuses: dict[str, ErrorStatus] = {}
+        """The statuses of recent refusals, by their message. Building one costs more than serving a call."""
+
+    async def wait_until_ready(self, login: Login) -> None:
+        """Returns when the client's password, if it gave one, has been checked, or the check was refused as one too
+        many.
+        """
+        if not self.authorizer.is_ready(login):
+            checked = asyncio.Event()
+            self.authorizer.when_ready(login, checked.set)
+            await checked.wait()
+
+    def refusal(self, login: Login, method: str) -> ErrorStatus | None:
+        """Returns None if the client is signed in. Otherwise it records the refused call of `method` in the audit log,
+        and returns its status. A password that is still unchecked gives `Overloaded`.
+        """
+        if self.authorizer.is_signed_in(login):
+            return None
+        try:
+            self.authorizer.permissions(login, method)
+        except RaftCacheError as error:
+            if error.message not in self._statuses:
+                if len(self._statuses) >= _STATUSES_CACHED_MAX:
+                    self._statuses.clear()
+                self._statuses[error.message] = self._handlers.error_status(error)
+            return self._statuses[error.message]
+        raise AssertionError(f"{login} has permissions, but is not signed in")
+
+    def limit_status(self, login: Login, error: RaftCacheError) -> ErrorStatus:
+        """Returns the status for a call that is refused with `error` because the node is at a limit. It names the limit
+        only if the client is signed in.
+        """
+        if not self.authorizer.is_signed_in(login):
+            error = type(error)("this node is at one of its limits: use another node, or retry later")
+        return self._handlers.error_status(error)
