@@ -232,16 +232,24 @@ class ListenSection:
         return self.advertise_admin or self.admin
 
 
+def _client_auth(port: str, note: str = "") -> str:
+    """Declares a dataclass field for the setting that says whether clients of `port` must present a certificate."""
+    description = f"Whether clients of {port} must present a certificate. `auto` is `required` if client_ca is set, and otherwise `off`."
+    return _choice("auto", "auto", "required", "optional", "off", description=f"{description} {note}".strip())
+
+
 @dataclass(frozen=True, slots=True)
 class TlsSection:
-    """The settings of TLS, as paths of PEM files. Without them a node listens on loopback addresses only."""
+    """The settings of TLS. Certificates, keys and authorities are paths of PEM files. Without them a node listens on
+    loopback addresses only.
+    """
 
-    client_cert: str = _text("", description="The certificate chain of the client ports.")
+    client_cert: str = _text("", description="The certificate chain of the gRPC and Redis ports.")
     client_key: str = _text("", description="The private key of client_cert.")
     client_ca: str = _text(
         "",
-        description="The authorities that must have signed a client's certificate. If empty, clients need no "
-        "certificate.",
+        description="The authorities that must have signed a client's certificate. If empty, no port asks "
+        "clients for one.",
     )
     peer_cert: str = _text(
         "", description="The certificate chain for connections between nodes, used both to listen and to dial."
@@ -252,17 +260,76 @@ class TlsSection:
         description="The authorities that must have signed the other nodes' certificates. TLS between nodes is always "
         "mutual.",
     )
+    admin_cert: str = _text(
+        "", description="The certificate chain of the admin port, which then speaks HTTPS. It may be client_cert."
+    )
+    admin_key: str = _text("", description="The private key of admin_cert.")
+    grpc_client_auth: str = _client_auth("listen.client", "The `grpcio` server does not support `optional`.")
+    redis_client_auth: str = _client_auth("listen.redis")
+    redis_cluster_client_auth: str = _client_auth("listen.redis_cluster")
+    admin_client_auth: str = _client_auth("listen.admin", "With `required`, probes need a certificate too.")
+    user_field: str = _choice(
+        "common_name",
+        "common_name",
+        "dns",
+        "uri",
+        "email",
+        description="The field of a client's certificate that is compared with the certificate names of users: the "
+        "subject's common name, or the subject alternative names of one kind.",
+    )
+    node_names: str = _text(
+        "",
+        description="The names in the certificates of nodes, separated by commas; `*` matches any text. The peer port "
+        "then accepts only a certificate whose common name, DNS name or URI matches. It is required if one authority "
+        "signs for both clients and nodes, unless that is the one of `raftcache certs`.",
+    )
     insecure: bool = _flag(
         False,
-        description="Allows listening beyond loopback addresses without TLS. Anybody who reaches the ports can then "
-        "read and change all data.",
+        description="Allows listening beyond loopback addresses without TLS, and with neither auth.required nor "
+        "required client certificates. Passwords then cross the network in the clear, and without access control "
+        "anybody who reaches the ports can read and change all data.",
     )
+
+    @property
+    def node_name_patterns(self) -> tuple[str, ...]:
+        """The patterns in `node_names`, one by one."""
+        return tuple(self.node_names.replace(",", " ").split())
+
+    def client_auth_of(self, port: str) -> str:
+        """Returns whether a client's certificate is `required`, `optional` or `off` on the port with this name in
+        `[listen]`: `client`, `redis`, `redis_cluster` or `admin`.
+        """
+        chosen = {
+            "client": self.grpc_client_auth,
+            "redis": self.redis_client_auth,
+            "redis_cluster": self.redis_cluster_client_auth,
+            "admin": self.admin_client_auth,
+        }[port]
+        if chosen != "auto":
+            return chosen
+        return "required" if self.client_ca and (self.admin_cert if port == "admin" else self.client_cert) else "off"
+
+
+def client_auth_setting(port: str) -> str:
+    """Returns the name of the setting in `[tls]` that says whether clients of `listen.<port>` need a certificate."""
+    return f"{'grpc' if port == 'client' else port}_client_auth"
 
 
 @dataclass(frozen=True, slots=True)
 class AuthSection:
     """The settings of access control on this node. Users, roles and tokens belong to the cluster: see `raftcache auth`."""
 
+    required: bool = _flag(
+        False,
+        description="Makes clients sign in at this node from its first start, and keeps it out of any cluster whose "
+        "access control is off. A port beyond loopback needs this, or required client certificates.",
+    )
+    bootstrap_token_file: str = _text(
+        "",
+        description="A file with a secret of at least 32 characters that signs in as an administrator until the node "
+        "belongs to a cluster, for `raftcache init` from another machine. On the node's own machine, admin.token in "
+        "data_dir does that at any time.",
+    )
     grace_ms: int = _duration_ms(
         900_000,
         2_000,

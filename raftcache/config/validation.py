@@ -11,7 +11,14 @@ from typing import NamedTuple
 
 from raftcache.config.processes import find_port_conflict
 from raftcache.config.quantities import format_size
-from raftcache.config.settings import AUTO, FRAME_OVERHEAD_BYTES, MEMORY_BYTES_MIN, OPERATION_OVERHEAD_BYTES, Config
+from raftcache.config.settings import (
+    AUTO,
+    FRAME_OVERHEAD_BYTES,
+    MEMORY_BYTES_MIN,
+    OPERATION_OVERHEAD_BYTES,
+    Config,
+    client_auth_setting,
+)
 from raftcache.errors import ConfigError
 from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
 from raftcache.net.addresses import parse_address
@@ -48,6 +55,8 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
     yield from _check_sizes(config)
     yield from _check_addresses(config)
     yield from _check_tls(config)
+    yield from _check_client_auth(config)
+    yield from _check_exposure(config)
     yield from _check_processes(config)
     if config.node.name.encode(errors="replace").decode() != config.node.name:
         # An environment variable may hold any bytes, and the cluster metadata only text.
@@ -205,9 +214,7 @@ def _ports(config: Config) -> tuple[_Port, ...]:
     return (
         _Port("client", listen.client, listen.advertise_client, tls.client_cert, "client_cert"),
         _Port("peer", listen.peer, listen.advertise_peer, tls.peer_cert, "peer_cert"),
-        # The admin port has no TLS of its own and shows no values. It may listen beyond loopback once the operator has
-        # decided on security, by a peer certificate or by `tls.insecure`.
-        _Port("admin", listen.admin, listen.advertise_admin, tls.peer_cert, "peer_cert"),
+        _Port("admin", listen.admin, listen.advertise_admin, tls.admin_cert, "admin_cert"),
         *(port for port in optional if port.address),
     )
 
@@ -258,28 +265,75 @@ def _check_processes(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_tls(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for incomplete sets of certificate files, and for ports that listen beyond loopback without
-    TLS.
-    """
+    """Yields a violation for each incomplete set of certificate files."""
     tls = config.tls
-    if bool(tls.client_cert) != bool(tls.client_key):
-        yield ConfigViolation(
-            "tls.client_cert", "client_cert and client_key must be set together, but only one of them is"
-        )
-    if tls.client_ca and not tls.client_cert:
+    for port, certificate, key in (
+        ("client", tls.client_cert, tls.client_key),
+        ("admin", tls.admin_cert, tls.admin_key),
+    ):
+        if bool(certificate) != bool(key):
+            yield ConfigViolation(
+                f"tls.{port}_cert", f"{port}_cert and {port}_key must be set together, but only one of them is"
+            )
+    if tls.client_ca and not (tls.client_cert or tls.admin_cert):
         yield ConfigViolation("tls.client_ca", "is set, but client_cert and client_key are not")
     if len({bool(tls.peer_cert), bool(tls.peer_key), bool(tls.peer_ca)}) > 1:
         yield ConfigViolation(
             "tls.peer_cert", "peer_cert, peer_key and peer_ca must be set together, but only some of them are"
         )
+
+
+def _check_client_auth(config: Config) -> Iterator[ConfigViolation]:
+    """Yields a violation for each port that is to ask clients for certificates, and cannot."""
+    tls = config.tls
     for port in _ports(config):
-        if not port.address or port.certificate or tls.insecure or is_loopback(parse_address(port.address)[0]):
+        if port.name == "peer" or (mode := tls.client_auth_of(port.name)) == "off":
             continue
-        yield ConfigViolation(
-            f"listen.{port.name}",
-            f"{port.address} is not a loopback address, so anybody on the network could use the port; "
-            f"set tls.{port.certificate_setting} (with its key and CA), or tls.insecure = true",
-        )
+        path = f"tls.{client_auth_setting(port.name)}"
+        if not (port.certificate and tls.client_ca):
+            yield ConfigViolation(path, f"is {mode}, which needs tls.{port.certificate_setting} and tls.client_ca")
+        if (port.name, mode, config.grpc.server) == ("client", "optional", "grpcio"):
+            yield ConfigViolation(
+                path,
+                "grpcio either requires a certificate or asks for none; write required or off, or grpc.server = http2",
+            )
+
+
+def _check_exposure(config: Config) -> Iterator[ConfigViolation]:
+    """Yields a violation for each port beyond loopback that lacks TLS or would serve strangers, unless `tls.insecure`
+    allows that.
+    """
+    tls, auth = config.tls, config.auth
+    for port in _ports(config):
+        if not port.address or is_loopback(parse_address(port.address)[0]):
+            continue
+        path, exposed = f"listen.{port.name}", f"{port.address} is not a loopback address"
+        if port.name == "peer" and not port.certificate and auth.required:
+            yield ConfigViolation(
+                path,
+                f"{exposed}, so anybody on the network could act as a node and get around auth.required; set "
+                "tls.peer_cert (with its key and CA), also if tls.insecure is on",
+            )
+        elif not port.certificate and not tls.insecure:
+            yield ConfigViolation(
+                path,
+                f"{exposed}, so anybody on the network could use the port or read its traffic; "
+                f"set tls.{port.certificate_setting} (with its key), or tls.insecure = true",
+            )
+        if port.name == "peer" or auth.required or tls.client_auth_of(port.name) == "required":
+            continue
+        if not tls.insecure:
+            yield ConfigViolation(
+                path,
+                f"{exposed}, and anybody on the network could use the port; set auth.required = true for users and "
+                f"passwords, or tls.{client_auth_setting(port.name)} = required (with tls.client_ca), or tls.insecure = true "
+                "(docs/operating/ports.md)",
+            )
+        elif auth.bootstrap_token_file and port.name == "client":
+            yield ConfigViolation(
+                "auth.bootstrap_token_file",
+                f"protects nothing, because anybody could run `raftcache init` at {port.address}; set auth.required = true",
+            )
 
 
 # --- Addresses ----------------------------------------------------------------------------------------------------

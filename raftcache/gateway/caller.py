@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from raftcache.auth.login import Login
 
@@ -24,7 +24,7 @@ class Peer(Protocol):
 
     @property
     def identities(self) -> Sequence[str]:
-        """The names in the client's verified certificate, or none without mutual TLS."""
+        """The names under which the client's verified certificate may sign in, or none if it has presented none."""
         ...
 
     @property
@@ -41,15 +41,3 @@ class Peer(Protocol):
     def metadata(self) -> Mapping[str, str | bytes]:
         """The call's metadata, with keys in lower case. Of a repeated key, the last value counts."""
         ...
-
-
-def certificate_names(certificate: dict[str, Any]) -> list[str]:
-    """Returns the subject alternative names of a certificate, as `getpeercert` describes it, or else its common
-    names.
-    """
-    names = [
-        value for kind, value in certificate.get("subjectAltName", ()) if kind in ("DNS", "IP Address", "URI", "email")
-    ]
-    if names:
-        return names
-    return [value for entry in certificate.get("subject", ()) for kind, value in entry if kind == "commonName"]

@@ -275,6 +275,7 @@ class ClientListener:
         self._connect = connect
         self._protocols = protocols
         self._server: asyncio.Server | TlsServer | None = None
+        self._tls: ClientPortTls | None = None
         self._accepted_count = 0
         self._timer: asyncio.TimerHandle | None = None
         self._all_closed = asyncio.Event()
@@ -289,6 +290,7 @@ class ClientListener:
         loop = asyncio.get_running_loop()
         self.stopping = False
         self._all_closed.clear()
+        self._tls = tls
         context = None if tls is None else tls.context(*self._protocols)
         # The type is `Any` because compiled code checks types: `sockets` is a tuple in asyncio, and a list in uvloop.
         server: Any = await loop.create_server(
@@ -334,6 +336,7 @@ class ClientListener:
         """
         assert isinstance(self._server, TlsServer), "a port without TLS has no certificates"
         self._server.context = tls.context(*self._protocols)
+        self._tls = tls
 
     async def stop(self, grace_s: float) -> None:
         """Stops accepting clients, lets requests in flight finish for up to `grace_s` seconds, and then aborts the
@@ -383,6 +386,13 @@ class ClientListener:
         self.connections[connection] = self._accepted_count
         self._accepted_count += 1
         return True
+
+    def certificate_names(self, transport: asyncio.BaseTransport) -> tuple[str, ...]:
+        """Returns the names under which the client of an open connection may sign in by its verified certificate. There
+        are none if it has presented none, or a node's.
+        """
+        secured = transport.get_extra_info("ssl_object")
+        return () if self._tls is None or secured is None else self._tls.certificate_names(secured)
 
     def unregister(self, connection: ServedConnection) -> None:
         """Removes a closed connection from this listener, and releases the memory that was counted for it."""

@@ -5,9 +5,8 @@ Both ports use TLS 1.3. What a certificate proves:
 - On the client port, it proves to the client that the node owns the name that was dialed. With mutual TLS it proves to
   the node that the client holds a certificate of the configured authority.
 - On the peer port, it proves that the other side is a *node* of this deployment. The host name is not checked there,
-  because addresses are only hints and the peer handshake compares cluster and node id. But the certificate must also be
-  valid for a *server* (extended key usage), so that a client certificate of the same authority does not open the peer
-  port.
+  because addresses are only hints and the peer handshake compares cluster and node id. `certificate_names` says how a
+  node's certificate is told from a client's of the same authority.
 
 Rules of this file:
 - A context is never changed once it is in use. A reload builds new contexts, which new connections use.
@@ -19,12 +18,14 @@ from __future__ import annotations
 
 import os
 import ssl
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from raftcache.errors import ConfigError, Unauthenticated
+from raftcache.net.certificate_names import CertificateUserRule, why_not_a_node
 from raftcache.net.tls_alerts import AlertKeepingContext, describe_dial_error
 from raftcache.net.tls_server import ServerContext, certificate_errors
 
@@ -61,16 +62,31 @@ class PeerTls:
 
 @dataclass(slots=True, frozen=True)
 class ClientPortTls:
-    """The contents of the client port's PEM files, from which each listener builds the TLS configuration that it
-    needs.
+    """The contents of the PEM files of one port for clients, and how it treats their certificates. Its listener
+    builds the TLS configuration from this.
     """
 
     certificate_chain: bytes
-    private_key: bytes
+    private_key: bytes = field(repr=False)
     client_authorities: bytes = b""
-    """The PEM certificates of the authorities that sign client certificates. If it is not empty, clients must present
-    one (mutual TLS).
+    """The PEM certificates of the authorities that sign client certificates. If it is empty, none are asked for."""
+    client_auth: str = "required"
+    """Whether a client's certificate is `required`, `optional` or `off`, if there are `client_authorities`. An optional
+    certificate is verified like a required one if the client presents it.
     """
+    user_rule: CertificateUserRule = CertificateUserRule()  # noqa: RUF009 - it is immutable
+    """The rule by which a client's certificate names a user."""
+
+    @property
+    def asks_clients(self) -> bool:
+        """Whether clients are asked for a certificate, be it required or optional."""
+        return bool(self.client_authorities) and self.client_auth != "off"
+
+    def certificate_names(self, connection: ssl.SSLObject) -> tuple[str, ...]:
+        """Returns the names under which the client of an established TLS `connection` may sign in by its certificate.
+        There are none if it has presented none, or a node's.
+        """
+        return self.user_rule.names_of(connection.getpeercert(binary_form=True))
 
     def context(self, *protocols: str) -> ssl.SSLContext:
         """Builds a server-side TLS 1.3 context that offers `protocols` by ALPN, if any are given. Raises: `ConfigError`
@@ -82,9 +98,9 @@ class ClientPortTls:
             context.set_alpn_protocols(list(protocols))
         try:
             self._load_chain(context)
-            if self.client_authorities:
+            if self.asks_clients:
                 context.load_verify_locations(cadata=self.client_authorities.decode("ascii"))
-                context.verify_mode = ssl.CERT_REQUIRED
+                context.verify_mode = ssl.CERT_OPTIONAL if self.client_auth == "optional" else ssl.CERT_REQUIRED
         except (ssl.SSLError, UnicodeDecodeError) as error:
             raise ConfigError(f"the certificates of the client port are refused by OpenSSL: {error}") from error
         return context
@@ -141,11 +157,11 @@ def first_to_expire(files: TlsFiles) -> CertificateExpiry:
     """Returns the certificate that expires first, among the node's own chain and the longest-lived authority. Raises:
     `ConfigError` if a file cannot be read.
     """
-    found = [(files.certificate, each) for each in _load_certificates(files.certificate, "certificate chain")]
+    found = [(files.certificate, each) for each in load_certificates(files.certificate, "certificate chain")]
     if files.authority is not None:
         # An authority that is being replaced stays in the file until it expires. The certificates that it signed expire
         # earlier, and are checked themselves.
-        last = max(_load_certificates(files.authority, "authorities"), key=lambda each: each.not_valid_after_utc)
+        last = max(load_certificates(files.authority, "authorities"), key=lambda each: each.not_valid_after_utc)
         # It goes first, so that it wins a tie: when an authority expires, so does everything that it signed.
         found.insert(0, (files.authority, last))
     path, first = min(found, key=lambda each: each[1].not_valid_after_utc)
@@ -154,19 +170,19 @@ def first_to_expire(files: TlsFiles) -> CertificateExpiry:
     )
 
 
-def load_peer_tls(files: TlsFiles, *, now: datetime | None = None) -> PeerTls:
-    """Checks the files and builds the TLS contexts for connections between nodes. Raises: `ConfigError`, which names
-    the file and the remedy.
+def load_peer_tls(files: TlsFiles, *, node_names: Sequence[str] = (), now: datetime | None = None) -> PeerTls:
+    """Checks the files and builds the TLS contexts for connections between nodes. `node_names` are the patterns of
+    `tls.node_names`. Raises: `ConfigError`, which names the file and the remedy.
     """
     certificate = check_files(files, now=now)
     try:
-        good = _allows_server_auth(certificate)
+        problem = why_not_a_node(certificate, node_names)
     except certificate_errors() as error:
         raise ConfigError(f"{files.certificate} is malformed ({error}); have a new one issued") from None
-    if not good:
+    if problem:
         raise ConfigError(
-            f"{files.certificate} is a client's certificate (its extended key usage lacks serverAuth); a node needs one "
-            "for servers and clients: `raftcache certs node`"
+            f"{files.certificate} is {problem}, which other nodes refuse; a node needs one for servers and clients: "
+            "`raftcache certs node`"
         )
     accept = ServerContext()
     dial = AlertKeepingContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -192,36 +208,22 @@ def describe_peer_error(error: BaseException) -> str:
     return describe_dial_error(error, us="this node", them="the other node") or type(error).__name__
 
 
-def check_peer_certificate(certificate: bytes | None) -> None:
+def check_peer_certificate(certificate: bytes | None, node_names: Sequence[str]) -> None:
     """Checks that the other side's certificate (DER, already verified by OpenSSL) is a node's and not a client's.
-    Raises: `Unauthenticated` if it is missing, malformed or not valid for servers.
+    `node_names` are the patterns of `tls.node_names`.
+
+    Raises: `Unauthenticated` if it is missing, malformed, not meant for servers, or matches none of the patterns.
     """
     from cryptography import x509
 
     if not certificate:
         raise Unauthenticated("the peer showed no certificate")
     try:
-        good = _allows_server_auth(x509.load_der_x509_certificate(certificate))
+        problem = why_not_a_node(x509.load_der_x509_certificate(certificate), node_names)
     except certificate_errors() as error:
         raise Unauthenticated(f"the peer showed a malformed certificate: {error}") from None
-    if not good:
-        raise Unauthenticated(
-            "the peer showed a client's certificate (its extended key usage lacks serverAuth); nodes need their own"
-        )
-
-
-def _allows_server_auth(certificate: x509.Certificate) -> bool:
-    """Returns whether the certificate's extended key usage allows it for a TLS server, which tells a node's certificate
-    from a client's. A certificate without that extension allows everything.
-    """
-    from cryptography import x509
-
-    try:
-        usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    except x509.ExtensionNotFound:
-        return True  # RFC 5280 §4.2.1.12: without the extension a certificate is good for any purpose
-    oids = x509.oid.ExtendedKeyUsageOID
-    return oids.SERVER_AUTH in usages or oids.ANY_EXTENDED_KEY_USAGE in usages
+    if problem:
+        raise Unauthenticated(f"the peer showed {problem}; nodes need their own")
 
 
 def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certificate:
@@ -235,7 +237,7 @@ def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certifi
     from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 
     now = now or datetime.now(UTC)
-    chain = _load_certificates(files.certificate, "certificate chain")
+    chain = load_certificates(files.certificate, "certificate chain")
     certificate = chain[0]
     key_pem = _read(files.key, "private key")
     try:
@@ -254,7 +256,7 @@ def check_files(files: TlsFiles, *, now: datetime | None = None) -> x509.Certifi
         raise ConfigError(f"{files.key} is not the key of {files.certificate}; set the pair that was issued together")
     _check_validity(certificate, files.certificate, now)
     if files.authority is not None:
-        authorities = _load_certificates(files.authority, "authorities")
+        authorities = load_certificates(files.authority, "authorities")
         # One valid authority is enough: during a rotation the old or the next one is in the file as well.
         if not any(each.not_valid_before_utc <= now < each.not_valid_after_utc for each in authorities):
             _check_validity(authorities[0], files.authority, now)
@@ -278,7 +280,7 @@ def _check_validity(certificate: x509.Certificate, path: Path, now: datetime) ->
         )
 
 
-def _load_certificates(path: Path, what: str) -> list[x509.Certificate]:
+def load_certificates(path: Path, what: str) -> list[x509.Certificate]:
     """Returns the certificates in a PEM file. Raises: `ConfigError`, in which `what` describes the file, if it cannot
     be read or holds none.
     """

@@ -1,8 +1,9 @@
-"""Builds a node's access control from its settings: the authorizer, the thread that hashes passwords, and the audit
-log.
+"""Builds a node's access control from its settings: the authorizer, the node's own secrets, the thread that hashes
+passwords, and the audit log.
 """
 
 import asyncio
+import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -11,14 +12,62 @@ from raftcache.auth.authorizer import Authorizer
 from raftcache.auth.password_verifier import PasswordVerifier
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.config.settings import Config
+from raftcache.errors import ConfigError
 from raftcache.node.auth_sync import AuthSync
 from raftcache.node.node import Node
 from raftcache.server.loop import Ticker
 from raftcache.server.system.audit_output import AuditOutput
+from raftcache.server.system.node_secrets import DIGEST_VARIABLE, read_bootstrap_token, write_admin_token
 from raftcache.telemetry.samples import NodeSample
 
 TICK_NS = 100 * NS_PER_MS
 """How often open streams and subscriptions learn of changed rights, and tokens are checked for expiry."""
+BOOTSTRAP_GRACE_NS = 60 * NS_PER_SECOND
+"""How long the bootstrap token stays valid at a node that `init` has made a member, so that the command can repeat its
+call and wait for the first leaders. Whoever has the token could have chosen the first administrator anyway.
+"""
+
+
+class NodeSecrets:
+    """Tells a node's `Authorizer` which secrets sign in as an administrator at this node alone: its admin token, and
+    the bootstrap token until the node has become a member of a cluster.
+    """
+
+    def __init__(self, config: Config, node: Node, authorizer: Authorizer, *, supervised: bool) -> None:
+        """Writes a new admin token into the data directory, unless the node is `supervised` and takes its host's. A
+        secret whose file is unusable is reported, and the node goes on without it.
+        """
+        self._node = node
+        self._authorizer = authorizer
+        self._admin_digest = self._bootstrap_digest = ""
+        self._bootstrap_ends_ns: int | None = None
+        """The monotonic time at which the bootstrap token stops being valid, or None while the node has no cluster."""
+        try:
+            inherited = os.environ.get(DIGEST_VARIABLE, "")
+            self._admin_digest = inherited if supervised else write_admin_token(config.node.data_dir)
+        except OSError as error:
+            node.env.observer.event("node_secret_unusable", reason=f"admin.token cannot be written: {error.strerror}")
+        if config.auth.bootstrap_token_file and node.cluster is None:
+            try:
+                self._bootstrap_digest = read_bootstrap_token(config.auth.bootstrap_token_file)
+            except ConfigError as error:
+                node.env.observer.event("node_secret_unusable", reason=error.message)
+        node.metadata_subscribers.append(self.update)
+        self.update()
+
+    def update(self) -> None:
+        """Gives the authorizer the secrets that are valid now. Call it about ten times a second."""
+        node = self._node
+        if self._bootstrap_digest and node.cluster is not None:
+            now_ns = node.clock.monotonic_ns()
+            if self._bootstrap_ends_ns is None:
+                # A node that joins an existing cluster must not let the token in for a moment.
+                plan = node.load_plan()
+                is_first_member = plan is not None and plan.cluster == node.cluster
+                self._bootstrap_ends_ns = now_ns + (BOOTSTRAP_GRACE_NS if is_first_member else 0)
+            if now_ns >= self._bootstrap_ends_ns:
+                self._bootstrap_digest = ""
+        self._authorizer.set_node_secrets([each for each in (self._admin_digest, self._bootstrap_digest) if each])
 
 
 class LoopHashScheduler:
@@ -50,15 +99,25 @@ class LoopHashScheduler:
 class AccessControl:
     """The access control of one running node: its `Authorizer`, and the background work that keeps it current."""
 
-    def __init__(self, config: Config, node: Node) -> None:
-        """Builds the parts, before the node's replicas are opened. It needs a running event loop."""
+    def __init__(self, config: Config, node: Node, *, supervised: bool) -> None:
+        """Builds the parts, before the node's replicas are opened. `supervised` says whether the node is one of several
+        that a supervisor runs on this host. It needs a running event loop.
+        """
         clock = node.clock
         self._scheduler = LoopHashScheduler()
         self._audit_output = AuditOutput(config)
         audit = AuditLog(self._audit_output.write, clock, node.entry.name)
-        self.authorizer = Authorizer(clock, PasswordVerifier(clock, self._scheduler), audit)
+        self.authorizer = Authorizer(
+            clock, PasswordVerifier(clock, self._scheduler), audit, always_enabled=config.auth.required
+        )
+        self._secrets = NodeSecrets(config, node, self.authorizer, supervised=supervised)
         self.sync = AuthSync(node, self.authorizer, grace_ms=config.auth.grace_ms)
-        self._ticker = Ticker(clock, TICK_NS, self.sync.tick)
+        self._ticker = Ticker(clock, TICK_NS, self._tick)
+
+    def _tick(self) -> None:
+        """Lets the bootstrap token, the users and roles, and API tokens expire when their time has come."""
+        self._secrets.update()
+        self.sync.tick()
 
     async def start(self) -> None:
         """Begins to follow the cluster's users and roles, and returns when the node may open its client ports."""

@@ -8,7 +8,7 @@ To add a protocol:
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
@@ -84,23 +84,26 @@ class ListenerGroup:
         self._shared = shared
         self.open = False
 
-    async def start(self, tls: ClientPortTls | None) -> dict[str, tuple[str, int]]:
-        """Starts all listeners, and returns their bound addresses by name. Raises: `ConfigError`."""
+    async def start(self, tls: Mapping[str, ClientPortTls]) -> dict[str, tuple[str, int]]:
+        """Starts all listeners, and returns their bound addresses by name. Those that have an entry in `tls` use TLS.
+        Raises: `ConfigError`.
+        """
         addresses = {
             listener.name: await bind_listener(
                 f"listen.{listener.name}",
                 listener.address,
-                partial(listener.server.start, tls=tls, shared=self._shared),
+                partial(listener.server.start, tls=tls.get(listener.name), shared=self._shared),
             )
             for listener in self._listeners
         }
         self.open = True
         return addresses
 
-    def reload_tls(self, tls: ClientPortTls) -> None:
-        """Makes all listeners use new certificates for new connections. Raises: `ConfigError`."""
-        for listener in self._listeners if self.open else ():
-            listener.server.reload_tls(tls)
+    def reload_tls(self, tls: Mapping[str, ClientPortTls]) -> None:
+        """Makes each listener that has an entry in `tls` use it for new connections. Raises: `ConfigError`."""
+        for listener in self._listeners:
+            if self.open and listener.name in tls:
+                listener.server.reload_tls(tls[listener.name])
 
     async def stop(self, grace_s: float) -> None:
         """Stops all listeners in parallel, giving requests in flight up to `grace_s` seconds."""

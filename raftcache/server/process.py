@@ -330,7 +330,7 @@ class NodeProcess:
         examine = partial(collector.on_request, node, lambda: render(telemetry.metrics.registry)[1])
         env.rpc.serve(EXAMINE_NODE, examine)
         self._event_replicator = EventReplicator(node, telemetry.journal)
-        self._access = AccessControl(config, node)
+        self._access = AccessControl(config, node, supervised=self._hosted is not None)
         return node
 
     def _findings(self, telemetry: NodeTelemetry) -> ProcessFindings:
@@ -409,7 +409,7 @@ class NodeProcess:
             )
             ticker.start()
             await self._access.start()
-            addresses = await listeners.start(self._certificates.client)
+            addresses = await listeners.start(self._certificates.ports)
             await self._update_shared_listeners(node, shared)
             sweeper.start()
             lag.start()
@@ -460,9 +460,8 @@ class NodeProcess:
         """Hands the reloaded TLS certificates to the peer network and the client listeners, for new connections."""
         if self._certificates.peer is not None:
             network.reload_tls(self._certificates.peer)
-        if self._certificates.client is not None:
-            for each in listeners:
-                each.reload_tls(self._certificates.client)
+        for each in listeners:
+            each.reload_tls(self._certificates.ports)
 
     async def _update_shared_listeners(self, node: Node, shared: ListenerGroup) -> None:
         """Starts or stops listening on the client ports that all nodes of this machine share. A node listens there only
@@ -470,7 +469,7 @@ class NodeProcess:
         """
         wanted = self._serves_init if node.engine is None else not node.not_member_reason()
         if wanted and not shared.open:
-            await shared.start(self._certificates.client)
+            await shared.start(self._certificates.ports)
         elif shared.open and not wanted:
             await shared.stop(LISTENER_GRACE_SECONDS)
 

@@ -148,4 +148,5 @@ def peer_settings(config: Config) -> PeerSettings:
         frame_bytes_max=config.limits.frame_bytes_max,
         snapshots_out_max=config.raft.snapshots_out_max,
         snapshot_bytes_per_second_max=config.raft.snapshot_bytes_per_second,
+        node_names=config.tls.node_name_patterns,
     )

@@ -29,6 +29,7 @@ from raftcache.server.http.server import AdminHttpServer
 from raftcache.server.http.supervisor_pages import SupervisorPages
 from raftcache.server.system import systemd
 from raftcache.server.system.bind import bind_listener
+from raftcache.server.system.node_secrets import DIGEST_VARIABLE, write_admin_token
 from raftcache.storage.data_directory import lock_host
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.telemetry.line_writer import StandardError
@@ -135,6 +136,7 @@ class Supervisor:
         async with AsyncExitStack() as stack:
             stack.callback(self._log.close)
             stack.enter_context(closing(lock_host(OsDisk(), self._config.node.data_dir, os.getpid())))
+            self._environment[DIGEST_VARIABLE] = self._new_admin_token()
             lifeline, held = os.pipe()
             stack.callback(os.close, lifeline)
             stack.callback(os.close, held)
@@ -147,6 +149,16 @@ class Supervisor:
                 started = await self._announce()
         # A node that is still starting has no handlers.
         return started and all(node.status in (0, -signal.SIGTERM, -signal.SIGINT) for node in self._nodes)
+
+    def _new_admin_token(self) -> str:
+        """Writes the token that signs in as an administrator at every node of this host, and returns its hash, or "" if
+        it cannot be written.
+        """
+        try:
+            return write_admin_token(self._config.node.data_dir)
+        except OSError as error:
+            self._log.event("node_secret_unusable", reason=f"admin.token cannot be written: {error.strerror}")
+            return ""
 
     def _listening_nodes(self) -> list[str]:
         """Returns the names of the child nodes that have started and are listening on their ports."""

@@ -29,7 +29,7 @@ from raftcache.version import BUILD, VERSION
 
 PUBLIC_TEXTS = frozenset(
     {"node.name", "node.data_dir", "node.zone", "node.rack", "node.host", "redis.keyspace_events"}
-    | {"tls.client_cert", "tls.client_ca", "tls.peer_cert", "tls.peer_ca"}
+    | {"tls.client_cert", "tls.client_ca", "tls.peer_cert", "tls.peer_ca", "tls.admin_cert", "tls.node_names"}
 )
 """The free-text settings that hold no secrets, and may be reported."""
 TRIAL_SYNCS = 9

@@ -9,6 +9,7 @@
     replicas/<id>/      the database of one replica, and the manifest of its checkpoint (`state/`)
     audit-*.log         the audit log, and its older parts; nothing depends on it
     events.log          the node's events, for operators; nothing depends on it
+    admin.token         a secret that signs in as an administrator at this node; new at each start
     *.mirror            second copies of the identity and the boot ids (`fs/mirrored.py`)
     nodes/<n>/          the data directories of the host's other nodes
     quarantine/         all of the above, from before the node had to start over (`quarantine.py`)
@@ -68,6 +69,7 @@ NO_CLUSTER = ClusterId(0)
 LOCK = "lock"
 IDENTITY = "identity.json"
 ADDRESSES = "addresses.json"
+ADMIN_TOKEN = "admin.token"
 LOG = "log"
 REPLICAS = "replicas"
 
@@ -79,9 +81,9 @@ Until release 1.0.0 no code reads an older format: such a directory is refused, 
 
 PID_BYTES_MAX = 32
 
-_HARMLESS = frozenset({LOCK, NODES_DIRECTORY, IDENTITY + ".tmp", "lost+found"})
-"""The names that a directory without an identity may contain: leftovers of an interrupted first start, and
-`lost+found`.
+_HARMLESS = frozenset({LOCK, ADMIN_TOKEN, NODES_DIRECTORY, IDENTITY + ".tmp", "lost+found"})
+"""The names that a directory without an identity may contain: what a supervisor or an interrupted first start
+has written, and `lost+found`.
 """
 
 

@@ -53,6 +53,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         "Renewed certificates are unusable for this `reason`; the old ones stay in use.",
     ),
     "certificate_expires": (EventLevel.WARNING, "A certificate expires soon, or has expired; repeated daily."),
+    "node_secret_unusable": (
+        EventLevel.WARNING,
+        "The admin token or the bootstrap token is unusable for this `reason`; nobody can sign in with it.",
+    ),
     "disk_low": (EventLevel.WARNING, "Less free space than storage.disk_free_bytes_min: writes are refused."),
     "disk_recovered": (EventLevel.INFO, "There is enough free space again."),
     "memory_low": (EventLevel.WARNING, "The node is near its memory limit: writes are refused."),

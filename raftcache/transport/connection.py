@@ -79,6 +79,7 @@ class PeerConnection(asyncio.Protocol):
         budget: SharedBudget,
         *,
         idle_timeout_ms: int,
+        node_names: tuple[str, ...],
     ) -> None:
         self.outbox = outbox
         self.traffic = traffic
@@ -98,6 +99,7 @@ class PeerConnection(asyncio.Protocol):
         self._deferred = False
         """Whether received frames wait for a later event loop iteration."""
         self._idle_timeout_ms = idle_timeout_ms
+        self._node_names = node_names
         self._transport: asyncio.Transport | None = None
         self.paused = False
         """Whether asyncio has paused writing, because its buffer is full."""
@@ -118,7 +120,7 @@ class PeerConnection(asyncio.Protocol):
         secured = transport.get_extra_info("ssl_object")
         if secured is not None:
             try:
-                check_peer_certificate(secured.getpeercert(binary_form=True))
+                check_peer_certificate(secured.getpeercert(binary_form=True), self._node_names)
             except RaftCacheError as error:
                 self.abort(error)
                 return

@@ -243,7 +243,12 @@ class InboundConnection:
         read at all.
         """
         self.connection = PeerConnection(
-            self, self._outbox, PeerTraffic(), local.budget, idle_timeout_ms=settings.idle_timeout_ms
+            self,
+            self._outbox,
+            PeerTraffic(),
+            local.budget,
+            idle_timeout_ms=settings.idle_timeout_ms,
+            node_names=settings.node_names,
         )
 
     # --- Called by the connection -----------------------------------------------------------------------------------------

@@ -97,6 +97,8 @@ class PeerSettings:
     """A snapshot transfer that makes no progress for this long is aborted: the receiver's disk is probably stuck."""
     snapshot_verify_ms: int = 600_000
     """The time that the receiver of a snapshot may take after the last byte, to verify it, sync it and respond."""
+    node_names: tuple[str, ...] = ()
+    """The patterns of `tls.node_names`, of which a peer's certificate must match one. If there are none, any name passes."""
 
     def __post_init__(self) -> None:
         """Asserts that the idle timeout spans at least three pings and three timeout checks, and that the backoff

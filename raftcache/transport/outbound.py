@@ -305,7 +305,12 @@ class OutboundLink:
         local = self._local
         loop = asyncio.get_running_loop()
         connection = PeerConnection(
-            self, self.outbox, self.traffic, local.budget, idle_timeout_ms=local.settings.idle_timeout_ms
+            self,
+            self.outbox,
+            self.traffic,
+            local.budget,
+            idle_timeout_ms=local.settings.idle_timeout_ms,
+            node_names=local.settings.node_names,
         )
         handshake = self._handshake = loop.create_future()
         try:

@@ -457,7 +457,7 @@ def _configure_connection(writer: asyncio.StreamWriter, settings: PeerSettings) 
     writer.transport.set_write_buffer_limits(high=WRITE_BUFFER_HIGH_BYTES, low=WRITE_BUFFER_LOW_BYTES)
     secured = writer.get_extra_info("ssl_object")
     if secured is not None:
-        check_peer_certificate(secured.getpeercert(binary_form=True))
+        check_peer_certificate(secured.getpeercert(binary_form=True), settings.node_names)
 
 
 def _write(writer: asyncio.StreamWriter, frame_type: FrameType, payload: bytes) -> None:

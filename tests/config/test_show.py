@@ -1,10 +1,11 @@
 """Showing settings: what is shown can be loaded, and the sample that ships is the truth."""
 
+import inspect
 import re
 import tomllib
 from pathlib import Path
 
-from raftcache.config import Config, default, diff, effective, load, sample
+from raftcache.config import Config, TlsSection, default, diff, effective, load, sample
 
 SAMPLE = Path(__file__).parents[2] / "deploy" / "raftcache.toml"
 
@@ -46,7 +47,7 @@ def test_every_setting_is_read_by_somebody() -> None:
     """The name of every setting occurs in the code, so no setting is without effect."""
     package = Path(__file__).parents[2] / "raftcache"
     code = "\n".join(path.read_text() for path in package.rglob("*.py") if path.parent.name != "config")
-    code += (package / "config/processes.py").read_text()
+    code += (package / "config/processes.py").read_text() + inspect.getsource(TlsSection.client_auth_of)
     document = tomllib.loads(default())
     assert [] == [key for table in document.values() for key in table if not re.search(rf"\.{key}\b", code)]
 

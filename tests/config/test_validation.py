@@ -9,6 +9,7 @@ from raftcache.errors import ConfigError
 from raftcache.shard.settings import EngineSettings
 from raftcache.statemachine.model.limits import CEILINGS, KvLimits
 
+MUTUAL_TLS = {"tls.client_cert": "a.pem", "tls.client_key": "a.key", "tls.client_ca": "ca.pem"}
 LOOPBACK = ("127.0.0.1:7500", "127.9.9.9:7500", "[::1]:7500", "localhost:7500")
 ELSEWHERE = ("10.0.0.1:7500", "[2001:db8::1]:7500", "localhost.example:7500")
 
@@ -51,6 +52,10 @@ def test_the_defaults_break_no_rule() -> None:
         ({"listen.advertise_peer": "0.0.0.0:7401"}, "listen.advertise_peer"),
         ({"tls.client_cert": "a.pem"}, "tls.client_cert"),
         ({"tls.client_ca": "a.pem"}, "tls.client_ca"),
+        ({"tls.admin_key": "a.key"}, "tls.admin_cert"),
+        ({"tls.client_cert": "a", "tls.client_key": "a", "tls.grpc_client_auth": "required"}, "tls.grpc_client_auth"),
+        (MUTUAL_TLS | {"tls.admin_client_auth": "required"}, "tls.admin_client_auth"),
+        (MUTUAL_TLS | {"tls.grpc_client_auth": "optional", "grpc.server": "grpcio"}, "tls.grpc_client_auth"),
         ({"tls.peer_cert": "a.pem", "tls.peer_key": "a.key"}, "tls.peer_cert"),
     ],
 )
@@ -62,17 +67,50 @@ def test_settings_that_contradict_each_other_are_refused(flags: dict[str, object
     assert caught.value.message.startswith(f"{path}: ")
 
 
-@pytest.mark.parametrize(("port", "certified"), [("client", "client"), ("peer", "peer"), ("admin", "peer")])
+@pytest.mark.parametrize(
+    ("port", "certified"),
+    [("client", "client"), ("redis", "client"), ("redis_cluster", "client"), ("peer", "peer"), ("admin", "admin")],
+)
 def test_a_port_beyond_loopback_needs_tls_or_the_word_insecure(port: str, certified: str) -> None:
-    """The default must not put anybody's data on a network."""
+    """The default must not put anybody's data on a network, and neither must access control without TLS."""
     for address in LOOPBACK:
         load(flags={f"listen.{port}": address})
     for address in ELSEWHERE:
-        with pytest.raises(ConfigError, match="is not a loopback address"):
-            load(flags={f"listen.{port}": address})
+        for more in ({}, {"auth.required": True}):
+            with pytest.raises(ConfigError, match=rf"is not a loopback address.*tls\.{certified}_cert"):
+                load(flags={f"listen.{port}": address, **more})
         load(flags={f"listen.{port}": address, "tls.insecure": True})
-        certificates = {f"tls.{certified}_{name}": f"{name}.pem" for name in ("cert", "key", "ca")}
-        load(flags={f"listen.{port}": address, **certificates})
+        certificates = {f"tls.{certified}_{name}": f"{name}.pem" for name in ("cert", "key")}
+        authority = "tls.peer_ca" if port == "peer" else "tls.client_ca"
+        load(flags={f"listen.{port}": address, authority: "ca.pem", **certificates})
+
+
+SERVER_TLS = {f"tls.{port}_{name}": f"{name}.pem" for port in ("client", "admin") for name in ("cert", "key")}
+
+
+@pytest.mark.parametrize(
+    ("port", "setting"),
+    [("client", "grpc"), ("redis", "redis"), ("redis_cluster", "redis_cluster"), ("admin", "admin")],
+)
+def test_a_port_beyond_loopback_is_not_open_to_strangers(port: str, setting: str) -> None:
+    """TLS is not enough: a port that requires no client certificate needs `auth.required`, or `tls.insecure`."""
+    listen, mode = {f"listen.{port}": "192.0.2.1:7000", **SERVER_TLS}, f"tls.{setting}_client_auth"
+    for opened in ({}, {"tls.client_ca": "ca.pem", mode: "optional"}, {"tls.client_ca": "ca.pem", mode: "off"}):
+        with pytest.raises(ConfigError, match=rf"listen\.{port}: .*auth\.required = true.*{mode} = required"):
+            load(flags=listen | opened)
+        load(flags=listen | opened | {"auth.required": True})
+        load(flags=listen | opened | {"tls.insecure": True})
+    load(flags=listen | {"tls.client_ca": "ca.pem"})
+
+
+def test_passwords_without_tls_leave_no_way_around_them() -> None:
+    """`tls.insecure` allows plain client ports with `auth.required`, but not a plain peer port, which may do anything."""
+    trusted = {"listen.client": "192.0.2.1:7400", "tls.insecure": True, "auth.required": True}
+    load(flags=trusted)
+    with pytest.raises(ConfigError, match=r"listen\.peer: .*get around auth\.required"):
+        load(flags=trusted | {"listen.peer": "192.0.2.1:7401"})
+    with pytest.raises(ConfigError, match="protects nothing"):
+        load(flags=trusted | {"auth.required": False, "auth.bootstrap_token_file": "token"})
 
 
 def test_free_ports_may_be_asked_for_on_all_three_listeners() -> None:

@@ -22,7 +22,8 @@ from raftcache.net.tls_server import describe_certificate
 from raftcache.raft.messages import InstallSnapshot
 from raftcache.server.system.dev_ca import IssuedCertificate, create_authority, issue_client, issue_node
 from raftcache.transport.snapshots import SnapshotSink
-from tests.framework.network.peers import Node, outcome, rig, soon_ns
+from tests.framework.network.certificates import SERVER_AND_CLIENT, Authority
+from tests.framework.network.peers import FAST, Node, outcome, rig, soon_ns
 from tests.framework.network.snapshots import Receiver, Source, transfer
 
 TWO = NodeId(2)
@@ -74,7 +75,7 @@ async def refused_by(two: Node) -> tuple[str, str]:
     """Whose certificate the node says it refused, and why."""
     await two.until(lambda: bool(two.reported("peer_refused")))
     fields = next(fields for name, fields in two.reports if name == "peer_refused")
-    return str(fields["certificate"]), str(fields["error"])
+    return str(fields.get("certificate")), str(fields["error"])
 
 
 async def test_nodes_with_certificates_of_one_authority_talk(directory: Path) -> None:
@@ -143,6 +144,32 @@ async def test_client_certificate_does_not_open_the_peer_port(directory: Path) -
         await two.until(lambda: bool(two.reported("peer_refused")))
         assert "client's certificate" in two.reported("peer_refused")[0]
         assert two.messages == []
+
+
+@pytest.mark.parametrize(
+    ("usages", "words"),
+    [((), "lacks serverAuth"), (SERVER_AND_CLIENT, "none of the names in tls.node_names")],
+    ids=["no usages", "both usages"],
+)
+async def test_client_certificate_of_a_shared_authority_does_not_open_the_peer_port(
+    tmp_path: Path, usages: tuple[x509.ObjectIdentifier, ...], words: str
+) -> None:
+    """A certificate that OpenSSL accepts for any purpose passes only with serverAuth and one of the nodes' names."""
+    authority = Authority()
+    (tmp_path / "ca.crt").write_bytes(authority.chain)
+    authority.issue("n2.nodes.test", usages=SERVER_AND_CLIENT).write(tmp_path / "node")
+    authority.issue("app.test" if usages else "n1.nodes.test", usages=usages).write(tmp_path / "client")
+    names = ("*.nodes.test",)
+    tls = load_peer_tls(files(tmp_path, "node"), node_names=names)
+    with pytest.raises(ConfigError, match=words):
+        load_peer_tls(files(tmp_path, "client"), node_names=names)
+    async with rig() as net:
+        one = await net.node(1, tls=PeerTls(tls.accept, unchecked_dial(files(tmp_path, "client")), tls.expires))
+        two = await net.node(2, replace(FAST, node_names=names), tls=tls)
+        await refusal(one)
+        assert words in (await refused_by(two))[1]
+        assert [] == two.messages
+        await greet(await net.node(3, replace(FAST, node_names=names), tls=tls), two)
 
 
 async def test_certificate_that_only_openssl_accepts_ends_no_node(directory: Path, tmp_path: Path) -> None:

@@ -132,6 +132,7 @@ def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[Check
     `path` and the `--set` assignments.
     """
     # Only a machine that runs nodes has the server's libraries.
+    from raftcache.server.offline.start_checks import check_auth_settings
     from raftcache.server.system.memory import MemoryMonitor
     from raftcache.server.system.process_count import plan_host, require_all_members, usable_cores
     from raftcache.server.system.tls_reload import CertificateReloader
@@ -140,6 +141,7 @@ def check_machine(path: Path | None, assignments: tuple[str, ...]) -> list[Check
     clock = SystemClock()
     try:
         config = load(path=path, environ=os.environ, flags=dict(map(parse_assignment, assignments)))
+        check_auth_settings(config)
         memory, listens = MemoryMonitor(config.limits.memory_bytes_max, clock), [config.listen]
         if config.node.processes == "1":
             require_all_members(config.node.data_dir, 1)

@@ -42,7 +42,7 @@ _set_option = click.option(
 @_set_option
 @output_option
 def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], output: str) -> None:
-    """Check settings and the certificates that they name. Exit code 0: a node would start with them; 1: it would not, and why.
+    """Check settings and the files that they name. Exit code 0: a node would start with them; 1: it would not, and why.
 
     Ports and disks are checked when the node starts.
 
@@ -60,6 +60,7 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
             path=path or file, environ=os.environ, flags=dict(parse_assignment(text) for text in assignments)
         )
         check_certificates(settings)
+        check_auth(settings)
     except ConfigError as error:
         if output == JSON:
             write_json("config-check", {"ok": False, "problem": error.message})
@@ -74,11 +75,22 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
 
 def check_certificates(settings: "Config") -> None:
     """Checks that the TLS files which `settings` names can be loaded. Raises: `ConfigError`."""
-    if settings.tls.client_cert or settings.tls.peer_cert:
+    if settings.tls.client_cert or settings.tls.admin_cert or settings.tls.peer_cert:
         # This needs `cryptography`, which only the server extra installs.
-        from raftcache.server.system.tls_files import check_tls_files as check_files
+        from raftcache.server.system.tls_files import load_node_tls
 
-        check_files(settings.tls)
+        load_node_tls(settings.tls)
+
+
+def check_auth(settings: "Config") -> None:
+    """Checks the bootstrap token, and that `auth.required` fits the cluster of the data directory. Raises:
+    `ConfigError`.
+    """
+    if settings.auth.required or settings.auth.bootstrap_token_file:
+        # This too needs the server extra.
+        from raftcache.server.offline.start_checks import check_auth_settings
+
+        check_auth_settings(settings)
 
 
 @config.command()

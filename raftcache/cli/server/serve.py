@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftcache.cli.server.config import check_certificates
+from raftcache.cli.server.config import check_auth, check_certificates
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.net.addresses import format_address
 
@@ -64,7 +64,7 @@ FLAGS = {
 @click.option("--advertise-admin", metavar="HOST:PORT", help="Address that operators' tools should use, if different.")
 @click.option("--log-level", metavar="LEVEL", help="debug, info, warning or error.")
 @click.option("--log-format", metavar="FORMAT", help="json, console or auto.")
-@click.option("--insecure", is_flag=True, help="Allow other than loopback addresses without TLS.")
+@click.option("--insecure", is_flag=True, help="Allow other than loopback addresses without TLS or sign-in.")
 @click.option(
     "--ready-file",
     type=click.Path(path_type=Path, dir_okay=False),
@@ -109,6 +109,8 @@ def serve(
     _speed_up_imports()
     from raftcache.server.system.process_count import require_all_members
 
+    if node_number is None:  # Otherwise the supervisor has checked, for all nodes of the host.
+        check_auth(config)
     if node_number is not None:
         run = partial(_run_supervised, config, node_number)
     elif config.node.processes == "1":

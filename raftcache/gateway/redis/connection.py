@@ -18,7 +18,6 @@ from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.caller import certificate_names
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.protocol.parser import RespParser
@@ -108,7 +107,7 @@ class RedisConnection(ClientSocket):
             transport.abort()
             return
         self._transport, self._tls = transport, transport.get_extra_info("ssl_object") is not None
-        self.identities = certificate_names(transport.get_extra_info("peercert") or {})
+        self.identities = list(self._listener.certificate_names(transport))
         self.client.services.connected[self.client.id] = self.client
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_TIME_MS // 1000)

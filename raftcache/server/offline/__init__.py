@@ -1,5 +1,6 @@
 """Tools that read the data directories of stopped nodes. They never write to them.
 
+- `start_checks`: checks the settings of access control against the data directory, before a node starts.
 - `verify`: checks one data directory for damage, for `raftcache verify`.
 - `unsafe_recovery`: rebuilds each shard from the surviving data directories, for `raftcache recover`.
 - `stopped_node`: opens one such directory, and finds whatever is still readable.

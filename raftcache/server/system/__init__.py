@@ -5,7 +5,8 @@
 - `process_count`: how many node processes a host runs.
 - `audit_output`: writes the audit log to files or to standard error.
 - `bind`: turns a failure to listen into an error that names the setting.
-- `tls_files`: the TLS files that the settings name.
+- `node_secrets`: the admin token in the data directory, and the bootstrap token.
+- `tls_files`: loads the TLS files that the settings name.
 - `tls_reload`: loads the certificates, and reloads them when they change.
 - `dev_ca`: a simple certificate authority, for `raftcache certs`.
 - `systemd`: readiness and watchdog notifications.

@@ -29,6 +29,8 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftcache.errors import ConfigError
 
+AUTHORITY_NAME = "raftcache development authority"
+"""The common name of the authority, by which a node knows that its client certificates cannot open the peer port."""
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 397
 """The default validity of a certificate: the longest that public authorities give (CA/Browser Forum ballot SC-31), as
@@ -58,7 +60,7 @@ class IssuedCertificate:
 def create_authority(
     directory: Path,
     *,
-    name: str = "raftcache development authority",
+    name: str = AUTHORITY_NAME,
     days: int = AUTHORITY_DAYS,
     force: bool = False,
     now: datetime | None = None,

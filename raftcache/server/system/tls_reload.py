@@ -11,6 +11,7 @@ Rules of this file:
 import asyncio
 import itertools
 import os
+import ssl
 import threading
 from collections.abc import Callable
 from datetime import UTC, datetime
@@ -18,39 +19,54 @@ from datetime import UTC, datetime
 from raftcache.clock import Clock
 from raftcache.config.settings import TlsSection
 from raftcache.errors import ConfigError
-from raftcache.net.tls import (
-    CertificateExpiry,
-    ClientPortTls,
-    PeerTls,
-    first_to_expire,
-    load_client_port_tls,
-    load_peer_tls,
-)
-from raftcache.server.system.tls_files import client_files, peer_files
+from raftcache.net.tls import CertificateExpiry, ClientPortTls, PeerTls, first_to_expire
+from raftcache.server.system.tls_files import load_node_tls, tls_files
 from raftcache.transport.local_node import ReportEvent, ignore_report
 
 POLL_SECONDS = 2.0
-"""The time between two polls of the certificate files. A poll is six calls of stat(2)."""
+"""The time between two polls of the certificate files. A poll is at most nine calls of stat(2)."""
 POLLS_PER_REMINDER = int(24 * 3600 / POLL_SECONDS)
 """The number of polls in a day. A certificate that is about to expire is logged once a day."""
 
 _Stamp = tuple[tuple[int, int, int], ...]
 
 
-class CertificateReloader:
-    """Holds the current TLS configuration of the client and peer ports, and reloads it when the files change. `client`
-    or `peer` is None if that port has no TLS.
+class _ReloadedContext(ssl.SSLContext):
+    """A server's TLS context that only passes each new connection to `current`, which a reload replaces. It is for
+    servers that keep the context that they were started with.
     """
 
+    current: ssl.SSLContext
+
+    def wrap_bio(
+        self,
+        incoming: ssl.MemoryBIO,
+        outgoing: ssl.MemoryBIO,
+        server_side: bool = False,
+        server_hostname: str | bytes | None = None,
+        session: ssl.SSLSession | None = None,
+    ) -> ssl.SSLObject:
+        """Creates the TLS state of a new connection with the newest certificates. The event loop calls it."""
+        return self.current.wrap_bio(incoming, outgoing, server_side, server_hostname, session)
+
+
+class CertificateReloader:
+    """Holds the current TLS configuration of all ports of a node, and reloads it when the files change."""
+
     def __init__(self, tls: TlsSection, clock: Clock) -> None:
-        """Loads the certificates and keys that `tls` names for the client and peer ports. Changes are noticed only
-        after `watch`. Raises: `ConfigError`.
+        """Loads the certificates and keys that `tls` names. Changes are noticed only after `watch`. Raises:
+        `ConfigError`.
         """
-        self.client: ClientPortTls | None = None
+        self.ports: dict[str, ClientPortTls] = {}
+        """The configuration of each port for clients that has TLS, by its name in `[listen]`, including `admin`."""
         self.peer: PeerTls | None = None
+        """The contexts for connections between nodes, or None if those have no TLS."""
+        self.admin_context = _ReloadedContext(ssl.PROTOCOL_TLS_SERVER) if tls.admin_cert else None
+        """The TLS context for the admin port's server, which follows reloads by itself; None for plain HTTP."""
         self.expiries: dict[str, CertificateExpiry] = {}
-        """The certificate that expires first on each port (`client`, `peer`)."""
-        self._files = {"client": client_files(tls), "peer": peer_files(tls)}
+        """The certificate that expires first on each kind of port (`client`, `admin`, `peer`)."""
+        self._settings = tls
+        self._files = tls_files(tls)
         self._clock = clock
         self._report: ReportEvent = ignore_report
         self._reload_requested = threading.Event()
@@ -64,7 +80,7 @@ class CertificateReloader:
         """
         now = datetime.fromtimestamp(self._clock.wall_ms() / 1000, tz=UTC)
         found: dict[str, list[str]] = {"notices": [], "problems": []}
-        # Both ports may have one certificate.
+        # Several ports may have one certificate.
         for expiry in dict.fromkeys(self.expiries.values()):
             if notice := expiry.warning(now):
                 found["notices" if now < expiry.not_after else "problems"].append(notice)
@@ -139,17 +155,18 @@ class CertificateReloader:
             self._report("certificate_expires", reason=notice)
 
     def _read(self) -> None:
-        """Loads the certificates of both ports; if either fails, neither is replaced. Raises: `ConfigError`."""
-        client, peer = self._files["client"], self._files["peer"]
-        shown = None if client is None else load_client_port_tls(client)
-        self.peer, self.client = None if peer is None else load_peer_tls(peer), shown
-        self.expiries = {port: first_to_expire(files) for port, files in self._files.items() if files is not None}
+        """Loads the certificates of all ports; if any fails, none is replaced. Raises: `ConfigError`."""
+        loaded = load_node_tls(self._settings)
+        expiries = {port: first_to_expire(files) for port, files in self._files.items()}
+        if self.admin_context is not None:
+            self.admin_context.current = loaded.ports["admin"].context()
+        self.ports, self.peer, self.expiries = loaded.ports, loaded.peer, expiries
 
     def _stamp_files(self) -> _Stamp:
         """Returns the modification time, size and inode of every TLS file. The result also changes when a symlink to
         their directory is swapped, as Kubernetes does.
         """
-        return tuple(_stamp(path) for files in self._files.values() if files is not None for path in files.paths)
+        return tuple(_stamp(path) for files in self._files.values() for path in files.paths)
 
 
 def _stamp(path: os.PathLike[str]) -> tuple[int, int, int]:

@@ -135,6 +135,7 @@ class LmdbRecords:
             self._environment: lmdb.Environment = lmdb.open(
                 os.fspath(directory),
                 map_size=self._map_bytes,
+                mode=0o700,  # Files get 0o600. The catalog's holds the hashes of passwords.
                 sync=False,
                 metasync=False,
                 writemap=False,

@@ -1,6 +1,7 @@
 """A running node loads renewed certificates, ignores unusable ones, and warns before they expire."""
 
 import asyncio
+import ssl
 from datetime import timedelta
 from pathlib import Path
 
@@ -61,23 +62,47 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_renewed_files_are_loaded_and_unusable_ones_are_not(directory: Path) -> None:
     """A key without its certificate changes nothing but the log; the pair counts as soon as it is whole."""
     watched = Watched(directory)
-    before, key = watched.certificates.client, (directory / "node-n.key").read_bytes()
+    before, key = watched.certificates.ports["client"], (directory / "node-n.key").read_bytes()
     issue_node(directory, "n", days=50, force=True)
     new_key = (directory / "node-n.key").read_bytes()
     await watched.until("certificates_reloaded")
     assert 1 == watched.renewed
-    renewed = watched.certificates.client
-    assert renewed is not None
+    renewed = watched.certificates.ports["client"]
     assert before != renewed
     assert new_key == renewed.private_key
 
     (directory / "node-n.key").write_bytes(key)
     assert "is not the key of" in str((await watched.until("certificates_unusable"))["reason"])
-    assert renewed is watched.certificates.client
+    assert renewed is watched.certificates.ports["client"]
 
     (directory / "node-n.key").write_bytes(new_key)
     await watched.until("certificates_reloaded")
     watched.certificates.stop()
+
+
+async def test_the_admin_ports_context_follows_a_reload(directory: Path) -> None:
+    """A server that keeps the context that it was started with presents the renewed certificate."""
+    pair = directory / "node-n.crt", directory / "node-n.key"
+    certificates = CertificateReloader(TlsSection(admin_cert=str(pair[0]), admin_key=str(pair[1])), SystemClock())
+    renewed = asyncio.Event()
+    certificates.watch(renewed.set, lambda name, **fields: None)
+    dial = ssl.create_default_context(cafile=directory / "ca.crt")
+
+    async def presents_the_file(port: int) -> bool:
+        _, writer = await asyncio.open_connection("127.0.0.1", port, ssl=dial)
+        shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
+        writer.transport.abort()
+        return ssl.PEM_cert_to_DER_cert(pair[0].read_text()) == bytes(shown)
+
+    serving = asyncio.start_server(
+        lambda _, writer: writer.transport.abort(), "127.0.0.1", 0, ssl=certificates.admin_context
+    )
+    async with await serving as server, asyncio.timeout(TIMEOUT_SECONDS):
+        assert await presents_the_file(server.sockets[0].getsockname()[1])
+        issue_node(directory, "n", force=True)
+        await renewed.wait()
+        assert await presents_the_file(server.sockets[0].getsockname()[1])
+    certificates.stop()
 
 
 async def test_files_are_read_when_asked_though_they_are_the_same(directory: Path) -> None:

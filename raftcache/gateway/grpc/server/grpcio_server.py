@@ -24,6 +24,7 @@ never sign in cannot be closed, and they count against `connections_max`.
 
 import asyncio
 import errno
+import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from typing import Any, TypeAlias
 from urllib.parse import unquote
@@ -75,10 +76,11 @@ _MethodHandler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
 class GrpcioPeer:
     """The client of one call, as grpcio's call context describes it. It implements `Peer`."""
 
-    __slots__ = ("_context", "address", "login", "metadata")
+    __slots__ = ("_context", "_tls", "address", "login", "metadata")
 
-    def __init__(self, context: _Context, logins: LoginCache) -> None:
+    def __init__(self, context: _Context, logins: LoginCache, tls: ClientPortTls | None) -> None:
         self._context = context
+        self._tls = tls
         # grpcio gives a URI, such as `ipv6:%5B::1%5D:40000`.
         self.address = unquote(context.peer().partition(":")[2])
         """The client's socket address, such as `127.0.0.1:40000`."""
@@ -94,8 +96,12 @@ class GrpcioPeer:
 
     @property
     def identities(self) -> Sequence[str]:
-        """The subject alternative names in the client's certificate, or else its common name."""
-        return [identity.decode("utf-8", "replace") for identity in self._context.peer_identities() or ()]
+        """The names under which the client's verified certificate may sign in, or none if it has presented none."""
+        if self._tls is None or not self._tls.asks_clients:
+            return ()
+        for pem in self._context.auth_context().get("x509_pem_cert", ()):
+            return self._tls.user_rule.names_of(ssl.PEM_cert_to_DER_cert(pem.decode()))
+        return ()
 
     @property
     def cluster(self) -> str:
@@ -143,7 +149,8 @@ class GrpcioServer:
             if tls is None:
                 bound = server.add_insecure_port(address)
             else:
-                asks_clients = bool(tls.client_authorities)
+                # Its Python API cannot ask for a certificate without requiring it, so the settings refuse `optional`.
+                asks_clients = tls.asks_clients
                 bound = server.add_secure_port(
                     address,
                     grpc.dynamic_ssl_server_credentials(_certificates(tls), self._current_certificates, asks_clients),
@@ -306,7 +313,7 @@ class GrpcioServer:
         monotonic deadline.
         """
         deadline_ns = _deadline_ns(context.time_remaining(), self._clients.clock.monotonic_ns())
-        return GrpcCall(method, b"", deadline_ns, GrpcioPeer(context, self._logins), None)
+        return GrpcCall(method, b"", deadline_ns, GrpcioPeer(context, self._logins, self._tls), None)
 
     async def _abort(self, context: _Context, error_status: ErrorStatus) -> None:
         """Ends a call with an error status. It never returns, because grpcio's `abort` raises."""

@@ -21,12 +21,11 @@ import asyncio
 import ssl
 from collections import deque
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, assert_never
+from typing import TYPE_CHECKING, Final, assert_never
 
 from raftcache.auth.login import Login
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import OutcomeUnknown, Overloaded, RaftCacheError
-from raftcache.gateway.caller import certificate_names
 from raftcache.gateway.grpc.server.handlers import STREAMS_MAX, ErrorStatus, stopping_error
 from raftcache.gateway.grpc.server.http2_calls import (
     AwaitedCall,
@@ -265,10 +264,8 @@ class GrpcConnection(asyncio.Protocol):
     def identities(self) -> list[str]:
         """The names in the client's verified certificate, or none without mutual TLS."""
         if self._identities is None:
-            certificate: dict[str, Any] | None = None
-            if self._transport is not None:
-                certificate = self._transport.get_extra_info("peercert")
-            self._identities = certificate_names(certificate or {})
+            transport = self._transport
+            self._identities = [] if transport is None else list(self._listener.certificate_names(transport))
         return self._identities
 
     def flush(self) -> None:

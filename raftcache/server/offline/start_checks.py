@@ -1,0 +1,46 @@
+"""Checks a host's settings against its files before a node starts, so that a refusal does not wait for a recovery.
+`raftcache serve`, `config check` and `doctor` share the checks. They change nothing on disk.
+"""
+
+from contextlib import suppress
+
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.config.settings import Config
+from raftcache.errors import ConfigError, RaftCacheError
+from raftcache.server.node_files import read_metadata
+from raftcache.server.system.node_secrets import read_bootstrap_token
+from raftcache.server.system.process_count import joined_nodes, node_directories
+from raftcache.storage.boot_ids import read_boot_history
+from raftcache.storage.fs.disk import OsDisk
+
+
+def check_auth_settings(config: Config) -> None:
+    """Checks that the settings in `[auth]` fit the host's data directory.
+
+    Raises: `ConfigError` if a host without a cluster has an unusable bootstrap token, or if `auth.required` is set on a
+    member of a cluster whose access control is off.
+    """
+    auth, data_dir = config.auth, config.node.data_dir
+    # A member needs no bootstrap token, so the operator may have deleted the file.
+    if auth.bootstrap_token_file and not joined_nodes(data_dir):
+        read_bootstrap_token(auth.bootstrap_token_file)
+    # Without readable metadata the node starts: it refuses anonymous clients in any case, and its peers have a copy.
+    if auth.required and (metadata := _newest_metadata(data_dir)) is not None and not metadata.auth.enabled:
+        raise ConfigError(
+            "auth.required: it is set, but access control was off in this node's cluster when the node last ran. Start the "
+            "node with its earlier settings, run `raftcache auth enable` unless that was done meanwhile, and then change "
+            "the settings (docs/operating/ports.md)",
+            metadata={"path": "auth.required"},
+        )
+
+
+def _newest_metadata(data_dir: str) -> ClusterMetadata | None:
+    """Returns the newest cluster metadata that a member on this host has saved, or None if none is readable. A data
+    directory that is about to start over as a new node does not count.
+    """
+    disk, directories, found = OsDisk(), node_directories(data_dir), []
+    for number in joined_nodes(data_dir):
+        with suppress(OSError, RaftCacheError):
+            if not read_boot_history(disk, directories[number]).stale_reason:
+                found.append(read_metadata(disk, directories[number]))
+    return max(found, key=lambda metadata: metadata.epoch, default=None)
