@@ -57,6 +57,8 @@ def _unpickle(cls: type[RaftCacheError], args: tuple[object, ...]) -> RaftCacheE
 
 RESPONSE_DROPPED = {"response": "dropped"}
 """The metadata of an `OutcomeUnknown` error for a request that another node executed, but whose response it dropped."""
+NODE_LOCAL = {"scope": "node"}
+"""The metadata of an error whose cause lies in the one node that reports it, so that a client should try another."""
 
 # --- Bad input: refused before anything is proposed -------------------------------------------------------------
 

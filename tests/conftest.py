@@ -20,6 +20,7 @@ import pytest
 from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
+from raftcache.client.model.credentials import SECRET_VARIABLES
 from raftcache.version import BUILD
 from tests.framework.processes.real_redis import redis, redis_cli  # noqa: F401 - fixtures
 from tests.framework.processes.releases import NEXT_LEVEL
@@ -72,6 +73,14 @@ def pytest_collection_finish() -> None:
     """
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _no_developer_credentials(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Hides the profiles and credentials of the user who runs the tests, also from child processes."""
+    os.environ["XDG_CONFIG_HOME"] = str(tmp_path_factory.mktemp("config"))
+    for name in (*SECRET_VARIABLES, "RAFTCACHE_USER", "RAFTCACHE_PROFILE", "RAFTCACHE_ALLOW_PLAINTEXT"):
+        os.environ.pop(name, None)
 
 
 @pytest.fixture

@@ -29,7 +29,7 @@ from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import ADMIN_ROLE, BUILTIN_ROLES, NAME_LENGTH_MAX, Privilege
 from raftcache.auth.table import AuthTable
 from raftcache.clock import Clock, SystemClock
-from raftcache.errors import Overloaded, PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
+from raftcache.errors import NODE_LOCAL, Overloaded, PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
 from raftcache.ids import NO_USER, NODE_ADMIN, UserId
 
 DEFAULT_USER: Final = "default"
@@ -322,7 +322,10 @@ class Authorizer:
         if self.state is TableState.MISSING:
             return self._table_unusable()
         if login.unverified:
-            return Overloaded("too many passwords from this address are waiting to be checked; try again in a moment")
+            return Overloaded(
+                "too many passwords from this address are waiting to be checked; try again in a moment",
+                metadata=dict(NODE_LOCAL),
+            )
         self.audit.record(
             AuditKind.REFUSAL,
             user=self.user_name(login),
@@ -335,10 +338,14 @@ class Authorizer:
     def _table_unusable(self) -> Unavailable:
         """Returns the error for a request that this node cannot decide, because its table is missing or has expired."""
         if self.state is TableState.MISSING:
-            return Unavailable("this node has lost its copy of the users and roles, and waits for another node's")
+            return Unavailable(
+                "this node has lost its copy of the users and roles, and waits for another node's",
+                metadata=dict(NODE_LOCAL),
+            )
         return Unavailable(
             "this node cannot reach the catalog (shard 0), so its copy of the users and roles may be out of date; "
-            "try another node"
+            "try another node",
+            metadata=dict(NODE_LOCAL),
         )
 
     # --- What may the client do? --------------------------------------------------------------------------------------

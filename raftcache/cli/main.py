@@ -18,7 +18,7 @@ import click
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import to_cli_error
-from raftcache.cli.toolkit.options import SHARED_OPTIONS
+from raftcache.cli.toolkit.options import SHARED_FLAGS, SHARED_OPTIONS
 from raftcache.errors import RaftCacheError
 from raftcache.version import BUILD, VERSION
 
@@ -202,8 +202,8 @@ class RootGroup(click.Group):
         shared: list[list[str]] = []
         rest, command = list(args), cast(click.Command | None, self)
         while rest and isinstance(command, click.Group):
-            if rest[0].partition("=")[0] in SHARED_OPTIONS:
-                end = 1 if "=" in rest[0] else 2
+            if rest[0].partition("=")[0] in SHARED_OPTIONS | SHARED_FLAGS:
+                end = 1 if "=" in rest[0] or rest[0] in SHARED_FLAGS else 2
                 shared, rest = [*shared, rest[:end]], rest[end:]
             elif command := command.get_command(ctx, rest[0]):
                 path.append(rest.pop(0))

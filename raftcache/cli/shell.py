@@ -79,7 +79,8 @@ def _given_options(ctx: click.Context) -> list[str]:
     for parameter in ctx.command.params:
         source = ctx.get_parameter_source(parameter.name or "")
         if source is click.core.ParameterSource.COMMANDLINE:
-            given += [parameter.opts[0], str(ctx.params[parameter.name or ""])]
+            value = ctx.params[parameter.name or ""]
+            given += [parameter.opts[0]] if value is True else [parameter.opts[0], str(value)]
     return given
 
 

@@ -246,7 +246,9 @@ class AsyncPipeline(AsyncPipelineMethods):
         # A stream to a dead node would fail at the first operation, so use the node that responds to a ping.
         endpoint = (await self._driver.run(ping(self._driver.core, timeout=self._timeout))).address
         core = self._driver.core
-        self._stream = stream = await self._driver.transport.open_stream(endpoint, PIPELINE, core.routes.cluster)
+        self._stream = stream = await self._driver.transport.open_stream(
+            endpoint, PIPELINE, core.routes.cluster, core.authorization.current()
+        )
         state = PipelineState[asyncio.Future[Any]](
             endpoint, self._timeout, self._window, core.clock, core.options.namespace
         )

@@ -83,9 +83,9 @@ class SyncTransport(Protocol):
         """
         ...
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> SyncByteStream:
+    def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> SyncByteStream:
         """Opens a stream of the gRPC method `path` without blocking. `cluster` is the id of the cluster that the node
-        must belong to.
+        must belong to, and `authorization` the header with the credentials.
 
         Raises: `ConfigError` for a configuration that no retry can fix; `ClientClosed`.
         """
@@ -173,7 +173,8 @@ class SyncDriver:
         """Opens a bidirectional stream of `method` to `endpoint`, without blocking. Raises: `ConfigError`,
         `ClientClosed`.
         """
-        return SyncMessageStream(self.transport.open_stream(endpoint, method.path, self.core.routes.cluster), method)
+        cluster, authorization = self.core.routes.cluster, self.core.authorization.current()
+        return SyncMessageStream(self.transport.open_stream(endpoint, method.path, cluster, authorization), method)
 
     def close(self) -> None:
         """Closes the client's idle write sessions (which let shards deduplicate retried writes) and all connections,

@@ -48,6 +48,8 @@ class _ResumeState:
         self._cancel: Callable[[str], None] | None = None
         """Cancels the current stream; None if there is no stream."""
         self._endpoint = ""
+        self._authorization = ""
+        """The `authorization` header with which the current stream was opened."""
         self._fragments: list[WatchResponse] = []
         self._silent_seconds = 0.0
         """The seconds that all calls of `read` together have waited for the next response."""
@@ -129,6 +131,7 @@ class _ResumeState:
         self._silent_seconds = 0.0
         self._require_open()
         failure.error.node = self._endpoint
+        self._core.authorization.on_failure(failure, self._authorization)
         if not failure.retryable:
             raise failure.error
         if failure.unreachable:
@@ -189,7 +192,10 @@ class AsyncResumingStream(_ResumeState):
         """Opens a new gRPC stream to a node, and asks it to continue the watch after the last position that was
         received.
         """
-        opened = channels.open_stream(self._choose_endpoint(), WATCH.path, self._core.routes.cluster)
+        self._authorization = self._core.authorization.current()
+        opened = channels.open_stream(
+            self._choose_endpoint(), WATCH.path, self._core.routes.cluster, self._authorization
+        )
         self._stream: AsyncMessageStream[WatchRequest, WatchResponse] = AsyncMessageStream(opened, WATCH)
         self._cancel = opened.cancel
         try:
@@ -244,6 +250,7 @@ class SyncResumingStream(_ResumeState):
         """Opens a new gRPC stream to a node, and asks it to continue the watch after the last position that was
         received.
         """
+        self._authorization = self._core.authorization.current()
         stream = driver.open_stream(self._choose_endpoint(), WATCH)
         self._stream: SyncMessageStream[WatchRequest, WatchResponse] = stream
         self._cancel = stream.cancel

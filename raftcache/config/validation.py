@@ -21,6 +21,7 @@ from raftcache.config.settings import (
 )
 from raftcache.errors import ConfigError
 from raftcache.labels import LABEL_RULE, LABELS, is_valid_label
+from raftcache.net.addresses import is_loopback as is_loopback
 from raftcache.net.addresses import parse_address
 
 HEARTBEATS_PER_ELECTION_MIN = 5
@@ -345,13 +346,3 @@ def is_wildcard(host: str) -> bool:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:
         return False
-
-
-def is_loopback(host: str) -> bool:
-    """Returns whether only this machine can reach `host`. Among names only `localhost` counts, because others may
-    resolve to anything.
-    """
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

@@ -3,6 +3,7 @@
 An IPv6 address is written in brackets (RFC 3986 §3.2.2). Names are not resolved here.
 """
 
+import ipaddress
 from collections.abc import Sequence
 from itertools import chain, zip_longest
 from typing import Any, TypeAlias
@@ -45,6 +46,16 @@ def format_address(address: tuple[str, int]) -> str:
     """Returns `host:port`, with an IPv6 address in brackets."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def is_loopback(host: str) -> bool:
+    """Returns whether only this machine can reach `host`. Among names only `localhost` counts, because others may
+    resolve to anything.
+    """
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def interleave_families(found: Sequence[AddressInfo]) -> list[AddressInfo]:

@@ -182,7 +182,7 @@ async def test_requests_for_another_cluster_are_refused(
         channels: Any = rc._current_driver().transport
         open_stream = channels.open_stream
         monkeypatch.setattr(
-            channels, "open_stream", lambda at, path, which: meant.append(which) or open_stream(at, path, which)
+            channels, "open_stream", lambda at, path, which, _: meant.append(which) or open_stream(at, path, which)
         )
         with rc.pipeline() as pipeline:
             pipeline.get(name).result()

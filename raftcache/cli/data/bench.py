@@ -146,9 +146,7 @@ async def _run(load: BenchWorkload, target: Target, routing: "Routing", *, keep:
     from raftcache.client import AsyncClient
     from raftcache.client.model import ops
 
-    async with AsyncClient(
-        target.endpoints, routing=routing, timeout=target.timeout, tls=target.tls, namespace=target.namespace
-    ) as client:
+    async with AsyncClient(**target.client_arguments(), routing=routing) as client:
         # Fail here if the cluster is down; otherwise the cleanup would time out, too.
         await client.ping()
         note(f"writing {plural(load.keys, 'key')} of {plural(load.size, 'byte')} under {load.prefix.decode()}")

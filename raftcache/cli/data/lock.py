@@ -76,7 +76,7 @@ def lock(
     # Not `open_client`: that one serves one thread only.
     with (
         translate_errors(writes=False),
-        Client(target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls) as client,
+        Client(**target.client_arguments(), routing="gateway") as client,
         # A waiter that is stopped leaves the queue.
         _signal_handlers((signal.SIGTERM, signal.SIGHUP), lambda number, _: sys.exit(SIGNAL_EXIT_BASE + number)),
     ):

@@ -63,9 +63,7 @@ def watch(
     require_cluster(target)
     with (
         translate_errors(writes=False),
-        Client(
-            target.endpoints, routing="gateway", timeout=target.timeout, tls=target.tls, namespace=target.namespace
-        ) as client,
+        Client(**target.client_arguments(), routing="gateway") as client,
         client.watch(
             key, prefix=prefix, start=start, end=end, position=position, previous=previous, kinds=kinds
         ) as changes,

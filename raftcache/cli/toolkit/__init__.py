@@ -3,6 +3,8 @@
 - `options`: options and argument parsers: the target cluster, timeouts, sizes and keys.
 - `ttl_options`: the options that set the TTL of a key.
 - `integers`: parses 64-bit integer arguments.
+- `target`: decides which cluster a command talks to, and with which credentials.
+- `profiles`: the file in which `raftcache login` saves clusters and credentials.
 - `endpoints`: chooses the default endpoints of a command.
 - `connect`: opens a client for the commands on keys, and completes keys in a shell.
 - `admin_client`: a client of the admin service that fails over between nodes.

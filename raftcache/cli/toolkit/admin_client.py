@@ -21,6 +21,7 @@ from google.protobuf.message import Message
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.client.flows.authorization import AuthorizationHeader
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.steps import ClientCall
 from raftcache.client.model.ops import UnaryMethod
@@ -71,7 +72,14 @@ class AdminClient:
         self._chosen_until_ns = 0
         """The monotonic time until which the first of `_endpoints` counts as the one that sees most of the cluster."""
         self._deadline_ns = self._clock.monotonic_ns() + int(target.timeout * NS_PER_SECOND)
-        self._transport = BlockingTransport(ClientOptions(endpoints=target.endpoints, tls=target.tls))
+        options = ClientOptions(
+            endpoints=target.endpoints,
+            tls=target.tls,
+            credentials=target.credentials,
+            allow_plaintext=target.allow_plaintext,
+        )
+        self._authorization = AuthorizationHeader(target.credentials, self._clock)
+        self._transport = BlockingTransport(options)
 
     def __enter__(self) -> AdminClient:
         return self
@@ -303,9 +311,9 @@ class AdminClient:
         raise.
         """
         method = UnaryMethod(f"/raftcache.admin.v1.AdminService/{name}", response.FromString)
-        result: Response | CallFailure = self._transport.call(
-            ClientCall(endpoint, method, request, seconds, self._cluster, can_fail_over=endpoint != self._endpoints[-1])
-        )
+        call = ClientCall(endpoint, method, request, seconds, self._cluster, endpoint != self._endpoints[-1])
+        call.authorization = self._authorization.current()
+        result: Response | CallFailure = self._transport.call(call)
         return result
 
     def _no_response_error(self, failed: list[CallFailure]) -> CliError | Unauthenticated:

@@ -10,7 +10,7 @@ import click
 from raftcache.cli.toolkit.dev_state import all_tags
 from raftcache.cli.toolkit.endpoints import DEFAULT_ORIGIN
 from raftcache.cli.toolkit.exits import CliError, ExitCode
-from raftcache.cli.toolkit.options import Target, build_target
+from raftcache.cli.toolkit.target import Target, build_target
 from raftcache.errors import RaftCacheError
 from raftcache.net.addresses import parse_address
 
@@ -64,14 +64,7 @@ def open_client(target: Target, consistency: "Consistency" = "linearizable") -> 
 
     require_cluster(target)
     kept = shell_clients.get((target, consistency)) if shell_clients is not None else None
-    client = kept or Client(
-        target.endpoints,
-        routing="gateway",
-        timeout=target.timeout,
-        consistency=consistency,
-        tls=target.tls,
-        namespace=target.namespace,
-    )
+    client = kept or Client(**target.client_arguments(), routing="gateway", consistency=consistency)
     if shell_clients is None:
         return client
     shell_clients[target, consistency] = client
@@ -91,10 +84,10 @@ def complete_key(ctx: click.Context, parameter: click.Parameter, incomplete: str
 
     if ctx.params.get(parameter.name or "") and "..." not in (parameter.metavar or ""):
         return []
-    names = ("endpoints", "tls_ca", "tls_cert", "tls_key")
     try:
-        target = build_target(timeout=COMPLETION_SECONDS, **{name: ctx.params.get(name) for name in names})
-        with open_client(replace(target, namespace=ctx.params.get("namespace") or "")) as client:
+        target = build_target(ctx, may_prompt=False)
+        namespace = ctx.params.get("namespace") or target.namespace
+        with open_client(replace(target, timeout=COMPLETION_SECONDS, namespace=namespace)) as client:
             entries = client.scan(prefix=incomplete, limit=COMPLETIONS_MAX, keys_only=True)
             return [entry.key.decode() for entry in entries if entry.key.isascii() and entry.key.decode().isprintable()]
     except (CliError, click.ClickException, RaftCacheError):

@@ -1,6 +1,4 @@
-"""Chooses the endpoints of a command: those that were given, those of a local development cluster, or the default
-address.
-"""
+"""Chooses the endpoints of a command that names none: those of a local development cluster, or the default address."""
 
 import click
 
@@ -13,16 +11,12 @@ DEFAULT_ORIGIN = "the default address"
 """The value of `Target.origin` when nothing named a cluster and `DEFAULT_ENDPOINT` is used."""
 
 
-def find_endpoints(given: str | None) -> tuple[tuple[str, ...], str]:
-    """Returns the client addresses to use, and a phrase that says where they come from. `given` is the value of
-    `--endpoints`.
+def find_default_endpoints() -> tuple[tuple[str, ...], str]:
+    """Returns the client addresses of the development cluster that runs on this machine, or else the default address,
+    and a phrase that says where they come from.
 
-    Raises: `UsageError` if several development clusters could be meant; `ConfigError` if `given` is malformed.
+    Raises: `UsageError` if several development clusters could be meant.
     """
-    if given is not None:
-        from raftcache.client.model.options import parse_endpoints
-
-        return parse_endpoints(given), "--endpoints or RAFTCACHE_ENDPOINTS"
     clusters = {cluster.tag: cluster for cluster in running_clusters()}
     if len(clusters) > 1 and DEFAULT_TAG not in clusters:
         raise click.UsageError(

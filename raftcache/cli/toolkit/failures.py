@@ -49,7 +49,11 @@ HINTS: dict[str, str] = {
     "STORAGE_FULL": "an operator must free some space; reads still work",
     "DEADLINE_EXPIRED": _TIMEOUT_HINT,
     "DEADLINE_EXCEEDED": _TIMEOUT_HINT,
-    "UNAUTHENTICATED": "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates",
+    "UNAUTHENTICATED": (
+        "`raftcache login` signs you in; --user or --token-file does so for one command\n"
+        "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates"
+    ),
+    "PERMISSION_DENIED": "`raftcache auth whoami` shows your roles; an admin gives you more with `raftcache user grant`",
 }
 
 _Value = TypeVar("_Value")

@@ -12,22 +12,25 @@ import functools
 import re
 import sys
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 import click
 from click.core import ParameterSource
 
-if TYPE_CHECKING:
-    from raftcache.client.model.options import Tls
+from raftcache.cli.toolkit.target import TARGET_PARAMETERS, build_target
+from raftcache.cli.toolkit.target import Target as Target
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 SHARED_OPTIONS = frozenset(
-    {"--endpoints", "--endpoint", "--timeout", "--tls-ca", "--tls-cert", "--tls-key", "--namespace", "-o", "--output"}
+    {"--endpoints", "--endpoint", "--profile", "--timeout", "--namespace", "-o", "--output"}
+    | {"--tls-ca", "--tls-cert", "--tls-key", "--user", "--password-file", "--token-file"}
 )
-"""The options that may also stand before the subcommand's name. Each takes a value."""
+"""The options with a value that may also stand before the subcommand's name."""
+SHARED_FLAGS = frozenset({"--tls", "--allow-plaintext"})
+"""The options without a value that may also stand before the subcommand's name."""
 
 TIMEOUT = "10s"
 """The default of `--timeout`. It allows for two elections on a slow disk, so a command that is typed during a failover
@@ -88,20 +91,6 @@ def text_bytes(value: str | bytes) -> bytes:
 # --- Which cluster ------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class Target:
-    """The cluster that a command talks to: its endpoints, the timeout, the TLS files and the namespace."""
-
-    endpoints: tuple[str, ...]
-    origin: str
-    """A phrase that says where the endpoints come from, for error messages."""
-    timeout: float
-    """The timeout of the whole command, in seconds."""
-    tls: "Tls | None" = None
-    namespace: str = ""
-    """The namespace of the command's keys; empty for the default namespace."""
-
-
 def with_default_timeout(ctx: click.Context, target: Target, seconds: float) -> Target:
     """Returns `target` with a timeout of `seconds`, unless the user gave `--timeout`. Slow commands use it to raise
     their default.
@@ -112,21 +101,22 @@ def with_default_timeout(ctx: click.Context, target: Target, seconds: float) -> 
 
 
 def target_options(function: Decorated) -> Decorated:
-    """Adds `--endpoints`, `--timeout` and the TLS options to a command, which gets them as the parameter `target`."""
+    """Adds `--endpoints`, `--profile`, `--timeout`, and the options for TLS and credentials to a command, which gets
+    them as the parameter `target`.
+    """
 
     @functools.wraps(function)
-    def run(
-        *args: Any,
-        endpoints: str | None,
-        timeout: float,
-        tls_ca: str | None,
-        tls_cert: str | None,
-        tls_key: str | None,
-        **options: Any,
-    ) -> Any:
-        target = build_target(endpoints, timeout, tls_ca, tls_cert, tls_key)
-        return function(*args, target=target, **options)
+    def run(*args: Any, **options: Any) -> Any:
+        own = {name: value for name, value in options.items() if name not in TARGET_PARAMETERS}
+        return function(*args, target=build_target(click.get_current_context()), **own)
 
+    return connection_options(run)  # type: ignore[return-value] # `wraps` keeps the signature that click sees
+
+
+def connection_options(function: Decorated) -> Decorated:
+    """Adds the options that `build_target` reads to a command, which gets their values under the names in
+    `TARGET_PARAMETERS`.
+    """
     path = click.Path(dir_okay=False)
     decorators = (
         click.option(
@@ -134,8 +124,14 @@ def target_options(function: Decorated) -> Decorated:
             "--endpoint",
             envvar="RAFTCACHE_ENDPOINTS",
             metavar="HOST:PORT,...",
-            help="Client addresses of one or more nodes. Default: the cluster that `raftcache dev` runs here, "
-            "else 127.0.0.1:7400.  [env: RAFTCACHE_ENDPOINTS]",
+            help="Client addresses of one or more nodes, or a raftcache:// URL. Default: the cluster that `raftcache "
+            "dev` runs here, else the current profile, else 127.0.0.1:7400.  [env: RAFTCACHE_ENDPOINTS]",
+        ),
+        click.option(
+            "--profile",
+            envvar="RAFTCACHE_PROFILE",
+            metavar="NAME",
+            help="A cluster that `raftcache login` has saved.  [env: RAFTCACHE_PROFILE]",
         ),
         click.option(
             "--timeout",
@@ -146,6 +142,30 @@ def target_options(function: Decorated) -> Decorated:
             show_default=True,
             help="Time for the whole command, retries included.  [env: RAFTCACHE_TIMEOUT]",
         ),
+        click.option(
+            "--user",
+            "sign_in_user",
+            metavar="NAME",
+            help="Sign in as this user; asks for the password.  [env: RAFTCACHE_USER, RAFTCACHE_PASSWORD]",
+        ),
+        click.option(
+            "--password-file",
+            "sign_in_password_file",
+            type=path,
+            help="A file with your own password.  [env: RAFTCACHE_PASSWORD_FILE]",
+        ),
+        click.option(
+            "--token-file",
+            "sign_in_token_file",
+            type=path,
+            help="Sign in with the token in this file.  [env: RAFTCACHE_TOKEN_FILE, RAFTCACHE_TOKEN]",
+        ),
+        click.option(
+            "--allow-plaintext",
+            is_flag=True,
+            help="Send the password or token to other machines without TLS.  [env: RAFTCACHE_ALLOW_PLAINTEXT]",
+        ),
+        click.option("--tls", "use_tls", is_flag=True, help="Use TLS, and trust the system's authorities."),
         click.option(
             "--tls-ca",
             type=path,
@@ -160,11 +180,9 @@ def target_options(function: Decorated) -> Decorated:
         ),
         click.option("--tls-key", type=path, envvar="RAFTCACHE_KEY", help="Its private key.  [env: RAFTCACHE_KEY]"),
     )
-    decorated: Any = run
     for decorator in reversed(decorators):
-        decorated = decorator(decorated)
-    result: Decorated = decorated
-    return result
+        function = decorator(function)
+    return function
 
 
 def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -181,34 +199,9 @@ def keys_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @target_options
     @functools.wraps(function)
     def run(*args: Any, namespace: str | None, target: Target, **options: Any) -> Any:
-        return function(*args, target=replace(target, namespace=namespace or ""), **options)
+        return function(*args, target=replace(target, namespace=namespace or target.namespace), **options)
 
     return run
-
-
-def build_target(
-    endpoints: str | None, timeout: float, tls_ca: str | None, tls_cert: str | None, tls_key: str | None
-) -> Target:
-    """Returns the `Target` that the values of `--endpoints`, `--timeout` and the TLS options describe."""
-    from raftcache.cli.toolkit.endpoints import find_endpoints
-
-    found, found_by = find_endpoints(endpoints)
-    return Target(found, found_by, timeout, _client_tls(tls_ca, tls_cert, tls_key))
-
-
-def _client_tls(authority: str | None, certificate: str | None, key: str | None) -> "Tls | None":
-    """Returns the client's TLS files from `--tls-ca`, `--tls-cert` and `--tls-key`, or None without TLS. Raises:
-    `UsageError` if some are missing.
-    """
-    if (certificate is None) != (key is None):
-        raise click.UsageError("--tls-cert and --tls-key go together; only one of them is given")
-    if authority is None:
-        if certificate is not None:
-            raise click.UsageError("--tls-cert needs --tls-ca, the authority of the nodes' certificates")
-        return None
-    from raftcache.client.model.options import Tls
-
-    return Tls(authority, certificate, key)
 
 
 # --- Keys and values ----------------------------------------------------------------------------------------------

@@ -1,5 +1,5 @@
 """Reads and stores one result of a `cached` function, and decides which caller computes it. The code is written as
-flows (see `flows.steps`). It uses these keys:
+flows (see `flows.steps`). It uses these keys, each after the client's `cache_prefix`:
 
     {cached:KEY}           the result, its variant (see `cache_keys`), and its fingerprint
     {cached:KEY}:VARIANT   the same for another variant than that of the first key, which is rare
@@ -45,7 +45,7 @@ from raftcache.client.model.expiry import TTL_SECONDS_MAX
 from raftcache.client.model.keys import shorten_name, tag_key
 from raftcache.client.model.results import Entry
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import RaftCacheError
+from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated
 from raftcache.statemachine.model.slots import slot_of
 
 T = TypeVar("T")
@@ -138,10 +138,11 @@ class CachedCall:
     def __init__(self, core: ClientCore, policy: CachePolicy, key: CallKey, tags: list[str]) -> None:
         self._core = core
         self._policy = policy
-        self._key = b"{cached:%b}" % shorten_name(key.name)
+        prefix = core.options.cache_prefix
+        self._key = b"%b{cached:%b}" % (prefix.encode(), shorten_name(key.name))
         self._variant = hashlib.sha256(key.variant.encode()).digest()[:16]
         self._claim_key = self._key + b":claim"
-        self._tag_keys = sorted({tag_key(tag) for tag in tags})
+        self._tag_keys = sorted({tag_key(tag, prefix) for tag in tags})
         self._slots = [slot_of(each) for each in (self._key, *self._tag_keys)]
         self._claim: ComputeClaim | None = None
         self._claim_lease = 0
@@ -322,6 +323,10 @@ class CachedCall:
             return (yield from request(self._core, *args, timeout=timeout, **options))
         except (DeadlineExceeded, AmbiguousResult) as error:
             breaker.on_timeout(self._shards() if error.shard is None else [error.shard])
+            raise
+        except (Unauthenticated, PermissionDenied):
+            # An open circuit would report a timeout in place of this refusal.
+            breaker.on_response(self._shards())
             raise
 
     def _shards(self) -> list[int]:

@@ -112,7 +112,8 @@ def _key_maker(
         template = KeyTemplate(key)
         template.check_lossless()
         return lambda bound: template.key(bound.arguments)
-    identity = identify(function, (frozenset(client._options.endpoints), client._options.namespace))
+    options = client._options
+    identity = identify(function, (frozenset(options.endpoints), options.namespace, options.cache_prefix))
 
     def default_key(bound: inspect.BoundArguments) -> CallKey:
         values = bound.arguments.values()

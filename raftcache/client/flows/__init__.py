@@ -14,6 +14,7 @@ driver (`sync_driver`, `async_driver`) performs the steps.
 - `routes`: chooses the endpoint for a request.
 - `sessions`: the sessions and sequence numbers that make writes exactly-once.
 - `leader_check`: decides whether a slow write keeps waiting or is sent again.
+- `authorization`: the header with the client's credentials, which follows a rotated secret.
 - `circuit_breaker`: lets cached functions fail fast during an outage.
 - `trace_context`: reads the application's current OpenTelemetry span.
 """

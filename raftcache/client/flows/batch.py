@@ -228,6 +228,7 @@ class BatchRun:
                 return None
             result = failure_from_detail(result.error)
         failure: CallFailure = result
+        self._core.authorization.on_failure(failure, retry.authorization)
         writes = operation.kind.writes
         decision = decide_retry(failure, writes=writes, stamped=item.ticket is not None, unknown=item.unknown)
         if decision is RetryDecision.AMBIGUOUS:

@@ -203,7 +203,7 @@ def random_key(core: ClientCore, *, timeout: float | None = None) -> Flow[bytes 
 
 def invalidate_tag(core: ClientCore, tag: str, *, timeout: float | None = None) -> Flow[None]:
     """Invalidates all results of `cached` functions with this tag, also those being computed. Raises: `AmbiguousResult`."""
-    yield from run_operation(core, delete(tag_key(tag)), timeout)
+    yield from run_operation(core, delete(tag_key(tag, core.options.cache_prefix)), timeout)
 
 
 def shard_map(core: ClientCore, *, timeout: float | None = None) -> Flow[ShardMap]:

@@ -33,7 +33,9 @@ def has_same_leaders(core: ClientCore, leaders: dict[int, str | None], call: Cli
             now_ns, report.response if report and report.is_recent(now_ns) else None
         )
         request = shard_map_pb2.ShardMapRequest()
-        outcome = yield ClientCall(call.endpoint, SHARD_MAP, request, REQUEST_SECONDS, call.cluster, repeatable=True)
+        check = ClientCall(call.endpoint, SHARD_MAP, request, REQUEST_SECONDS, call.cluster, repeatable=True)
+        check.authorization = core.authorization.current()
+        outcome = yield check
         report.response = None if type(outcome) is CallFailure else outcome
     response = report.response
     if response is None:

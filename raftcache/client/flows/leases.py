@@ -20,7 +20,7 @@ from raftcache.client.model.keys import encode_key
 from raftcache.client.model.ops import SERVICE, UnaryMethod
 from raftcache.client.model.results import Guard, Holder
 from raftcache.clock import NS_PER_SECOND
-from raftcache.errors import LeaseExpired, RaftCacheError
+from raftcache.errors import LeaseExpired, PermissionDenied, RaftCacheError, Unauthenticated
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.v1 import lease_pb2
 
@@ -122,6 +122,8 @@ class Lease(Generic[Signal]):
         self._period = self._ttl_ms / 1000 / RENEWALS_PER_TTL
         self._renewed_at = -math.inf
         """The monotonic time in seconds at which the last successful grant or renewal was first sent."""
+        self._refusal: RaftCacheError | None = None
+        """The error with which a node has refused the client's credentials or rights for a renewal, if one has."""
 
     def __index__(self) -> int:
         """Returns the lease's id, so that the object can be passed wherever an id is expected, as in `put(...,
@@ -141,7 +143,8 @@ class Lease(Generic[Signal]):
     def ensure(self) -> None:
         """Raises `LeaseExpired` if the lease is lost. It checks locally, without a request."""
         if self.lost.is_set():
-            raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended")
+            why = f": {self._refusal.message}" if self._refusal else ""
+            raise LeaseExpired(f"lease {self.id} was not renewed in time, or has ended{why}") from self._refusal
 
     def grant_flow(self) -> Flow[None]:
         """Requests the lease from the cluster and stores its id. If the caller stops before the response arrives, a
@@ -160,8 +163,9 @@ class Lease(Generic[Signal]):
         self.ensure()
 
     def keep_alive_flow(self) -> Flow[None]:
-        """Renews the lease periodically while its `with` block runs, until it is lost or released. It then sets `lost`.
-        No step lasts beyond the moment at which the lease counts as lost.
+        """Renews the lease periodically while its `with` block runs, until it is lost or released, or a node refuses
+        the client's credentials or rights. It then sets `lost`. No step lasts beyond the moment at which the lease
+        counts as lost.
         """
         try:
             while not (self.lost.is_set() or self._core.closed):
@@ -173,6 +177,9 @@ class Lease(Generic[Signal]):
                         min(self._seconds_left(), self._period, self._core.options.resolve_timeout(None))
                     )
                 except LeaseExpired:
+                    return
+                except (Unauthenticated, PermissionDenied) as refusal:
+                    self._refusal = refusal
                     return
                 except RaftCacheError:
                     yield WaitFor(self._lost, max(0.0, min(self._seconds_left(), PAUSE_SECONDS)))
@@ -241,7 +248,8 @@ class Lock(Lease[Signal]):
     def ensure(self) -> None:
         """Raises `LockLost` if the lock is lost. It checks locally, without a request."""
         if self.lost.is_set():
-            raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: somebody else may hold it")
+            why = self._refusal.message if self._refusal else "somebody else may hold it"
+            raise LockLost(f"the lock {self._key!r} with token {self.token} is lost: {why}") from self._refusal
 
     def check_not_reentered(self, wanted: Lease[Any]) -> None:
         """Checks that the holder of this lock would not wait for itself by asking for `wanted`.

@@ -19,7 +19,7 @@ from raftcache.client.flows.failure import CallFailure, failure_from_detail
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, ConditionFailed
 from raftcache.client.model.ops import Operation, fill_operation
 from raftcache.clock import NS_PER_SECOND, Clock
-from raftcache.errors import BatchTooLarge, RaftCacheError, Unavailable
+from raftcache.errors import BatchTooLarge, PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
 from raftcache.v1 import kv_pb2
 
 REQUEST_OPERATIONS_MAX = 250
@@ -112,13 +112,13 @@ class PipelineState(Generic[F]):
         return self._unfinished < self._window or self.broken is not None or self.closing
 
     def enqueue(self, operation: Operation[Any], future: F) -> None:
-        """Queues an operation, whose outcome will go to `future`. Raises: `ClientClosed`, or `Unavailable` if the
-        stream is broken; the operation is then not sent.
+        """Queues an operation, whose outcome will go to `future`. Raises: `ClientClosed`; `Unavailable` if the
+        stream is broken; `Unauthenticated` or `PermissionDenied` if that broke it. The operation is then not sent.
         """
         if self.closing:
             raise ClientClosed("the pipeline is closed")
         if self.broken is not None:
-            raise Unavailable(f"the pipeline to {self.endpoint} is broken; this was not sent: {self.broken.message}")
+            raise _not_sent(f"the pipeline to {self.endpoint} is broken; this was not sent", self.broken)
         self._queue.append(_Enqueued(operation, future))
         self._unfinished += 1
 
@@ -182,10 +182,13 @@ class PipelineState(Generic[F]):
         elif isinstance(failure.error, BatchTooLarge) and len(self._in_flight) > 1:
             # The status does not say which message was refused. Those before it may have been executed.
             failure = replace(failure, definite=False)
+        elif isinstance(failure.error, Unauthenticated | PermissionDenied) and not failure.unreachable:
+            # Access may have been revoked after the node had accepted the requests in flight.
+            failure = replace(failure, definite=False)
         if self.broken is None:
             self.broken = failure.error
         settled = [self._outcome_of_failure(item, failure) for sent in self._in_flight.values() for item in sent.items]
-        never_sent = CallFailure(Unavailable(f"not sent: {failure.error.message}"), definite=True, retryable=True)
+        never_sent = CallFailure(_not_sent("not sent", failure.error), definite=True, retryable=True)
         settled += [self._outcome_of_failure(item, never_sent) for item in self._queue]
         self._in_flight.clear()
         self._queue.clear()
@@ -234,3 +237,11 @@ class PipelineState(Generic[F]):
         error.node = self.endpoint
         error.attempts = 1
         return error
+
+
+def _not_sent(message: str, cause: RaftCacheError) -> RaftCacheError:
+    """Returns the error of an operation that was not sent, because `cause` has ended its pipeline. It is `Unavailable`,
+    unless the cause is a refusal of access, which a new pipeline would meet as well.
+    """
+    kind = type(cause) if isinstance(cause, Unauthenticated | PermissionDenied) else Unavailable
+    return kind(f"{message}: {cause.message}")

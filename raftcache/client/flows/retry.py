@@ -16,6 +16,7 @@ Rules of this file:
 from enum import Enum, auto
 from random import Random
 
+from raftcache.client.flows.authorization import AuthorizationHeader
 from raftcache.client.flows.circuit_breaker import CircuitBreaker
 from raftcache.client.flows.failure import CallFailure
 from raftcache.client.flows.routes import ClientRoutes
@@ -24,6 +25,7 @@ from raftcache.client.model.errors import AmbiguousResult, ClientClosed, Deadlin
 from raftcache.client.model.options import ClientOptions
 from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import (
+    NODE_LOCAL,
     DeadlineExpired,
     Fenced,
     IdentityMismatch,
@@ -59,7 +61,7 @@ class ClientCore:
     its sessions for exactly-once writes, and its circuit breaker.
     """
 
-    __slots__ = ("breaker", "clock", "closed", "options", "random", "routes", "sessions")
+    __slots__ = ("authorization", "breaker", "clock", "closed", "options", "random", "routes", "sessions")
 
     def __init__(self, options: ClientOptions, sessions: WriteSessions | None, clock: Clock, random: Random) -> None:
         self.options = options
@@ -67,7 +69,10 @@ class ClientCore:
         """The sessions that make writes exactly-once, or None if the client was created with `sessions=False`."""
         self.clock = clock
         self.random = random
-        self.routes = ClientRoutes(options.endpoints, direct=options.routing == "direct", random=random)
+        self.routes = ClientRoutes(
+            options.endpoints, direct=options.routing == "direct", random=random, loopback_only=options.loopback_only
+        )
+        self.authorization = AuthorizationHeader(options.credentials, clock)
         self.breaker = CircuitBreaker(clock)
         """Lets `@cached` functions fail fast during an outage. Other calls ignore it."""
         self.closed = False
@@ -130,6 +135,7 @@ class RetryState:
         "_start_ns",
         "attempt_timeout",
         "attempts",
+        "authorization",
         "endpoint",
         "shard",
         "timeout",
@@ -154,6 +160,8 @@ class RetryState:
         """How often the operation itself was sent. Requests for the shard map or a session do not count."""
         self.endpoint = ""
         """The address that the last request was sent to."""
+        self.authorization = ""
+        """The `authorization` header of the last request."""
         self.attempt_timeout = 0.0
         """The timeout of the last attempt, in seconds."""
         self.shard = -1
@@ -183,7 +191,7 @@ class RetryState:
         routes, endpoint, reason = self._core.routes, self.endpoint, failure.error.reason
         self._causes[endpoint] = self._cause_of(failure)
         now_ns = self._core.clock.monotonic_ns()
-        if failure.unreachable:
+        if failure.unreachable or NODE_LOCAL.items() <= failure.error.metadata.items():
             return routes.on_unreachable(endpoint, now_ns)
         # The node has the same deadline, and may notice it first.
         if failure.timed_out or reason == DeadlineExpired.reason:

@@ -10,6 +10,7 @@ Rules of this file:
 - an unreachable endpoint is avoided for `AVOID_SECONDS`, unless no other is left. Then one call at a time tries it;
 - an endpoint also counts as unreachable when attempts have timed out on it for `UNRESPONSIVE_SECONDS` with no success
   in between, be it one long attempt or many short ones;
+- a client that may contact only this machine keeps to its configured endpoints once the cluster names another address;
 - threads need no lock: there are only single reads and writes of dicts, and the slot table is replaced as a whole.
 """
 
@@ -17,6 +18,7 @@ from dataclasses import dataclass
 from random import Random
 
 from raftcache.client.flows.steps import RECHECK_AFTER_SECONDS
+from raftcache.client.model.options import is_loopback_endpoint
 from raftcache.client.model.results import NodeInfo, ShardInfo, ShardMap
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import IdentityMismatch
@@ -77,8 +79,10 @@ class ClientRoutes:
     each request.
     """
 
-    def __init__(self, seeds: tuple[str, ...], *, direct: bool, random: Random) -> None:
+    def __init__(self, seeds: tuple[str, ...], *, direct: bool, random: Random, loopback_only: bool = False) -> None:
         self._direct = direct
+        self._loopback_only = loopback_only
+        """Whether the client may contact only this machine. Invariant: all seeds are then loopback addresses."""
         self._random = random
         self.table: SlotTable | None = None
         self.needs_refresh = True
@@ -117,9 +121,12 @@ class ClientRoutes:
         failed = self._failed_ns
         if not failed and not stale and self._direct:
             leader = self.leaders.get(shard)
-            if leader is not None:
+            if leader is not None and (not self._loopback_only or is_loopback_endpoint(leader)):
                 return leader
         endpoint = self._choose(shard, stale=stale, now_ns=now_ns)
+        if self._loopback_only and not is_loopback_endpoint(endpoint):
+            self._direct, self._endpoints, self.has_other_endpoints = False, self._seeds, len(self._seeds) > 1
+            endpoint = self._choose(shard, stale=stale, now_ns=now_ns)
         if endpoint in failed:
             # This call probes the failed endpoint. Other calls go elsewhere meanwhile.
             failed[endpoint] = now_ns

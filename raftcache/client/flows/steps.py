@@ -71,6 +71,8 @@ class ClientCall:
     """
     traceparent: str = field(default_factory=current_traceparent)
     """The W3C trace context of the caller's current span; empty if the application does not trace."""
+    authorization: str = field(default="", repr=False)
+    """The value of the `authorization` header, which holds the client's credentials; empty if it has none."""
 
 
 @dataclass(slots=True)

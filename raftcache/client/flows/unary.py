@@ -114,6 +114,7 @@ def send_with_retries(
                         routes.on_response(retry.endpoint)
                     return outcome
                 failure = outcome
+                core.authorization.on_failure(failure, retry.authorization)
                 _raise_if_closed(core, retry, failure, writes=writes, unknown=unknown)
                 decision = decide_retry(failure, writes=writes, stamped=ticket is not None, unknown=unknown)
                 if decision is RetryDecision.AMBIGUOUS:
@@ -166,6 +167,7 @@ def make_attempt(
     routes = core.routes
     seconds = retry.start_attempt(writes=bool(written))
     call = ClientCall(endpoint, method, message, seconds, routes.cluster, routes.has_other_endpoints)
+    call.authorization = retry.authorization = core.authorization.current()
     call.read_only = not written
     call.repeatable = not written or core.sessions is not None
     if written and call.repeatable:
@@ -211,6 +213,7 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
     if type(outcome) is not CallFailure:
         return (yield from apply_shard_map(core, retry, outcome))
     outcome.definite = True
+    core.authorization.on_failure(outcome, retry.authorization)
     if routes.table is None:
         return outcome
     retry.record_failure(outcome)
@@ -256,7 +259,10 @@ def _check_same_cluster(
     seconds = min(CLUSTER_CHECK_SECONDS, max(0.0, retry.remaining()))
     request = shard_map_pb2.ShardMapRequest()
     outcomes = yield ParallelCalls(
-        [ClientCall(endpoint, SHARD_MAP, request, seconds, can_fail_over=True) for endpoint in others]
+        [
+            ClientCall(endpoint, SHARD_MAP, request, seconds, can_fail_over=True, authorization=retry.authorization)
+            for endpoint in others
+        ]
     )
     for endpoint, outcome in zip(others, outcomes, strict=True):
         if type(outcome) is not CallFailure and outcome.cluster not in (0, response.cluster):
@@ -312,6 +318,7 @@ def _open_session(core: ClientCore, retry: RetryState, sessions: WriteSessions, 
         if type(outcome) is CallFailure:
             # The session may have been opened, but nobody will use it.
             outcome.definite = True
+            core.authorization.on_failure(outcome, retry.authorization)
             return outcome
         core.routes.learn_leader(outcome.header, retry.endpoint, stale=False)
         session_id = outcome.session

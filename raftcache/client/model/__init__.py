@@ -5,6 +5,8 @@
 - `results`: the values that methods return.
 - `errors`: the errors that arise in the client and not on a node.
 - `options`: the parameters of a client.
+- `url`: parses `raftcache://` URLs.
+- `credentials`: a user with a password, or a token.
 - `codecs`: converters between Python objects and the bytes of values.
 - `keys`: checks and encodes keys, values and key ranges.
 - `expiry`: checks and encodes TTLs.

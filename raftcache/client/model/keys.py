@@ -71,11 +71,11 @@ def shorten_name(name: str) -> bytes:
     return data[: NAME_BYTES_MAX - len(digest)] + digest
 
 
-def tag_key(tag: str) -> bytes:
+def tag_key(tag: str, prefix: str = "") -> bytes:
     """Returns the key that represents an invalidation tag of `@cached` functions. It holds a random value, and deleting
-    it invalidates all results with that tag.
+    it invalidates all results with that tag. The key begins with `prefix`.
     """
-    return b"cached-tag:" + shorten_name(tag)
+    return prefix.encode() + b"cached-tag:" + shorten_name(tag)
 
 
 def _encode_bound(key: str | bytes | None) -> bytes:

@@ -2,16 +2,21 @@
 created.
 
 `from_env` reads these environment variables: RAFTCACHE_ENDPOINTS, RAFTCACHE_TIMEOUT (seconds), RAFTCACHE_TRANSPORT,
-RAFTCACHE_NAMESPACE, and RAFTCACHE_CA, RAFTCACHE_CERT and RAFTCACHE_KEY (paths of PEM files).
+RAFTCACHE_NAMESPACE, RAFTCACHE_CACHE_PREFIX, and RAFTCACHE_CA, RAFTCACHE_CERT and RAFTCACHE_KEY (paths of PEM files).
+The constructor too reads RAFTCACHE_ALLOW_PLAINTEXT and the variables of `credentials`, unless it gets a secret.
 """
 
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Literal, Self, get_args
 
 from raftcache.client.model.arguments import check_seconds
+from raftcache.client.model.credentials import Credentials, Secret, credentials_from_environment
+from raftcache.client.model.url import SCHEME, ClientUrl, is_url, parse_flag, parse_url
 from raftcache.errors import ConfigError, InvalidRequest
+from raftcache.net.addresses import is_loopback
 from raftcache.net.http2.grpc_wire import CLUSTER_FIELD, REPLY_BYTES_FIELD, TRACEPARENT_FIELD
 
 Routing = Literal["direct", "gateway"]
@@ -50,8 +55,6 @@ PING_TIMEOUT_SECONDS = 1.0
 """A connection counts as dead if a PING gets no reply for this long: ten times the longest stall that a node allows
 itself.
 """
-
-SCHEME = "raftcache://"
 
 RESPONSE_BYTES_MAX = (1 << 30) + (64 << 20)
 """The largest response that the client accepts. It only protects against a foreign server: a node's responses are
@@ -100,9 +103,19 @@ class ClientOptions:
     transport: Transport = "http2"
     namespace: str = ""
     """The namespace of all keys that the client uses. Empty means the default namespace."""
+    credentials: Credentials = field(default_factory=Credentials)
+    allow_plaintext: bool = False
+    """Whether a password or token may be sent to another machine without TLS."""
+    cache_prefix: str = ""
+    """The text with which the keys of `@cached` functions and of their tags begin."""
+
+    @property
+    def loopback_only(self) -> bool:
+        """Whether the client may contact only this machine, because it would send a password or token unencrypted."""
+        return bool(self.credentials) and self.tls is None and not self.allow_plaintext
 
     def __post_init__(self) -> None:
-        """Raises `ConfigError` if the namespace, transport, routing, consistency, timeout or TLS option is invalid."""
+        """Raises `ConfigError` if a setting is invalid, or if a secret would cross the network unencrypted."""
         if str(self.namespace) != self.namespace or not self.namespace.isascii():
             raise ConfigError(f"namespace must be a name such as 'sessions', not {self.namespace!r}")
         if self.transport not in TRANSPORTS:
@@ -118,6 +131,17 @@ class ClientOptions:
             raise ConfigError(f"timeout must be a number of seconds above 0, not {self.timeout!r}")
         if not isinstance(self.tls, Tls | None):
             raise ConfigError(f"tls must be raftcache.Tls(ca=..., cert=..., key=...), not {self.tls!r}")
+        # After an empty hash tag, the keys of one cached result would lie in different slots.
+        if str(self.cache_prefix) != self.cache_prefix or "{}" in self.cache_prefix:
+            raise ConfigError(f"cache_prefix must be a string without {{}}, not {self.cache_prefix!r}")
+        if not isinstance(self.allow_plaintext, bool):
+            raise ConfigError(f"allow_plaintext must be True or False, not {self.allow_plaintext!r}")
+        self.credentials.check()
+        if self.loopback_only and not all(map(is_loopback_endpoint, self.endpoints)):
+            raise ConfigError(
+                "the password or token would be sent to another machine unencrypted: use TLS, or on a network that "
+                "you trust set allow_plaintext (--allow-plaintext, RAFTCACHE_ALLOW_PLAINTEXT=true)"
+            )
 
     def resolve_timeout(self, timeout: float | None) -> float:
         """Returns the timeout of one call in seconds: `timeout`, or the client's default if that is None. Raises:
@@ -126,13 +150,20 @@ class ClientOptions:
         return self.timeout if timeout is None else check_seconds("timeout", timeout)
 
 
-def request_metadata(cluster: str, traceparent: str = "") -> tuple[tuple[str, str], ...]:
-    """Returns the gRPC metadata of a request: the cluster id and the trace context unless they are empty, and the
-    maximum response size.
+def request_metadata(cluster: str, authorization: str, traceparent: str = "") -> tuple[tuple[str, str], ...]:
+    """Returns the gRPC metadata of a request: the cluster id, the credentials and the trace context unless they are
+    empty, and the maximum response size.
     """
     meant = ((CLUSTER_FIELD.decode(), cluster),) if cluster else ()
+    signed_in = (("authorization", authorization),) if authorization else ()
     traced = ((TRACEPARENT_FIELD.decode(), traceparent),) if traceparent else ()
-    return (*meant, *traced, (REPLY_BYTES_FIELD.decode(), str(RESPONSE_BYTES_MAX)))
+    return (*meant, *signed_in, *traced, (REPLY_BYTES_FIELD.decode(), str(RESPONSE_BYTES_MAX)))
+
+
+@lru_cache(maxsize=256)
+def is_loopback_endpoint(endpoint: str) -> bool:
+    """Returns whether the address `host:port` leads to this machine without crossing a network."""
+    return is_loopback(endpoint.rpartition(":")[0].removeprefix("[").removesuffix("]"))
 
 
 def check_consistency(consistency: str) -> None:
@@ -142,22 +173,54 @@ def check_consistency(consistency: str) -> None:
 
 
 def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
-    """Parses `"h:p,h:p"`, `"raftcache://h:p,h:p"` or a list into distinct `host:port` addresses. The default port is
-    7400.
+    """Parses `"h:p,h:p"`, a `raftcache://` URL or a list into distinct `host:port` addresses. The default port is 7400.
 
     Raises: `ConfigError`.
     """
+    return split_endpoints(endpoints)[0]
+
+
+def split_endpoints(endpoints: str | Iterable[str]) -> tuple[tuple[str, ...], ClientUrl]:
+    """Parses `"h:p,h:p"`, a `raftcache://` URL or a list. Returns the distinct `host:port` addresses, and the other
+    parts of the URL, which are empty if it is none.
+
+    Raises: `ConfigError`.
+    """
+    url = ClientUrl()
     if isinstance(endpoints, str):
-        endpoints = endpoints.removeprefix(SCHEME).rstrip("/").split(",")
+        url = parse_url(endpoints) if is_url(endpoints) else url
+        endpoints = url.hosts or endpoints.split(",")
     try:
-        found = dict.fromkeys(_with_port(endpoint.strip()) for endpoint in endpoints if endpoint.strip())
+        found = dict.fromkeys(_with_port(each.strip(), in_url=bool(url.hosts)) for each in endpoints if each.strip())
     except (AttributeError, TypeError):
-        raise ConfigError(
-            f"endpoints must be a string such as 'host:7400,host:7400' or a list of strings, not {endpoints!r}"
-        ) from None
+        raise ConfigError("endpoints must be a string such as 'host:7400,host:7400', or a list of strings") from None
     if not found:
         raise ConfigError("name at least one endpoint, as in 'host:7400,host:7400'")
-    return tuple(found)
+    return tuple(found), url
+
+
+def tls_of(url: ClientUrl) -> Tls | None:
+    """Returns the TLS settings that `url` asks for, or None if it does not ask for TLS."""
+    return None if url.tls_files is None else Tls(**url.tls_files)
+
+
+def complete_credentials(given: Credentials, endpoints: tuple[str, ...], environ: Mapping[str, str]) -> Credentials:
+    """Returns the credentials `given`, completed from the environment variables if they lack a user or a secret.
+
+    If RAFTCACHE_ENDPOINTS is set, the environment's credentials are meant for those nodes. They are used only if it
+    lists all of `endpoints`. Raises: `ConfigError`.
+    """
+    if given.token or (given.user and given.password):
+        return given
+    meant_for = environ.get("RAFTCACHE_ENDPOINTS")
+    if meant_for and not set(endpoints) <= set(parse_endpoints(meant_for)):
+        return given
+    return given.or_else(credentials_from_environment(environ))
+
+
+def environment_allows_plaintext(environ: Mapping[str, str]) -> bool:
+    """Returns whether RAFTCACHE_ALLOW_PLAINTEXT is set to true. Raises: `ConfigError` if it is malformed."""
+    return parse_flag("RAFTCACHE_ALLOW_PLAINTEXT", environ.get("RAFTCACHE_ALLOW_PLAINTEXT") or "false")
 
 
 def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
@@ -171,25 +234,41 @@ def from_environment(environ: Mapping[str, str]) -> dict[str, Any]:
     except ValueError as error:
         raise ConfigError(f"RAFTCACHE_TIMEOUT must be a number of seconds, not {timeout_text!r}") from error
     ca, cert, key = (environ.get(f"RAFTCACHE_{name}") or None for name in ("CA", "CERT", "KEY"))
-    tls = Tls(ca, cert, key) if ca or cert or key else None
-    transport = environ.get("RAFTCACHE_TRANSPORT") or "http2"
-    namespace = environ.get("RAFTCACHE_NAMESPACE", "")
-    return {"endpoints": endpoints, "timeout": timeout, "tls": tls, "transport": transport, "namespace": namespace}
+    addresses, url = split_endpoints(endpoints)
+    credentials = complete_credentials(url.credentials, addresses, environ)
+    return {
+        "endpoints": addresses,
+        "timeout": timeout,
+        "tls": Tls(ca, cert, key) if ca or cert or key else tls_of(url),
+        "transport": environ.get("RAFTCACHE_TRANSPORT") or "http2",
+        "namespace": environ.get("RAFTCACHE_NAMESPACE") or url.namespace,
+        "cache_prefix": environ.get("RAFTCACHE_CACHE_PREFIX") or url.cache_prefix,
+        "allow_plaintext": url.allow_plaintext or environment_allows_plaintext(environ),
+        **credential_arguments(credentials),
+    }
 
 
-def _with_port(endpoint: str) -> str:
-    """Returns one endpoint as `host:port`, with the default port if it has none. Raises: `ConfigError` if it is
-    malformed.
+def credential_arguments(credentials: Credentials) -> dict[str, Any]:
+    """Returns the keyword arguments with which a client uses exactly `credentials`, even if they are empty."""
+    return {"user": credentials.user, "password": credentials.password, "token": credentials.token}
+
+
+def _with_port(endpoint: str, *, in_url: bool) -> str:
+    """Returns one endpoint as `host:port`, with the default port if it has none.
+
+    Raises: `ConfigError` if it is malformed. The message does not quote an endpoint that is part of a URL (`in_url`).
     """
     endpoint = endpoint.removeprefix(SCHEME).rstrip("/")
+    if is_url(endpoint):
+        raise ConfigError("a list of endpoints holds only host:port; give a URL as one string, with all its hosts")
     host, colon, port = endpoint.rpartition(":")
     # `[::1]` and `host` have no port; `::1` without brackets could be read either way.
     if not colon or endpoint.endswith("]"):
         return f"{endpoint}:{DEFAULT_PORT}"
     bracketed = host.startswith("[") and host.endswith("]")
     if not port.isdecimal() or not 0 < int(port) < 1 << 16 or not host or (":" in host and not bracketed):
-        hint = "leave the part before :// out" if "://" in endpoint else "put an IPv6 address in brackets"
-        raise ConfigError(f"the endpoint {endpoint!r} is not host:port; {hint}")
+        which = "an endpoint of the URL" if in_url else f"the endpoint {endpoint!r}"
+        raise ConfigError(f"{which} is not host:port; put an IPv6 address in brackets")
     return endpoint
 
 
@@ -207,27 +286,46 @@ class ConfiguredClient:
         sessions: bool = True,
         tls: Tls | None = None,
         transport: Transport = "http2",
+        user: str | None = None,
+        password: Secret | None = None,
+        token: Secret | None = None,
+        allow_plaintext: bool | None = None,
+        cache_prefix: str = "",
     ) -> None:
         """Creates a client of the cluster at `endpoints`. It checks the parameters, and connects at its first call.
 
-        - `endpoints`: `"host:port,host:port"`, `"raftcache://host:port,host:port"`, or a list
+        - `endpoints`: `"host:port,host:port"`, a list, or a URL such as
+          `"raftcache://ada:secret@n1,n2/namespace?tls=true"`. The other arguments override the parts of a URL
         - `namespace`: the namespace of the client's keys; without it, the default namespace
         - `routing`: `"direct"` sends to the leader of each shard; `"gateway"` sends to the endpoints, which forward
         - `timeout`: the seconds that a call may take, including retries
         - `consistency`: the default of reads; any replica may serve a `"stale"` read
         - `sessions`: lets the client retry writes, which are then applied once
+        - `user` and `password`, or `token`: the credentials. A secret may be a function that returns the current one.
+          By default they come from RAFTCACHE_USER and RAFTCACHE_PASSWORD, or RAFTCACHE_TOKEN; `token=""` sends none
+        - `allow_plaintext`: lets the client send its secret to other machines without TLS
+        - `cache_prefix`: what the keys of `cached` begin with, for a user who may use only keys with that prefix
 
         Raises: `ConfigError`.
         """
+        addresses, url = split_endpoints(endpoints)
+        credentials = Credentials(user or "", password or "", token or "").or_else(url.credentials)
+        if "" not in (user, password, token):
+            credentials = complete_credentials(credentials, addresses, os.environ)
+        if allow_plaintext is None:
+            allow_plaintext = url.allow_plaintext or environment_allows_plaintext(os.environ)
         self._options = ClientOptions(
-            endpoints=parse_endpoints(endpoints),
-            namespace=namespace,
+            endpoints=addresses,
+            namespace=url.namespace if namespace == "" else namespace,
             routing=routing,
             timeout=timeout,
             consistency=consistency,
             sessions=sessions,
-            tls=tls,
+            tls=tls_of(url) if tls is None else tls,
             transport=transport,
+            credentials=credentials,
+            allow_plaintext=allow_plaintext,
+            cache_prefix=cache_prefix or url.cache_prefix,
         )
         self._init_state()
 
@@ -236,8 +334,9 @@ class ConfiguredClient:
 
     @classmethod
     def from_env(cls, environ: Mapping[str, str] | None = None) -> Self:
-        """Creates a client from the environment variables RAFTCACHE_ENDPOINTS, _TIMEOUT, _TRANSPORT, _NAMESPACE, _CA,
-        _CERT and _KEY. Raises: `ConfigError`.
+        """Creates a client from the environment variables RAFTCACHE_ENDPOINTS, which may be a URL, and _TIMEOUT,
+        _TRANSPORT, _NAMESPACE, _CACHE_PREFIX, _CA, _CERT, _KEY, _USER, _PASSWORD, _PASSWORD_FILE, _TOKEN, _TOKEN_FILE
+        and _ALLOW_PLAINTEXT. Raises: `ConfigError`.
         """
         return cls(**from_environment(os.environ if environ is None else environ))
 

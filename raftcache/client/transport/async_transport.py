@@ -72,13 +72,13 @@ class AsyncTransport:
             raise
 
     async def open_stream(
-        self, endpoint: str, method: StreamMethod[Request, Response], cluster: str
+        self, endpoint: str, method: StreamMethod[Request, Response], cluster: str, authorization: str = ""
     ) -> AsyncMessageStream[Request, Response]:
         """Opens a bidirectional stream of `method` to `endpoint`. `cluster` is the id of the cluster that the node must
-        belong to. Raises: `ConfigError`, `ClientClosed`.
+        belong to, and `authorization` the header with the credentials. Raises: `ConfigError`, `ClientClosed`.
         """
         channels = self._channels or await self._open_channels()
-        return AsyncMessageStream(channels.open_stream(endpoint, method.path, cluster), method)
+        return AsyncMessageStream(channels.open_stream(endpoint, method.path, cluster, authorization), method)
 
     async def channels(self) -> AsyncChannels:
         """Returns the transport's connections to the nodes, and creates them on first use. Raises: `ConfigError`,

@@ -38,9 +38,9 @@ class AsyncChannels(Protocol):
         """
         ...
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> AsyncByteStream:
+    def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> AsyncByteStream:
         """Opens a bidirectional stream of the gRPC method `path`. `cluster` is the id of the cluster that the node must
-        belong to.
+        belong to, and `authorization` the header with the credentials.
         """
         ...
 

@@ -50,7 +50,8 @@ class GrpcioTransport:
         try:
             with self._pool.reserve(call.endpoint) as use:
                 method = use.channel.unary_unary(call.method.path)
-                request, metadata = call.message.SerializeToString(), request_metadata(call.cluster, call.traceparent)
+                request = call.message.SerializeToString()
+                metadata = request_metadata(call.cluster, call.authorization, call.traceparent)
                 try:
                     return parse_response(call, method(request, timeout=call.timeout, metadata=metadata))
                 except grpc.RpcError as error:
@@ -70,11 +71,11 @@ class GrpcioTransport:
                 for call, one in zip(calls, started, strict=True)
             ]
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> _SyncGrpcioStream:
+    def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> _SyncGrpcioStream:
         """Opens a bidirectional stream of the gRPC method `path` to `endpoint`, without blocking. `cluster` is the id
-        of the cluster that the node must belong to.
+        of the cluster that the node must belong to, and `authorization` the header with the credentials.
         """
-        return _SyncGrpcioStream(self._pool.reserve(endpoint), path, cluster)
+        return _SyncGrpcioStream(self._pool.reserve(endpoint), path, cluster, authorization)
 
     def close(self) -> None:
         """Closes all grpcio channels, which ends the calls in flight."""
@@ -92,7 +93,7 @@ class GrpcioTransport:
             future = method.future(
                 call.message.SerializeToString(),
                 timeout=call.timeout,
-                metadata=request_metadata(call.cluster, call.traceparent),
+                metadata=request_metadata(call.cluster, call.authorization, call.traceparent),
             )
         except (ClientClosed, ValueError):
             return None
@@ -146,7 +147,9 @@ class GrpcioChannels:
         method = use.channel.unary_unary(call.path)
         call.connection = self  # type: ignore[assignment] # to be abandoned is all that a call needs here
         future = method.future(
-            call.request, timeout=call.timeout, metadata=request_metadata(call.cluster, call.traceparent)
+            call.request,
+            timeout=call.timeout,
+            metadata=request_metadata(call.cluster, call.authorization, call.traceparent),
         )
         self._in_flight[call] = use, future
         future.add_done_callback(lambda _: _call_on_loop(self._loop, self._on_done, call))
@@ -157,11 +160,11 @@ class GrpcioChannels:
         with use:
             future.cancel()
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> _AsyncGrpcioStream:
+    def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> _AsyncGrpcioStream:
         """Opens a bidirectional stream of the gRPC method `path` to `endpoint`. `cluster` is the id of the cluster that
-        the node must belong to.
+        the node must belong to, and `authorization` the header with the credentials.
         """
-        return _AsyncGrpcioStream(self.pool.reserve(endpoint), path, cluster)
+        return _AsyncGrpcioStream(self.pool.reserve(endpoint), path, cluster, authorization)
 
     async def close(self) -> None:
         """Closes all grpcio channels, and fails the calls in flight with an unknown outcome."""
@@ -206,7 +209,7 @@ class GrpcioAsyncTransport(AsyncTransport):
                 data = await method(
                     call.message.SerializeToString(),
                     timeout=call.timeout,
-                    metadata=request_metadata(call.cluster, call.traceparent),
+                    metadata=request_metadata(call.cluster, call.authorization, call.traceparent),
                 )
             except grpc.aio.AioRpcError as error:
                 return use.failed(error)
@@ -227,7 +230,12 @@ class _GrpcioStream:
     """
 
     def __init__(
-        self, use: ChannelReservation, path: str, cluster: str, deliver: Callable[[bytes | None], None]
+        self,
+        use: ChannelReservation,
+        path: str,
+        cluster: str,
+        authorization: str,
+        deliver: Callable[[bytes | None], None],
     ) -> None:
         """Opens the stream. The reading thread calls `deliver` with each message, and with None when the stream
         ends.
@@ -240,7 +248,7 @@ class _GrpcioStream:
         self._done = False
         try:
             method = use.channel.stream_stream(path)
-            self._call = method(iter(self._requests.get, None), metadata=request_metadata(cluster))
+            self._call = method(iter(self._requests.get, None), metadata=request_metadata(cluster, authorization))
         except ValueError:
             raise ClientClosed("the client is closed") from None
         self._call.add_done_callback(lambda _: self._read_credits.release(UNREAD_MESSAGES_MAX))
@@ -278,9 +286,9 @@ class _SyncGrpcioStream(_GrpcioStream):
     `SyncByteStream`.
     """
 
-    def __init__(self, use: ChannelReservation, path: str, cluster: str) -> None:
+    def __init__(self, use: ChannelReservation, path: str, cluster: str, authorization: str) -> None:
         self._responses: SimpleQueue[bytes | None] = SimpleQueue()
-        super().__init__(use, path, cluster, self._responses.put)
+        super().__init__(use, path, cluster, authorization, self._responses.put)
 
     def write(self, message: bytes) -> None:
         """Queues a message for grpcio's thread to send, without blocking."""
@@ -311,10 +319,14 @@ class _AsyncGrpcioStream(_GrpcioStream):
     implements `AsyncByteStream`.
     """
 
-    def __init__(self, use: ChannelReservation, path: str, cluster: str) -> None:
+    def __init__(self, use: ChannelReservation, path: str, cluster: str, authorization: str) -> None:
         self._responses: asyncio.Queue[bytes | None] = asyncio.Queue()
         super().__init__(
-            use, path, cluster, partial(_call_on_loop, asyncio.get_running_loop(), self._responses.put_nowait)
+            use,
+            path,
+            cluster,
+            authorization,
+            partial(_call_on_loop, asyncio.get_running_loop(), self._responses.put_nowait),
         )
 
     async def write(self, message: bytes) -> bool:

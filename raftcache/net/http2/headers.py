@@ -9,7 +9,7 @@ Rules of this file:
 import re
 from typing import Final
 
-from raftcache.net.http2.hpack import Field, Fields, HeaderList
+from raftcache.net.http2.hpack import NEVER_INDEXED, Field, Fields, HeaderList
 
 _bad_name: Final = re.compile(rb"[^!#$%&'*+\-.^_`|~0-9a-z]").search
 """Finds a character that a header name must not contain: anything but lower-case token characters (RFC 9113 §8.2.1)."""
@@ -97,10 +97,10 @@ def _validate_regular_fields(fields: Fields, head: HeaderList | None) -> str:
 
 
 def _remember(field: Field) -> None:
-    """Adds a header that passed validation to the cache of valid ones, unless it is large. A full cache is cleared
-    first.
+    """Adds a header that passed validation to the cache of valid ones, unless it is large or holds a secret. A full
+    cache is cleared first.
     """
-    if len(field[0]) + len(field[1]) <= _VALID_FIELD_BYTES_MAX:
+    if len(field[0]) + len(field[1]) <= _VALID_FIELD_BYTES_MAX and field[0] not in NEVER_INDEXED:
         if len(_valid_fields) >= _VALID_FIELDS_MAX:
             _valid_fields.clear()
         _valid_fields.add(field)

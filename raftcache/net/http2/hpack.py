@@ -13,6 +13,9 @@ which the layers above cache their own results. It finds that object in two ways
 - Any other block is decoded, and its headers are looked up among the recent lists. This is the way of every call from
   grpc-go that has a deadline: it adds each `grpc-timeout` to the table, which shifts the indexes of all other headers
   and evicts them every 70 calls. A server's decoder reports the timeout separately, so that the lists are equal.
+
+Most clients keep `authorization` out of the table, and so repeat it in every block. The decoder recognises the bytes of
+the last one, and does not decode them again.
 """
 
 from typing import Any, Final
@@ -176,6 +179,10 @@ class HpackDecoder:
         self._cache: dict[bytes, tuple[HeaderList, int]] = {}
         """The header list and the `timeout_ns` of recent blocks that did not change the dynamic table."""
         self._lists: list[_RecentList] = []
+        self._secret: TableEntry | None = None
+        """The last header with a secret that the peer sent without using the dynamic table, or None."""
+        self._secret_encoded = b""
+        """The bytes that encoded `_secret`. They mean the same whatever the dynamic table holds."""
         self.table_version = 0
         """A counter that grows whenever the dynamic table changes. A block that was decoded under another version may
         mean something else now.
@@ -222,7 +229,10 @@ class HpackDecoder:
                 table.resize(size)
                 changed = True
                 continue
+            elif first < 0x20 and self._secret is not None and self._is_secret_at(block, position):
+                entry, position = self._secret, position + len(self._secret_encoded)
             else:  # §6.2: literal, to be added to the table (01), or not (0000), or never by anybody (0001)
+                start = position
                 index, position = _decode_integer(block, position, 6 if first & 0x40 else 4)
                 if index:
                     name = self._entry(index).name
@@ -236,6 +246,8 @@ class HpackDecoder:
                 if first & 0x40:
                     table.add(entry)
                     changed = True
+                elif name == b"authorization" and index <= _STATIC_COUNT and position - start <= _CACHED_LIST_BYTES_MAX:
+                    self._secret, self._secret_encoded = entry, block[start:position]
             # RFC 9113 §6.5.2: the size of a list counts 32 bytes for each field. Past the limit the block is decoded to its
             # end, because the table must stay in step, but nothing more is kept: what a small block unfolds to is bounded.
             free_bytes -= entry.size
@@ -253,6 +265,11 @@ class HpackDecoder:
                 self._cache.clear()
             self._cache[block] = (headers, self.timeout_ns)
         return headers
+
+    def _is_secret_at(self, block: bytes, position: int) -> bool:
+        """Returns whether the header at `position` is encoded exactly as the last `authorization` header was."""
+        encoded = self._secret_encoded
+        return block[position] == encoded[0] and block[position : position + len(encoded)] == encoded
 
     def _header_list(self, entries: list[TableEntry], size: int) -> HeaderList:
         """Returns the header list that consists of `entries`: the object of an equal recent list, or else a new one.
@@ -343,7 +360,11 @@ class HpackEncoder:
             self.table_version += 1
         if not name_index:
             parts.append(_encode_string(name))
-        parts.append(_encode_string(value))
+        if name in NEVER_INDEXED:
+            # Huffman coding would take both ends longer than it takes to send the few bytes that it saves.
+            parts.append(_encode_integer(len(value), 7, 0x00) + value)
+        else:
+            parts.append(_encode_string(value))
 
 
 def _have_same_headers(first: list[TableEntry], second: list[TableEntry]) -> bool:

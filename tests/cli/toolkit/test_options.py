@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
-from raftcache.cli.toolkit.endpoints import find_endpoints
+from raftcache.cli.toolkit.endpoints import find_default_endpoints
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import FILE_BYTES_MAX, base64_bytes, duration, take_key
 from raftcache.cli.toolkit.pids import identity_of
@@ -66,15 +66,14 @@ def a_cluster(tag: str, tmp_path: Path, address: str) -> DevCluster:
 
 def test_a_running_development_cluster_is_found(state_home: Path, tmp_path: Path) -> None:
     """Commands use the only development cluster, or the untagged one; otherwise the user must choose."""
-    assert (("127.0.0.1:7400",), "the default address") == find_endpoints(None)
+    assert (("127.0.0.1:7400",), "the default address") == find_default_endpoints()
     dev_state.save(a_cluster("mine", tmp_path, "127.0.0.1:11"))
-    assert (("127.0.0.1:11",), "the development cluster 'mine'") == find_endpoints(None)
+    assert (("127.0.0.1:11",), "the development cluster 'mine'") == find_default_endpoints()
     dev_state.save(a_cluster("yours", tmp_path, "127.0.0.1:12"))
     with pytest.raises(click.UsageError, match="mine, yours"):
-        find_endpoints(None)
+        find_default_endpoints()
     dev_state.save(a_cluster("default", tmp_path, "127.0.0.1:13"))
-    assert ("127.0.0.1:13",) == find_endpoints(None)[0]
-    assert ("10.0.0.1:7400", "b:1") == find_endpoints("10.0.0.1,b:1")[0]
+    assert ("127.0.0.1:13",) == find_default_endpoints()[0]
     assert state_home.exists()
 
 

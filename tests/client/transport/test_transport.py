@@ -138,14 +138,16 @@ async def test_grpc_library_asks_the_node_and_not_the_web_proxy(monkeypatch: pyt
 
 @pytest.mark.parametrize("kind", [AsyncTransport, GrpcioAsyncTransport])
 async def test_every_request_says_which_cluster_it_means(kind: type[AsyncTransport]) -> None:
-    """Unary calls and streams carry the cluster id, with both transports."""
+    """Unary calls and streams carry the cluster id and the credentials, with both transports."""
     async with wire_node() as node, transport(kind) as found:
-        for cluster in ("", "7"):
-            await found.call(ClientCall(node.endpoint, METHOD, kv_pb2.GetRequest(), TIMEOUT_SECONDS, cluster))
-        stream = await found.open_stream(node.endpoint, PIPELINE, "7")
-        await until(lambda: len(node.heads) == 3)
+        for cluster, secret in (("", ""), ("7", "Bearer a"), ("7", "Bearer b")):
+            request = kv_pb2.GetRequest()
+            await found.call(ClientCall(node.endpoint, METHOD, request, TIMEOUT_SECONDS, cluster, authorization=secret))
+        stream = await found.open_stream(node.endpoint, PIPELINE, "7", "Bearer c")
+        await until(lambda: len(node.heads) == 4)
         stream.cancel("the test is over")
-    assert [None, b"7", b"7"] == [dict(head).get(b"raftcache-cluster") for head in node.heads]
+    assert [None, b"7", b"7", b"7"] == [dict(head).get(b"raftcache-cluster") for head in node.heads]
+    assert [None, b"Bearer a", b"Bearer b", b"Bearer c"] == [dict(head).get(b"authorization") for head in node.heads]
 
 
 @pytest.mark.slow
@@ -821,6 +823,7 @@ async def test_a_pipeline_ends_when_a_response_is_overdue(monkeypatch: pytest.Mo
             clock=SystemClock(),
             routes=ClientRoutes(("a:1",), direct=False, random=Random(1)),
             options=SimpleNamespace(namespace=""),
+            authorization=SimpleNamespace(current=lambda: ""),
         )
         driver: Any = SimpleNamespace(core=core, run=run, transport=pair.transport)
         async with AsyncPipeline(driver, 0.5, 10) as pipeline:

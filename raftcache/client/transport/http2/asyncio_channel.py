@@ -274,11 +274,11 @@ class Http2Channels:
             )
         channel.start(call)
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> Http2ByteStream:
+    def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> Http2ByteStream:
         """Opens a bidirectional stream of the gRPC method `path` to `endpoint`. `cluster` is the id of the cluster that
-        the node must belong to.
+        the node must belong to, and `authorization` the header with the credentials.
         """
-        stream = Http2ByteStream(endpoint, path, cluster)
+        stream = Http2ByteStream(endpoint, path, cluster, authorization)
         self.start(stream)
         return stream
 

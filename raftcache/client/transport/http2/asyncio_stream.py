@@ -14,8 +14,8 @@ class Http2ByteStream(StreamState):
 
     __slots__ = ("_reading", "_writing")
 
-    def __init__(self, endpoint: str, path: str, cluster: str) -> None:
-        super().__init__(endpoint, path, cluster)
+    def __init__(self, endpoint: str, path: str, cluster: str, authorization: str) -> None:
+        super().__init__(endpoint, path, cluster, authorization)
         self._reading: asyncio.Future[None] | None = None
         self._writing: asyncio.Future[None] | None = None
 

@@ -101,12 +101,12 @@ class BlockingTransport:
                 pool.checkin(connection)
         return [parse_response(one.call, one.outcome) for one in started if one.outcome is not None]
 
-    def open_stream(self, endpoint: str, path: str, cluster: str) -> BlockingStream:
+    def open_stream(self, endpoint: str, path: str, cluster: str, authorization: str = "") -> BlockingStream:
         """Opens a bidirectional stream of the gRPC method `path` to `endpoint`, without blocking. `cluster` is the id
-        of the cluster that the node must belong to.
+        of the cluster that the node must belong to, and `authorization` the header with the credentials.
         """
         pool = self._pool(endpoint)
-        stream = BlockingStream(pool, endpoint, path, cluster)
+        stream = BlockingStream(pool, endpoint, path, cluster, authorization)
         pool.submit(stream)
         return stream
 
@@ -261,8 +261,8 @@ class BlockingStream(StreamState):
 
     __slots__ = ("_changed", "_clock", "_pool", "_process_id")
 
-    def __init__(self, pool: BlockingPool, endpoint: str, path: str, cluster: str) -> None:
-        super().__init__(endpoint, path, cluster)
+    def __init__(self, pool: BlockingPool, endpoint: str, path: str, cluster: str, authorization: str) -> None:
+        super().__init__(endpoint, path, cluster, authorization)
         self._pool = pool
         self._changed = threading.Condition(pool.lock)
         self._clock = SystemClock()

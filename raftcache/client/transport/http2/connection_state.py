@@ -66,7 +66,7 @@ class ConnectionState:
         """Whether the node has failed to acknowledge a PING in time, so that the connection takes no more calls."""
         self._last_written_stream_id = 0
         """The highest HTTP/2 stream id of which bytes may have been written to the socket."""
-        self._shapes: dict[tuple[str, int | None, str], RequestTemplate] = {}
+        self._shapes: dict[tuple[str, int | None, str, str], RequestTemplate] = {}
         self.waiting_since_ns: int | None = None
         """The monotonic time since which bytes from the node are expected and none have arrived, or None if none are
         expected.
@@ -109,11 +109,11 @@ class ConnectionState:
         if self.waiting_since_ns is None:
             self.waiting_since_ns = self._clock.monotonic_ns()
 
-    def request_headers(self, path: str, seconds: float | None, cluster: str) -> RequestTemplate:
-        """Returns the encoded headers of a request for the gRPC method `path`, with a timeout of `seconds` and the
-        cluster id `cluster`.
+    def request_headers(self, path: str, seconds: float | None, cluster: str, authorization: str) -> RequestTemplate:
+        """Returns the encoded headers of a request for the gRPC method `path`, with a timeout of `seconds`, the
+        cluster id `cluster` and the credentials in `authorization`.
         """
-        key = (path, None if seconds is None else timeout_ms(seconds), cluster)
+        key = (path, None if seconds is None else timeout_ms(seconds), cluster, authorization)
         shape = self._shapes.get(key)
         if shape is None:
             if len(self._shapes) >= TEMPLATES_KEPT_MAX:

@@ -59,7 +59,7 @@ class CallConnection(Protocol):
 
     http2: Http2ClientConnection
 
-    def request_headers(self, path: str, seconds: float | None, cluster: str) -> RequestTemplate:
+    def request_headers(self, path: str, seconds: float | None, cluster: str, authorization: str) -> RequestTemplate:
         """Returns the encoded headers of a request for the gRPC method `path`."""
         ...
 
@@ -80,6 +80,7 @@ class Exchange:
     """One gRPC call on one HTTP/2 stream. It is the base of unary calls and of bidirectional streams."""
 
     __slots__ = (
+        "authorization",
         "can_fail_over",
         "cluster",
         "connection",
@@ -94,9 +95,10 @@ class Exchange:
         "timeout",
     )
 
-    def __init__(self, endpoint: str, path: str, seconds: float | None, cluster: str) -> None:
+    def __init__(self, endpoint: str, path: str, seconds: float | None, cluster: str, authorization: str) -> None:
         self.endpoint = endpoint
         self.cluster = cluster
+        self.authorization = authorization
         self.path = path
         self.timeout = seconds
         """The call's timeout in seconds, or None if it has none."""
@@ -204,7 +206,7 @@ class PendingCall(Exchange):
     __slots__ = ("request", "traceparent")
 
     def __init__(self, call: ClientCall) -> None:
-        super().__init__(call.endpoint, call.method.path, call.timeout, call.cluster)
+        super().__init__(call.endpoint, call.method.path, call.timeout, call.cluster, call.authorization)
         self.can_fail_over = call.can_fail_over
         if not call.repeatable:
             self.grace_seconds = UNREPEATABLE_GRACE_SECONDS
@@ -215,7 +217,7 @@ class PendingCall(Exchange):
         """Queues the headers and the one request message of this unary call on the HTTP/2 stream that was opened for
         it.
         """
-        shape = connection.request_headers(self.path, self.timeout, self.cluster)
+        shape = connection.request_headers(self.path, self.timeout, self.cluster, self.authorization)
         if self.traceparent:
             shape = RequestTemplate((*shape.head, (TRACEPARENT_FIELD, self.traceparent.encode())))
         connection.http2.sender.request(stream, shape, frame_message(self.request))
@@ -293,11 +295,13 @@ def parse_response(call: ClientCall, outcome: CallOutcome) -> Any:
         return response_lost(call.endpoint, f"the response is not a valid message of {call.method.path}")
 
 
-def request_shape(scheme: str, authority: str, path: str, milliseconds: int | None, cluster: str) -> RequestTemplate:
-    """Returns the reusable HTTP/2 headers of requests to the gRPC method `path`, with a timeout of `milliseconds` and
-    the cluster id `cluster`.
+def request_shape(
+    scheme: str, authority: str, path: str, milliseconds: int | None, cluster: str, authorization: str
+) -> RequestTemplate:
+    """Returns the reusable HTTP/2 headers of requests to the gRPC method `path`, with a timeout of `milliseconds`,
+    the cluster id `cluster` and the credentials in `authorization`.
     """
-    metadata = tuple((name.encode(), value.encode()) for name, value in request_metadata(cluster))
+    metadata = tuple((name.encode(), value.encode()) for name, value in request_metadata(cluster, authorization))
     head = build_request_headers(
         path, milliseconds, authority=authority, scheme=scheme, agent=_AGENT, metadata=metadata
     )

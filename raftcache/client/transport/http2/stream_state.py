@@ -34,8 +34,8 @@ class StreamState(Exchange):
 
     __slots__ = ("_ended", "_ending", "_messages", "_queued_before_connect", "_unread", "failure")
 
-    def __init__(self, endpoint: str, path: str, cluster: str) -> None:
-        super().__init__(endpoint, path, None, cluster)
+    def __init__(self, endpoint: str, path: str, cluster: str, authorization: str) -> None:
+        super().__init__(endpoint, path, None, cluster, authorization)
         self.grace_seconds = STREAM_GRACE_SECONDS
         self.failure: CallFailure | None = None
         self._messages: deque[bytes] = deque()
@@ -112,7 +112,9 @@ class StreamState(Exchange):
         before there was a connection.
         """
         sender = connection.http2.sender
-        sender.send_headers(stream, connection.request_headers(self.path, self.timeout, self.cluster).head)
+        sender.send_headers(
+            stream, connection.request_headers(self.path, self.timeout, self.cluster, self.authorization).head
+        )
         early, self._queued_before_connect = self._queued_before_connect, []
         if early:
             sender.send_data(stream, early)

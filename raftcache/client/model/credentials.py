@@ -1,0 +1,149 @@
+"""The user, password or token with which a client signs in, and the `authorization` header that carries them.
+
+Rules of this file:
+- no message, `repr` or chained exception holds a secret;
+- these environment variables are read: RAFTCACHE_USER, RAFTCACHE_PASSWORD, RAFTCACHE_PASSWORD_FILE, RAFTCACHE_TOKEN
+  and RAFTCACHE_TOKEN_FILE.
+"""
+
+import os
+import re
+from base64 import b64encode
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.errors import ConfigError
+
+Secret = str | bytes | Callable[[], str | bytes]
+"""A password or token, or a function that returns the current one."""
+
+TOKEN_PREFIX: Final = "rct_"
+"""The beginning of every API token that a cluster issues."""
+SECRET_BYTES_MAX: Final = 1024
+"""The length of the longest password or token that a node accepts."""
+
+SECRET_VARIABLES: Final = ("RAFTCACHE_PASSWORD", "RAFTCACHE_PASSWORD_FILE", "RAFTCACHE_TOKEN", "RAFTCACHE_TOKEN_FILE")
+"""The environment variables that hold a password or token, or the path of a file with one."""
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class Credentials:
+    """A user with a password, or a token. Fields that are not given are empty, and the object is false if all are."""
+
+    user: str = ""
+    password: Secret = ""
+    token: Secret = ""
+
+    def __bool__(self) -> bool:
+        """Returns whether a user, a password or a token is given."""
+        return bool(self.user or self.password or self.token)
+
+    def __repr__(self) -> str:
+        """Returns which kind of credentials these are. It omits even the user, which may be a misplaced secret."""
+        return f"<Credentials: {'token' if self.token else 'password' if self.password else 'none'}>"
+
+    @property
+    def may_change(self) -> bool:
+        """Whether the password or token comes from a function, which may return another one later."""
+        return callable(self.token or self.password)
+
+    def or_else(self, fallback: "Credentials") -> "Credentials":
+        """Returns these credentials, or `fallback` if they are empty. A missing user or password is taken from
+        `fallback`, unless that names another user.
+        """
+        if not self:
+            return fallback
+        if self.token or (self.user and fallback.user not in ("", self.user)):
+            return self
+        return Credentials(self.user or fallback.user, self.password or fallback.password)
+
+    def check(self) -> None:
+        """Raises `ConfigError` if the credentials are incomplete, contradictory or malformed. It calls no function."""
+        if self.token and self.password:
+            raise ConfigError("give a password or a token, not both")
+        if not self.token and bool(self.user) != bool(self.password):
+            raise ConfigError("a user and a password are needed together, and only one of them is given")
+        if str(self.user) != self.user or ":" in self.user or not self.user.isprintable():
+            raise ConfigError("the user must be a name such as 'ada', without a colon")
+        if not self.may_change:
+            self.header()
+
+    def header(self) -> str:
+        """Returns the value of the `authorization` header, or "" without credentials. If the secret is a function, it
+        calls that.
+
+        Raises: `ConfigError` if the secret is malformed; whatever the function raises.
+        """
+        if self.token:
+            token = _secret_bytes("token", self.token).strip()
+            if not re.fullmatch(rb"[ -~]+", token):
+                raise ConfigError("the token is empty, or has characters other than printable ASCII")
+            return f"Bearer {token.decode()}"
+        if self.password:
+            return "Basic " + b64encode(self.user.encode() + b":" + _secret_bytes("password", self.password)).decode()
+        return ""
+
+
+def _secret_bytes(kind: str, secret: Secret) -> bytes:
+    """Returns the current value of a `kind` of secret, "password" or "token". Raises: `ConfigError` if it is empty,
+    too long or of another type.
+    """
+    value = secret() if callable(secret) else secret
+    if isinstance(value, str):
+        # Python reads an environment variable that is not UTF-8 with surrogates. An encoding error would quote it.
+        value = value.encode(
+            "utf-8", "replace" if re.search("[\ud800-\udc7f\udd00-\udfff]", value) else "surrogateescape"
+        )
+    if not isinstance(value, bytes):
+        raise ConfigError(f"the {kind} must be a string, or a function that returns one, not {type(value).__name__}")
+    if not 0 < len(value) <= SECRET_BYTES_MAX:
+        raise ConfigError(f"the {kind} must have 1 to {SECRET_BYTES_MAX} bytes")
+    return value
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class _SecretFile:
+    """A function that returns the password or token in the file at `path`."""
+
+    path: str
+    option: str
+    """The name of the option that gave the path. Errors name it and not the path, which may be a misplaced secret."""
+
+    def __call__(self) -> bytes:
+        """Returns the file's content without a final line break. Raises: `ConfigError` if it is unreadable or empty."""
+        try:
+            with open(self.path, "rb") as file:
+                secret, problem = file.read(SECRET_BYTES_MAX + 3).rstrip(b"\r\n"), "is empty"
+        except OSError as error:
+            secret, problem = b"", f"cannot be read: {error.strerror}"
+        if not secret:
+            raise ConfigError(f"the file that {self.option} names {problem}")
+        return secret
+
+
+def secret_from_file(path: str | None, option: str) -> Secret:
+    """Returns a function that reads the password or token in the file at `path`, or "" if no path is given. A pipe can
+    be read only once, so its content is returned instead. `option` names the source of the path in errors.
+
+    Raises: `ConfigError` if there is no such file.
+    """
+    if not path:
+        return ""
+    read = _SecretFile(os.path.abspath(os.path.expanduser(path)), option)
+    return read if os.path.isfile(read.path) else read()
+
+
+def credentials_from_environment(environ: Mapping[str, str]) -> Credentials:
+    """Returns the credentials in RAFTCACHE_USER, RAFTCACHE_PASSWORD and RAFTCACHE_TOKEN, or in the files that
+    RAFTCACHE_PASSWORD_FILE and RAFTCACHE_TOKEN_FILE name.
+
+    Raises: `ConfigError` if more than one secret is set, or its file is missing.
+    """
+    if len(given := [name for name in SECRET_VARIABLES if environ.get(name)]) > 1:
+        raise ConfigError(f"{' and '.join(given)} are set; set only one of them")
+    password, token = (
+        environ.get(name) or secret_from_file(environ.get(f"{name}_FILE"), f"{name}_FILE")
+        for name in ("RAFTCACHE_PASSWORD", "RAFTCACHE_TOKEN")
+    )
+    return Credentials(environ.get("RAFTCACHE_USER", ""), password, token)
