@@ -44,7 +44,11 @@ class AuthSync:
     that no newer one exists. Without confirmation for longer than `grace_ms`, the authorizer refuses clients.
     """
 
-    def __init__(self, node: Node, authorizer: Authorizer, *, grace_ms: int) -> None:
+    def __init__(self, node: Node, authorizer: Authorizer, *, grace_ms: int, was_closed: bool = False) -> None:
+        """Begins to follow the metadata of `node`. `was_closed` says that its data directory has started over, and that
+        access control may have been on before. The node then refuses clients until it is in a cluster again.
+        """
+        self._was_closed = was_closed
         self._node = node
         self._authorizer = authorizer
         self._grace_ns = grace_ms * NS_PER_MS
@@ -55,7 +59,7 @@ class AuthSync:
         self._started_ns = node.clock.monotonic_ns()
         self._next_read_ns = 0
         self._was_member_at_start = node.cluster is not None
-        node.metadata_subscribers.append(self._update)
+        node.metadata_subscribers.append(self._on_metadata)
         self._update()
 
     def tick(self) -> None:
@@ -124,6 +128,15 @@ class AuthSync:
         )
         return {message: "auth_table_unconfirmed"}
 
+    def _on_metadata(self) -> None:
+        """Puts the table of newer cluster metadata into effect, and has open streams checked against it without waiting
+        for a tick. A restore relies on that: it writes keys as soon as all nodes have the backup's users.
+        """
+        generation = self._authorizer.generation
+        self._update()
+        if self._authorizer.generation != generation:
+            self._node.env.scheduler.call_soon(self._authorizer.tick)
+
     def _on_read(self, started_ns: int, outcome: ClusterMetadata | RaftCacheError) -> None:
         """Notes that the table was current at `started_ns`, if the linearizable read that began then has succeeded."""
         if not isinstance(outcome, RaftCacheError):
@@ -134,8 +147,9 @@ class AuthSync:
         """Gives the authorizer the table from this node's cluster metadata, and says how far it can be relied on."""
         node, authorizer = self._node, self._authorizer
         now_ns = node.clock.monotonic_ns()
-        if node.engine is None or not node.engine.metadata.epoch:
-            authorizer.set_table(authorizer.table, TableState.MISSING if node.cluster else TableState.CURRENT)
+        if node.engine is None or node.engine.metadata_cache.in_doubt:
+            is_missing = node.cluster is not None or self._was_closed
+            authorizer.set_table(authorizer.table, TableState.MISSING if is_missing else TableState.CURRENT)
             return
         table = node.engine.metadata.auth
         is_new_member = self._confirmed_ns is None and not self._was_member_at_start

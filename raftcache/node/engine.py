@@ -573,6 +573,7 @@ class Engine:
         every(1, self.namespace_gc.tick)
         every(1, self.backups.tick)
         every(1, self.replicated_metadata.tick)
+        every(1, lambda: self.metadata_cache.maybe_confirm(self.replicated_metadata))
 
     def _tick_replicas(self) -> None:
         """Fails the requests whose deadline has passed, and advances the Raft timers of every replica that is not

@@ -16,8 +16,10 @@ from raftcache.errors import ConfigError
 from raftcache.node.auth_sync import AuthSync
 from raftcache.node.node import Node
 from raftcache.server.loop import Ticker
+from raftcache.server.node_files import was_closed_before_quarantine
 from raftcache.server.system.audit_output import AuditOutput
 from raftcache.server.system.node_secrets import DIGEST_VARIABLE, read_bootstrap_token, write_admin_token
+from raftcache.storage.fs.disk import OsDisk
 from raftcache.telemetry.samples import NodeSample
 
 TICK_NS = 100 * NS_PER_MS
@@ -111,7 +113,8 @@ class AccessControl:
             clock, PasswordVerifier(clock, self._scheduler), audit, always_enabled=config.auth.required
         )
         self._secrets = NodeSecrets(config, node, self.authorizer, supervised=supervised)
-        self.sync = AuthSync(node, self.authorizer, grace_ms=config.auth.grace_ms)
+        was_closed = node.cluster is None and was_closed_before_quarantine(OsDisk(), config.node.data_dir)
+        self.sync = AuthSync(node, self.authorizer, grace_ms=config.auth.grace_ms, was_closed=was_closed)
         self._ticker = Ticker(clock, TICK_NS, self._tick)
 
     def _tick(self) -> None:

@@ -15,6 +15,7 @@ Rules of this file:
 
 import contextlib
 import errno
+import re
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 
@@ -22,7 +23,7 @@ from crc32c import crc32c
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.patch import apply_patch, patch_between
-from raftcache.errors import Corruption, PreconditionFailed
+from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
 from raftcache.ids import CATALOG_SHARD, ClusterId
 from raftcache.storage import quarantine
 from raftcache.storage.boot_ids import BootHistory
@@ -196,6 +197,16 @@ def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
     return 2 * sum(voter.node != data.identity.node for voter in voters) > len(voters)
 
 
+def was_closed_before_quarantine(disk: Disk, home: str) -> bool:
+    """Returns whether the data directory `home` keeps the files of an earlier node whose cluster had access control on,
+    or of which that can no longer be told.
+    """
+    try:
+        return any(read_metadata(disk, path).auth.enabled for path in quarantine.list_quarantined(disk, home))
+    except (Corruption, UnsupportedVersion, OSError):
+        return True
+
+
 def read_metadata(disk: Disk, home: str) -> ClusterMetadata:
     """Reads the cluster metadata that is saved in the data directory `home`. Raises: `Corruption`,
     `UnsupportedVersion`, `FileNotFoundError`.
@@ -228,10 +239,11 @@ def _verify_checksum(content: bytes) -> tuple[bytes, int]:
     (version number). Raises: `ValueError`.
     """
     head, _, document = content.partition(b"\n")
-    epoch, checksum = head.split()
-    if int(checksum, 16) != _checksum(int(epoch), document):
+    # The error of `int` would quote a damaged line, which may hold hashes of passwords.
+    found = re.fullmatch(rb"(\d{1,20}) ([0-9a-f]{8})", head)
+    if found is None or int(found[2], 16) != _checksum(int(found[1]), document):
         raise ValueError("its checksum is wrong")
-    return document, int(epoch)
+    return document, int(found[1])
 
 
 @contextlib.contextmanager

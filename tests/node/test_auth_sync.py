@@ -11,7 +11,9 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.auth_sync import AuthSync
+from raftcache.server.node_files import was_closed_before_quarantine
 from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
+from raftcache.storage.quarantine import quarantine
 from tests.framework.auth import ADDRESS, AuthBench
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer, join
 
@@ -119,4 +121,43 @@ def test_node_that_was_away_when_access_control_was_switched_on_learns_it_before
     cluster.restart(lambda: cluster.change(cluster.table))
     assert not cluster.authorizer.enabled
     administer(cluster.nodes, cluster.sync.catch_up(), ticks=1)
+    assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())
+
+
+def test_node_that_lost_its_metadata_does_not_trust_an_older_copy() -> None:
+    """Its catalog replica or a stale peer may give it one with access control off; a restart changes nothing."""
+    cluster = Cluster()
+    outer, older = cluster.outer, cluster.outer.engine.metadata
+    cluster.change(cluster.table)
+    cluster.wait_ms(500)
+    cluster.nodes.isolate(outer)
+    for damage in (lambda: outer.disk.flip_bit("data/metadata.json", 40, 2), lambda: None):
+        cluster.restart(damage)
+        assert "UNAVAILABLE" == cluster.outcome(b"")
+        outer.engine.metadata_cache.adopt(older)
+        cluster.wait_ms(1500)
+        assert "UNAVAILABLE" == cluster.outcome(b"")
+    cluster.nodes.heal()
+    cluster.wait_ms(6000)
+    assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())
+
+
+def test_node_that_starts_over_stays_closed_until_it_is_in_a_cluster_again() -> None:
+    """The quarantined files say whether access control was on, and unreadable ones count as a yes."""
+    cluster = Cluster()
+    open_node = cluster.nodes[1]
+    open_node.stop()
+    cluster.change(cluster.table)
+    cluster.wait_ms(500)
+    cluster.outer.stop()
+    for node in (open_node, cluster.outer):
+        quarantine(node.disk, "data")
+    assert [False, True] == [was_closed_before_quarantine(node.disk, "data") for node in (open_node, cluster.outer)]
+    open_node.disk.flip_bit("data/quarantine/1/metadata.json", 40, 2)
+    assert was_closed_before_quarantine(open_node.disk, "data")
+
+    successor, cluster.authorizer = cluster.nodes.add(), standalone_authorizer()
+    cluster.sync = AuthSync(successor.server, cluster.authorizer, grace_ms=GRACE_MS, was_closed=True)
+    assert "UNAVAILABLE" == cluster.outcome(b"")
+    join(cluster.nodes, successor, cluster.nodes.lead(CATALOG_SHARD))
     assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())

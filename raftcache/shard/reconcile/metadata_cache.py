@@ -8,10 +8,11 @@ from collections.abc import Callable
 
 from raftcache.catalog import patch as directory_patch
 from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata
+from raftcache.errors import RaftCacheError
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.lifecycle import ReplicaLifecycle
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
-from raftcache.shard.reconcile.replicated_document import DocumentKind
+from raftcache.shard.reconcile.replicated_document import DocumentKind, ReplicatedDocument
 from raftcache.shard.rpc.messages import PULL_METADATA, PUSH_METADATA
 
 METADATA_DOCUMENT = DocumentKind(METADATA_KEY, pull=PULL_METADATA, push=PUSH_METADATA)
@@ -33,6 +34,11 @@ class MetadataCache:
         self._lifecycle = lifecycle
         self._save = save
         self._saved = True
+        self.in_doubt = not registry.metadata.epoch
+        """Whether this node has lost its saved cluster metadata, and the catalog has not confirmed a new copy yet. The
+        copy that it has meanwhile may be older than the lost one, and so have access control off.
+        """
+        self._is_confirming = False
         self.subscribers: list[Callable[[], None]] = []
         """The functions that are called whenever newer metadata has been put into effect."""
 
@@ -59,7 +65,8 @@ class MetadataCache:
         registry.set_metadata(document)
         if registry.removed and not was_removed:
             self._observer.event("left_cluster", cluster=document.cluster, epoch=document.epoch)
-        self._saved = self._save(document)
+        # The next start would trust a saved copy.
+        self._saved = not self.in_doubt and self._save(document)
         self._lifecycle.match_metadata_soon()
         for subscriber in self.subscribers:
             subscriber()
@@ -78,7 +85,22 @@ class MetadataCache:
         """Returns the cluster metadata of `epoch` that results from applying `patch` to `old`."""
         return directory_patch.apply_patch(old, patch, epoch)
 
+    def maybe_confirm(self, document: ReplicatedDocument[ClusterMetadata]) -> None:
+        """Begins a linearizable read of the catalog through `document`, if this node has lost its saved metadata and
+        has a new copy that is not confirmed yet. It is called at every tick.
+        """
+        if self.in_doubt and self.newest.epoch and not self._is_confirming:
+            self._is_confirming = True
+            document.update(lambda metadata: metadata, self._on_confirming_read)
+
+    def _on_confirming_read(self, outcome: ClusterMetadata | RaftCacheError) -> None:
+        """Trusts and saves this node's copy of the cluster metadata, if the read of the catalog has succeeded."""
+        self._is_confirming = False
+        if not isinstance(outcome, RaftCacheError):
+            self.in_doubt = False
+            self.retry_save()
+
     def retry_save(self) -> None:
         """Saves the metadata again if the last attempt found the disk full. It is called once a second."""
-        if not self._saved:
+        if not (self._saved or self.in_doubt):
             self._saved = self._save(self._registry.metadata)

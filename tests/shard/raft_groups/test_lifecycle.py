@@ -555,6 +555,7 @@ def test_lost_or_damaged_metadata_file_is_replaced_by_the_others() -> None:
             lambda node=node, expected=expected: node.engine.metadata == expected,  # type: ignore[misc]
             "the directory to be there again",
         )
+        nodes.until(lambda node=node: not node.engine.metadata_cache.in_doubt, "the catalog to confirm it")
         node.crash()
         node.start()
         assert "metadata_lost" not in node.observer.names()
