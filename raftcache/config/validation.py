@@ -65,6 +65,10 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
     for label in LABELS:
         if (value := getattr(config.node, label)) and not is_valid_label(value):
             yield ConfigViolation(f"node.{label}", f"must be {LABEL_RULE}")
+    if "@" in config.telemetry.otlp_endpoint:
+        # No setting holds a secret, so that all may be shown.
+        problem = "must have no user or password; give credentials in OTEL_EXPORTER_OTLP_HEADERS"
+        yield ConfigViolation("telemetry.otlp_endpoint", problem)
     if config.redis.keyspace_events.strip("KEA$gxe"):
         yield ConfigViolation("redis.keyspace_events", "may contain only the letters K, E, A, $, g, x and e")
 

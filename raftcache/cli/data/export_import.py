@@ -93,6 +93,9 @@ def import_keys(source: str, resume: str, target: Target, output: str) -> None:
         from raftcache.cli.data.redis_import import import_redis
 
         import_redis(source, resume, target, output)
+    elif "://" in source:
+        # The error for a missing file would quote the URL, with its password.
+        raise click.UsageError("a URL begins with redis:// or rediss://")
     elif resume:
         raise click.UsageError("--resume is for an import from Redis")
     else:

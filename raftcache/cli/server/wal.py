@@ -1,7 +1,8 @@
 """`raftcache log dump`: prints the entries of a node's write-ahead log with their commands.
 
 Operations are printed field by field, so a new operation needs no code here. Dumps end up in bug reports, so bytes that
-are not known to be keys are shown only by their size, unless `--values` is given.
+are not known to be keys are shown only by their size, unless `--values` is given. The values of the catalog
+(shard 0) are never shown, because they hold the hashes of passwords and tokens.
 """
 
 from collections.abc import Iterator
@@ -15,7 +16,7 @@ import click
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, Document, bytes_document, note, output_option, write_json
 from raftcache.errors import RaftCacheError
-from raftcache.ids import Index
+from raftcache.ids import CATALOG_SHARD, Index
 
 if TYPE_CHECKING:
     from raftcache.raft.messages import LogEntry
@@ -40,7 +41,7 @@ def log() -> None:
 @click.option("--shard", type=click.IntRange(0), metavar="N", help="Only this shard.")
 @click.option("--from", "first", type=click.IntRange(0), default=0, metavar="INDEX", help="The first entry to show.")
 @click.option("--to", "last", type=click.IntRange(0), default=1 << 62, metavar="INDEX", help="The last entry to show.")
-@click.option("--values", is_flag=True, help="Show values, not only their sizes.")
+@click.option("--values", is_flag=True, help="Show values, not only their sizes; never those of shard 0.")
 @output_option
 @click.pass_context
 def dump(
@@ -68,7 +69,8 @@ def dump(
         raise CliError(f"the log cannot be read: {error}", hint=f"`raftcache verify {directory}` says more") from None
     with closing(found):
         for of_shard, status, entry in _read_entries(found, shard, range(first, last + 1)):
-            commands = [_to_json(command, "", values) for command in _decode_commands(entry)]
+            with_values = values and of_shard != CATALOG_SHARD
+            commands = [_to_json(command, "", with_values) for command in _decode_commands(entry)]
             if output == JSON:
                 place = {"shard": of_shard, "index": str(entry.index), "term": str(entry.term), "status": status}
                 write_json("log-entry", place | {"commands": commands})

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 from raftcache import Client
+from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.lmdb.pages import MetaPage
@@ -27,6 +29,7 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
             shutil.copytree(cluster.nodes[0].data / "replicas", cluster.nodes[0].data.with_name("early"))
             for number in range(30):
                 client.put(f"key{number:02}", b"secret%02d" % number)
+        cluster.admin(cluster.nodes[0]).ChangeSetting(admin_pb2.ChangeSettingRequest(name="heal", value="off"))
         assert 0 == cluster.nodes[0].stop()
         return cluster.nodes[0].data
 
@@ -164,6 +167,13 @@ def test_dump_goes_on_behind_damage_and_hides_values(run: Run, data: Path) -> No
     _, index, _, status, *_ = next(line for line in result.stdout.splitlines() if "key11" in line).split()
     one = run("log", "dump", str(data), "--shard", "1", "--from", index, "--to", index, "--values", "-o", "json")
     assert ("remnant", {"text": "secret11"}) == (status, json.loads(one.stdout)["commands"][0]["value"])
+
+
+def test_dump_never_shows_the_values_of_the_catalog(run: Run, data: Path) -> None:
+    """They hold the hashes of passwords and tokens, so `--values` shows only their sizes."""
+    lines = run("log", "dump", str(data), "--shard", "0", "--values").stdout
+    assert re.search(r"key='metadata/\d+', value=<\d+ bytes>", lines)
+    assert "next_replica" not in lines
 
 
 def test_the_folder_above_a_data_directory_points_to_it(run: Run, data: Path) -> None:
