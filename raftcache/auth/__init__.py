@@ -8,6 +8,7 @@ What is stored:
 - `roles`: the rights that exist, and `Role`, a named set of them.
 - `table`: `AuthTable` with all users, roles and tokens, and the pure functions that change it.
 - `hashing`: how passwords and tokens are made, hashed and compared.
+- `restore`: combines the table of a backup with that of the cluster into which it is restored.
 
 What a node does with it:
 - `login`: the credentials that a client has given, and what the node has concluded from them.

@@ -4,6 +4,7 @@ An IPv6 address is written in brackets (RFC 3986 §3.2.2). Names are not resolve
 """
 
 import ipaddress
+import re
 from collections.abc import Sequence
 from itertools import chain, zip_longest
 from typing import Any, TypeAlias
@@ -56,6 +57,12 @@ def is_loopback(host: str) -> bool:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:
         return host == "localhost"
+
+
+def hide_passwords(text: str) -> str:
+    """Returns `text` with `***` in place of the password of every URL in it, such as `sftp://ada:secret@host/path`."""
+    # Up to the last @, because people do not escape an @ or a / in their passwords.
+    return re.sub(r"(://[^\s/:]*:)\S*@", r"\1***@", text)
 
 
 def interleave_families(found: Sequence[AddressInfo]) -> list[AddressInfo]:

@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.changes.job_submit import cancel_job
 from raftcache.catalog.jobs import (
     STALLED_MS,
@@ -88,7 +89,7 @@ def cut_power(nodes: InProcessCluster, victim: InProcessNode) -> None:
 
 async def restore(asked: ClusterAdmin) -> None:
     with suppress(PreconditionFailed):  # An earlier attempt got further.
-        await asked.backups.begin_restore(7, revision=1, saved_ms=1)
+        await asked.backups.begin_restore(7, revision=1, saved_ms=1, auth=AuthTable())
         await asked.backups.restore(7, "default", [SavedKey(b"k", b"v", 1, 0, 0)])
     await asked.backups.finish_restore(7)
 
@@ -330,7 +331,7 @@ def test_a_cancelled_restore_keeps_the_cluster_closed_until_it_is_resumed() -> N
     """A cluster whose restore was cancelled refuses clients until the restore is resumed and completed."""
     nodes = cluster(empty=True)
     asked = nodes[ASKED].administration
-    administer(nodes, asked.backups.begin_restore(7, revision=1, saved_ms=1))
+    administer(nodes, asked.backups.begin_restore(7, revision=1, saved_ms=1, auth=AuthTable()))
     administer(nodes, asked.jobs.cancel(2))
     with pytest.raises(PreconditionFailed, match="was cancelled"):
         administer(nodes, asked.backups.finish_restore(7))

@@ -2133,6 +2133,49 @@ class ReleaseCopyResponse(_message.Message):
 Global___ReleaseCopyResponse: _TypeAlias = ReleaseCopyResponse  # noqa: Y015
 
 @_typing.final
+class CopyAuthTableRequest(_message.Message):
+    """Asks for the users, roles and tokens, to save them in a backup."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyAuthTableRequest: _TypeAlias = CopyAuthTableRequest  # noqa: Y015
+
+@_typing.final
+class CopyAuthTableResponse(_message.Message):
+    """The response to CopyAuthTable."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AUTH_TABLE_FIELD_NUMBER: _builtins.int
+    CRC32C_FIELD_NUMBER: _builtins.int
+    auth_table: _builtins.bytes
+    """The users, roles and tokens, and whether access control is on, in the form that BeginRestore takes."""
+    crc32c: _builtins.int
+    """The CRC-32C of `auth_table`."""
+    def __init__(
+        self,
+        *,
+        auth_table: _builtins.bytes = ...,
+        crc32c: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_table", b"auth_table", "crc32c", b"crc32c"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CopyAuthTableResponse: _TypeAlias = CopyAuthTableResponse  # noqa: Y015
+
+@_typing.final
 class BeginRestoreRequest(_message.Message):
     """Begins a restore, or continues it."""
 
@@ -2141,22 +2184,26 @@ class BeginRestoreRequest(_message.Message):
     BACKUP_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     SAVED_MS_FIELD_NUMBER: _builtins.int
+    AUTH_TABLE_FIELD_NUMBER: _builtins.int
     backup: _builtins.int
     """The backup's number."""
     revision: _builtins.int
     """The highest revision of the backup's shards."""
     saved_ms: _builtins.int
     """When it was saved, in milliseconds since 1970."""
+    auth_table: _builtins.bytes
+    """What CopyAuthTable returned for the backup; empty = it has no users. Only the call that begins the restore uses it."""
     def __init__(
         self,
         *,
         backup: _builtins.int = ...,
         revision: _builtins.int = ...,
         saved_ms: _builtins.int = ...,
+        auth_table: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "revision", b"revision", "saved_ms", b"saved_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_table", b"auth_table", "backup", b"backup", "revision", b"revision", "saved_ms", b"saved_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2170,19 +2217,29 @@ class BeginRestoreResponse(_message.Message):
 
     REVISION_FIELD_NUMBER: _builtins.int
     LOADED_FIELD_NUMBER: _builtins.int
+    ACCESS_CONTROL_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     revision: _builtins.int
     """The revision at which the shards of this cluster begin."""
     loaded: _builtins.bool
     """Whether FinishRestore was called before: send no more keys."""
+    access_control: _builtins.bool
+    """Whether clients must sign in from now on. If so, all nodes know it."""
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Messages for the operator about users and tokens of the backup that were left out."""
+
     def __init__(
         self,
         *,
         revision: _builtins.int = ...,
         loaded: _builtins.bool = ...,
+        access_control: _builtins.bool = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["loaded", b"loaded", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access_control", b"access_control", "loaded", b"loaded", "notes", b"notes", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

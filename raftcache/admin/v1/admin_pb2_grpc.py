@@ -155,6 +155,11 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyResponse.FromString,
                 _registered_method=True)
+        self.CopyAuthTable = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/CopyAuthTable',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableResponse.FromString,
+                _registered_method=True)
         self.BeginRestore = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/BeginRestore',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.BeginRestoreRequest.SerializeToString,
@@ -344,8 +349,15 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CopyAuthTable(self, request, context):
+        """Returns all users, roles and tokens for a backup, with the hashes of their secrets. Needs a quorum of the catalog.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def BeginRestore(self, request, context):
-        """Begins or resumes a restore, and closes the cluster to clients. Refused if the cluster holds keys or leases.
+        """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -487,6 +499,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.ReleaseCopy,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyResponse.SerializeToString,
+            ),
+            'CopyAuthTable': grpc.unary_unary_rpc_method_handler(
+                    servicer.CopyAuthTable,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableResponse.SerializeToString,
             ),
             'BeginRestore': grpc.unary_unary_rpc_method_handler(
                     servicer.BeginRestore,
@@ -1153,6 +1170,33 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/ReleaseCopy',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.ReleaseCopyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CopyAuthTable(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/CopyAuthTable',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.CopyAuthTableResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -84,8 +84,10 @@ class AdminServiceStub:
     """Reads the next bytes of a copy that `CopyShard` made."""
     ReleaseCopy: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ReleaseCopyRequest, _admin_pb2.ReleaseCopyResponse]
     """Deletes a copy that `CopyShard` made. The node does so itself ten minutes after a backup's last call."""
+    CopyAuthTable: _grpc.UnaryUnaryMultiCallable[_admin_pb2.CopyAuthTableRequest, _admin_pb2.CopyAuthTableResponse]
+    """Returns all users, roles and tokens for a backup, with the hashes of their secrets. Needs a quorum of the catalog."""
     BeginRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]
-    """Begins or resumes a restore, and closes the cluster to clients. Refused if the cluster holds keys or leases."""
+    """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases."""
     RestoreKeys: _grpc.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]
     """Writes a batch of the backup's keys."""
     FinishRestore: _grpc.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]
@@ -144,8 +146,10 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Reads the next bytes of a copy that `CopyShard` made."""
     ReleaseCopy: _aio.UnaryUnaryMultiCallable[_admin_pb2.ReleaseCopyRequest, _admin_pb2.ReleaseCopyResponse]  # type: ignore[assignment]
     """Deletes a copy that `CopyShard` made. The node does so itself ten minutes after a backup's last call."""
+    CopyAuthTable: _aio.UnaryUnaryMultiCallable[_admin_pb2.CopyAuthTableRequest, _admin_pb2.CopyAuthTableResponse]  # type: ignore[assignment]
+    """Returns all users, roles and tokens for a backup, with the hashes of their secrets. Needs a quorum of the catalog."""
     BeginRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.BeginRestoreRequest, _admin_pb2.BeginRestoreResponse]  # type: ignore[assignment]
-    """Begins or resumes a restore, and closes the cluster to clients. Refused if the cluster holds keys or leases."""
+    """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases."""
     RestoreKeys: _aio.UnaryUnaryMultiCallable[_admin_pb2.RestoreKeysRequest, _admin_pb2.RestoreKeysResponse]  # type: ignore[assignment]
     """Writes a batch of the backup's keys."""
     FinishRestore: _aio.UnaryUnaryMultiCallable[_admin_pb2.FinishRestoreRequest, _admin_pb2.FinishRestoreResponse]  # type: ignore[assignment]
@@ -347,12 +351,20 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Deletes a copy that `CopyShard` made. The node does so itself ten minutes after a backup's last call."""
 
     @_abc_1.abstractmethod
+    def CopyAuthTable(
+        self,
+        request: _admin_pb2.CopyAuthTableRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.CopyAuthTableResponse, _abc.Awaitable[_admin_pb2.CopyAuthTableResponse]]:
+        """Returns all users, roles and tokens for a backup, with the hashes of their secrets. Needs a quorum of the catalog."""
+
+    @_abc_1.abstractmethod
     def BeginRestore(
         self,
         request: _admin_pb2.BeginRestoreRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.BeginRestoreResponse, _abc.Awaitable[_admin_pb2.BeginRestoreResponse]]:
-        """Begins or resumes a restore, and closes the cluster to clients. Refused if the cluster holds keys or leases."""
+        """Begins or resumes a restore, adds the backup's users, and closes the cluster to clients. Refused if it holds keys or leases."""
 
     @_abc_1.abstractmethod
     def RestoreKeys(

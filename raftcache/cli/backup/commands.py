@@ -13,6 +13,7 @@ from raftcache.cli.toolkit.options import Decorated, Target, size, target_option
 from raftcache.cli.toolkit.output import JSON, Document, note, output_option, plural, table, write_json
 from raftcache.clock import SystemClock
 from raftcache.errors import Corruption, RaftCacheError
+from raftcache.net.addresses import hide_passwords
 
 if TYPE_CHECKING:
     from raftcache.storage.backup.archive import BackupArchive
@@ -62,6 +63,8 @@ def save(location: str, name: str | None, resume: bool, rate: int, target: Targe
     The backup has every write that was acknowledged before it began. Each shard is saved as it was at one moment. NAME defaults to the
     time in UTC.
 
+    It also has the users, roles and tokens, with the hashes of their secrets. The role `backup` is enough to save it.
+
     \b
     raftcache backup save ./backups
     raftcache backup save s3://bucket/cache before-upgrade --rate 20MB
@@ -110,18 +113,18 @@ def list_backups(location: str, output: str) -> None:
             except RaftCacheError as error:
                 note(error.message)
                 documents.append({"name": archive.name, "state": "unreadable"})
-                rows.append([archive.name, "unreadable", *"-----"])
+                rows.append([archive.name, "unreadable", *"------"])
                 continue
             documents.append(document := _backup_document(archive, manifest))
             cells = [document[field] for field in ("name", "state", "started", "cluster", "shards", "records")]
-            rows.append([*cells, _format_size(document["stored_bytes"])])
+            rows.append([*cells, _format_size(document["stored_bytes"]), document["access_control"] or "-"])
     if output == JSON:
         write_json("backups", {"backups": documents})
     elif rows:
-        headings = ("NAME", "STATE", "STARTED", "CLUSTER", "SHARDS", "RECORDS", "SIZE")
+        headings = ("NAME", "STATE", "STARTED", "CLUSTER", "SHARDS", "RECORDS", "SIZE", "AUTH")
         click.echo(table(headings, rows, right=frozenset({4, 5, 6})))
     else:
-        note(f"no backups in {location}")
+        note(f"no backups in {hide_passwords(location)}")
 
 
 @backup.command()
@@ -146,15 +149,19 @@ def verify(location: str, name: str | None, output: str) -> None:
 
 @backup.command()
 @_location_and_name_arguments
+@click.option("--without-users", is_flag=True, help="Restore no users, roles or tokens. It opens no closed backup.")
 @_rate_option("0")
 @target_options
 @output_option
-def restore(location: str, name: str | None, rate: int, target: Target, output: str) -> None:
+def restore(location: str, name: str | None, without_users: bool, rate: int, target: Target, output: str) -> None:
     """Restore a backup into a new cluster.
 
     Create the cluster first, with any number of nodes and shards. It must hold no keys, which `init --for-restore` ensures. It
     refuses clients until the restore is complete; after an interruption run the same command again. NAME defaults to the newest
     complete backup. Leases and their keys, locks, sessions and keys that have expired since are not restored.
+
+    Users, roles and tokens come back as they were saved, also those that were revoked since. If access control was on, it is on
+    before the first key is written. Create the cluster with `init --admin NAME` and restore as that user, who stays as it is.
 
     \b
     raftcache init --for-restore --endpoint 10.0.1.1:7400 --peers 10.0.1.1:7401,10.0.1.2:7401,10.0.1.3:7401
@@ -164,11 +171,17 @@ def restore(location: str, name: str | None, rate: int, target: Target, output: 
 
     with _translate_archive_errors():
         archive = _find_backup(location, name, complete=True)
-        cluster, revision = restore_backup(archive, target, bytes_per_second=rate)
+        cluster, begun = restore_backup(archive, target, with_users=not without_users, bytes_per_second=rate)
+    revision, switch = str(begun.revision), "on" if begun.access_control else "off"
     if output == JSON:
-        write_json("restore", {"name": archive.name, "cluster": str(cluster), "revision": str(revision)})
+        write_json(
+            "restore", {"name": archive.name, "cluster": str(cluster), "revision": revision, "access_control": switch}
+        )
     else:
-        click.echo(f"restored {archive.url} into cluster {cluster}; revisions continue from {revision}")
+        click.echo(
+            f"restored {archive.url} into cluster {cluster}; revisions continue from {revision}; "
+            f"access control is {switch}"
+        )
 
 
 def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupArchive":
@@ -179,7 +192,8 @@ def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupA
     """
     from raftcache.storage.backup.archive import BackupArchive
 
-    hint = f"`raftcache backup list {location}` shows those that exist"
+    shown = hide_passwords(location)
+    hint = f"`raftcache backup list {shown}` shows those that exist"
     if name is not None:
         if not (archive := BackupArchive(location, name)).exists():
             raise CliError(f"there is no backup {archive.url}", code=ExitCode.NOT_FOUND, hint=hint)
@@ -187,9 +201,9 @@ def _find_backup(location: str, name: str | None, *, complete: bool) -> "BackupA
     manifests = {archive: archive.manifest() for archive in BackupArchive.all_in(location)}
     fitting = [archive for archive, manifest in manifests.items() if manifest.complete == complete]
     if not fitting:
-        raise CliError(f"{location} holds no {_state_name(complete)} backup", code=ExitCode.NOT_FOUND, hint=hint)
+        raise CliError(f"{shown} holds no {_state_name(complete)} backup", code=ExitCode.NOT_FOUND, hint=hint)
     if len({manifests[archive].cluster for archive in fitting}) > 1:
-        raise CliError(f"{location} holds backups of several clusters: name one", code=ExitCode.USAGE, hint=hint)
+        raise CliError(f"{shown} holds backups of several clusters: name one", code=ExitCode.USAGE, hint=hint)
     return max(fitting, key=lambda archive: manifests[archive].started_ms)
 
 
@@ -215,14 +229,17 @@ def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest
         click.echo(
             f"{done} {archive.url}: {plural(manifest.records, 'record')}, {_format_size(document['plain_bytes'])} compressed to "
             f"{_format_size(document['stored_bytes'])}; all shards as of {document['started']} "
-            f"or up to {manifest.window_ms / 1000:.1f} s later"
+            f"or up to {manifest.window_ms / 1000:.1f} s later; access control {document['access_control']}, "
+            f"{plural(document['users'], 'user')}"
         )
 
 
 def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Document:
-    """Returns a backup's summary for JSON output: its name, state, start time, cluster, shards, namespaces and
-    sizes.
+    """Returns a backup's summary for JSON output: its name, state, start time, cluster, shards, namespaces, sizes
+    and numbers of users. `access_control` is "on" or "off", or None while the backup is unfinished.
     """
+    auth = manifest.auth
+    switch = "on" if auth is not None and auth.enabled else "off"
     return {
         "name": archive.name,
         "state": _state_name(manifest.complete),
@@ -232,6 +249,10 @@ def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Do
         "shards": len(manifest.shards),
         "missing_slots": manifest.missing_slots,
         "namespaces": [namespace.name for namespace in manifest.namespaces],
+        "access_control": switch if manifest.complete else None,
+        "users": auth.users if auth else 0,
+        "roles": auth.roles if auth else 0,
+        "tokens": auth.tokens if auth else 0,
         "records": str(manifest.records),
         "plain_bytes": sum(part.plain_bytes for part in manifest.parts),
         "stored_bytes": sum(part.stored_bytes for part in manifest.parts),

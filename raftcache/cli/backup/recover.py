@@ -14,13 +14,16 @@ from raftcache.cli.toolkit.output import (
     bytes_document,
     note,
     output_option,
+    plural,
     printable,
     table,
     write_json,
 )
 from raftcache.clock import SystemClock
+from raftcache.net.addresses import hide_passwords
 
 if TYPE_CHECKING:
+    from raftcache.auth.table import AuthTable
     from raftcache.server.offline.unsafe_recovery import RecoveredShard, UnsafeRecovery
 
 SHOWN_MAX = 20
@@ -32,15 +35,24 @@ SHOWN_MAX = 20
 @click.option("--dry-run", is_flag=True, help="Only report what the directories hold, and what may be missing.")
 @click.option("--to", "location", metavar="LOCATION", help="Directory or URL that gets the backup.")
 @click.option("--confirm", metavar="CLUSTER", help="The old cluster's id, instead of typing it.")
+@click.option("--without-users", is_flag=True, help="Write a backup with access control on, and no users.")
 @output_option
 def recover(
-    directories: tuple[str, ...], dry_run: bool, location: str | None, confirm: str | None, output: str
+    directories: tuple[str, ...],
+    *,
+    dry_run: bool,
+    location: str | None,
+    confirm: str | None,
+    without_users: bool,
+    output: str,
 ) -> None:
     """Rescue the data of a cluster that has lost a majority for good.
 
     It also helps if a shard's state, or the same entry of its log, is damaged on all replicas. Stop all nodes, and copy
     their data directories to one machine. The command only reads them. It says what may be missing, asks for
     confirmation, and writes a backup, which you restore into a new cluster. TMPDIR needs space for the largest shard.
+
+    The backup gets the newest users, roles and tokens that the directories hold. Later revocations are undone.
 
     \b
     raftcache recover ./n1 ./n4 --dry-run
@@ -61,18 +73,42 @@ def recover(
             findings = list(recovery.assess_shards())
             click.echo(_report_text(recovery, findings), err=output == JSON)
             if location is not None and not dry_run:
+                auth = _auth_to_save(recovery, without_users=without_users)
                 _require_confirmation(str(recovery.cluster), confirm)
-                name = _save_backup(recovery, findings, location)
+                name = _save_backup(recovery, findings, auth, location)
     except OSError as error:
         raise CliError(str(error), hint="the data directories are unchanged; the command may be repeated") from error
     if output == JSON:
         shards = [_shard_document(recovery, finding) for finding in findings]
-        write_json(
-            "recover", {"cluster": str(recovery.cluster), "shards": shards, "notes": recovery.notes, "backup": name}
-        )
+        found = {"cluster": str(recovery.cluster), "access_control": _switch_name(recovery.auth), "shards": shards}
+        write_json("recover", found | {"notes": recovery.notes, "backup": name})
     elif name is not None:
-        click.echo("Saved. Never start the old nodes again. Start empty nodes, run `raftcache init`, and then:")
-        click.echo(f"  raftcache backup restore {location} {name} --endpoints NEW_NODE")
+        init = "raftcache init --for-restore" + (" --admin NAME" if auth.enabled else "")
+        click.echo(f"Saved. Never start the old nodes again. Start empty nodes, run `{init}`, and then:")
+        click.echo(f"  raftcache backup restore {hide_passwords(location or '')} {name} --endpoints NEW_NODE")
+
+
+def _switch_name(auth: "AuthTable | None") -> str:
+    """Returns whether access control is "on" or "off" in the table `auth`, or "unknown" if there is none."""
+    return "unknown" if auth is None else "on" if auth.enabled else "off"
+
+
+def _auth_to_save(recovery: "UnsafeRecovery", *, without_users: bool) -> "AuthTable":
+    """Returns the users, roles and tokens for the backup of a recovered cluster. `without_users` asks for none, with
+    access control on. Raises: `CliError` if it is unknown whether access control was on.
+    """
+    from raftcache.auth.table import AuthTable
+
+    if without_users:
+        return AuthTable(enabled=True)
+    if recovery.auth is None:
+        raise CliError(
+            "the users and roles are lost, and access control may have been on: nothing was written",
+            code=ExitCode.PRECONDITION,
+            hint="Name more data directories, or add --without-users. That backup has access control on and no users:\n"
+            "restore it into a cluster from `raftcache init --admin NAME`, and then add users or run `raftcache auth disable`.",
+        )
+    return recovery.auth
 
 
 def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -> str:
@@ -83,8 +119,11 @@ def _report_text(recovery: "UnsafeRecovery", findings: list["RecoveredShard"]) -
     saved = [
         (each.shard, each.keys, each.index, each.unconfirmed_entries, each.missing or "nothing") for each in findings
     ]
+    access = f"access control: {_switch_name(recovery.auth)}"
+    if recovery.auth is not None and recovery.auth.users:
+        access += f", {plural(len(recovery.auth.users), 'user')}; revocations that these directories missed are undone"
     parts = [
-        "\n  ".join([f"cluster {recovery.cluster}", *recovery.notes]),
+        "\n  ".join([f"cluster {recovery.cluster}", access, *recovery.notes]),
         table(("SHARD", "LAST ENTRY", "SURVIVOR"), held, right=frozenset({0, 1})),
         table(("SHARD", "KEYS", "UP TO ENTRY", "UNCONFIRMED", "MISSING"), saved, right=frozenset(range(4))),
     ]
@@ -184,12 +223,13 @@ def _require_confirmation(cluster: str, typed: str | None) -> None:
         raise CliError(f"{typed!r} is not the cluster's id: nothing was written", code=ExitCode.PRECONDITION)
 
 
-def _save_backup(recovery: "UnsafeRecovery", findings: list["RecoveredShard"], location: str) -> str:
-    """Writes the recovered shards as a backup into `location`, and returns the backup's name."""
+def _save_backup(recovery: "UnsafeRecovery", findings: list["RecoveredShard"], auth: "AuthTable", location: str) -> str:
+    """Writes the recovered shards and the users `auth` as a backup into `location`, and returns the backup's name."""
     from raftcache.catalog.settings import settings_as_text
     from raftcache.storage.backup.archive import BackupArchive
 
     now_ms, settings = SystemClock().wall_ms(), settings_as_text(recovery.metadata.settings)
     archive = BackupArchive(location, f"recovered-{now_ms}")
-    archive.save_states(recovery.rebuild_states(findings), cluster=recovery.cluster, settings=settings, now_ms=now_ms)
+    states = recovery.rebuild_states(findings)
+    archive.save_states(states, cluster=recovery.cluster, settings=settings, auth=auth, now_ms=now_ms)
     return archive.name

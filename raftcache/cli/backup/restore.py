@@ -2,6 +2,7 @@
 
 Rules of this file:
 - The whole backup is verified before anything is sent to the cluster.
+- The users go first, with the call that begins the restore. `raftcache.auth.restore` has the rules.
 - Namespaces get their limits last. A shard's share of a quota follows its usage, so the shard would evict keys while it
   is filled.
 - Leases, locks and leased keys end with the old cluster. Fencing tokens are restored, so a token that was refused stays
@@ -9,14 +10,17 @@ Rules of this file:
 """
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.auth.table import AuthTable
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
+from raftcache.errors import PermissionDenied, Unauthenticated
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
@@ -43,6 +47,7 @@ def verify_backup(archive: BackupArchive) -> BackupManifest:
     if not manifest.complete:
         hint = f"`raftcache backup save {archive.location} {archive.name} --resume` finishes it"
         raise CliError(f"{archive.url} is unfinished", code=ExitCode.PRECONDITION, hint=hint)
+    archive.read_auth(manifest)
     progress = TransferProgress(f"verifying {archive.name}", manifest.records)
 
     def verify(shard: SavedShard) -> None:
@@ -55,18 +60,31 @@ def verify_backup(archive: BackupArchive) -> BackupManifest:
     return manifest
 
 
-def restore_backup(archive: BackupArchive, target: Target, *, bytes_per_second: int = 0) -> tuple[int, int]:
-    """Verifies a backup and writes its keys, namespaces and settings into the empty cluster `target`. Returns that
-    cluster's id and its first revision.
+def restore_backup(
+    archive: BackupArchive, target: Target, *, with_users: bool = True, bytes_per_second: int = 0
+) -> tuple[int, admin_pb2.BeginRestoreResponse]:
+    """Verifies a backup and writes its users, keys, namespaces and settings into the empty cluster `target`. Returns
+    that cluster's id, and its response with the first revision and the state of access control.
 
-    `bytes_per_second` limits the rate; 0 means no limit. Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
+    Without `with_users`, no user, role or token is restored, but access control is still switched on if the backup has
+    it on. `bytes_per_second` limits the rate; 0 means no limit. Raises: `CliError`, `RaftCacheError`, `ArchiveError`.
     """
-    with AdminClient(target) as admin:
+    with AdminClient(target) as admin, _explain_refusals():
         cluster = admin.cluster().cluster
         manifest = verify_backup(archive)
         revision = max([shard.head.revision for shard in manifest.shards.values()], default=0)
-        begin = admin_pb2.BeginRestoreRequest(backup=manifest.id, revision=revision, saved_ms=manifest.started_ms)
+        saved = archive.read_auth(manifest)
+        auth = saved if with_users else AuthTable(enabled=saved.enabled)
+        begin = admin_pb2.BeginRestoreRequest(
+            backup=manifest.id, revision=revision, saved_ms=manifest.started_ms, auth_table=auth.encode()
+        )
         begun = admin.call_with_retries("BeginRestore", begin, admin_pb2.BeginRestoreResponse)
+        for message in begun.notes:
+            note(message)
+        if auth.enabled and auth.users:
+            note(
+                "users, passwords and tokens come back as they were in the backup: revoke again what was revoked since"
+            )
         progress = TransferProgress(f"restoring {archive.name}", manifest.records, bytes_per_second=bytes_per_second)
 
         def load(shard: SavedShard) -> None:
@@ -85,7 +103,21 @@ def restore_backup(archive: BackupArchive, target: Target, *, bytes_per_second: 
         admin.call_with_retries(
             "FinishRestore", admin_pb2.FinishRestoreRequest(backup=manifest.id), admin_pb2.FinishRestoreResponse
         )
-    return cluster, begun.revision
+    return cluster, begun
+
+
+@contextmanager
+def _explain_refusals() -> Iterator[None]:
+    """Turns a refusal of the operator's credentials into a `CliError` that says which credentials a restore needs."""
+    try:
+        yield
+    except (Unauthenticated, PermissionDenied) as error:
+        hint = (
+            "A restore needs the role admin, and puts the backup's users in force before it writes a key. Run it again\n"
+            "as an administrator of this cluster or of the backup, or on a node's machine with that node as the only\n"
+            "endpoint and `--token-file DATA_DIR/admin.token`. A restore that has begun continues."
+        )
+        raise CliError(error.message, code=ExitCode.PERMISSION, hint=hint) from error
 
 
 def restore_requests(

@@ -5,6 +5,8 @@ Rules of this file:
   time.
 - Followers are preferred, because clients depend on the leaders.
 - If a node fails, its shards are read from other replicas in the next attempt.
+- The users are read last. So the backup is closed if the cluster was closed before its last shard was copied, also if
+  the save is resumed much later.
 """
 
 from collections.abc import Iterator
@@ -15,6 +17,8 @@ from functools import partial
 from crc32c import crc32c
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.auth.restore import decode_saved_table
+from raftcache.auth.table import AuthTable
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
@@ -36,7 +40,7 @@ writes in this time.
 def save_backup(
     archive: BackupArchive, target: Target, *, resume: bool = False, bytes_per_second: int = 0
 ) -> BackupManifest:
-    """Copies every shard of the cluster `target` into `archive`, and returns the completed manifest.
+    """Copies the shards and the users of the cluster `target` into `archive`, and returns the completed manifest.
 
     `resume` continues an unfinished backup. `bytes_per_second` limits the rate; 0 means no limit. Raises: `CliError`,
     `RaftCacheError`, `ArchiveError`.
@@ -61,8 +65,18 @@ def save_backup(
         if failed:
             with AdminClient(target, manifest.cluster) as admin:
                 cluster = admin.cluster()
-    archive.finish(manifest)
+    with AdminClient(target, manifest.cluster) as admin:
+        archive.finish(manifest, _read_auth_table(admin))
     return manifest
+
+
+def _read_auth_table(admin: AdminClient) -> AuthTable:
+    """Returns the cluster's current users, roles and tokens. Raises: `Corruption` if their checksum is wrong."""
+    request = admin_pb2.CopyAuthTableRequest()
+    response = admin.call_with_retries("CopyAuthTable", request, admin_pb2.CopyAuthTableResponse)
+    if crc32c(response.auth_table) != response.crc32c:
+        raise Corruption("the users and roles were damaged in transit")
+    return decode_saved_table(response.auth_table)
 
 
 def _choose_sources(

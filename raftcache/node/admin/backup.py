@@ -11,25 +11,32 @@ opens the cluster.
 
 An open cluster accepts a restore if it holds no keys and no leases. Its revisions do not matter, because those of a
 restore are higher.
+
+The backup's users are added by the same change of the cluster metadata that begins the restore. So no restored key
+exists without them, and a repeated call does not bring back a user who was deleted in between.
 """
 
-from dataclasses import replace
+import asyncio
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
 from msgspec import structs
 
+from raftcache.auth.restore import merge_saved_table
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.jobs import OPERATOR, JobState
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec, RestoreStage
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.ids import NodeId, ShardId
-from raftcache.node.admin.peer_client import PeerClient, wait_for_callback
+from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
 from raftcache.shard.request import CallbackSink, Reply, Request
 from raftcache.shard.rpc.messages import (
     MAKE_BACKUP_COPY,
+    PULL_METADATA,
     READ_BACKUP_COPY,
     RELEASE_BACKUP_COPY,
     MakeCopyRequest,
@@ -52,6 +59,21 @@ from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
 
 REQUEST_TIMEOUT_NS: Final = 10_000 * MS
 """The timeout of one read or write for a backup or restore. A client's call without a deadline gets the same."""
+SPREAD_TIMEOUT_NS: Final = 2_500 * MS
+"""How long the beginning of a restore waits for all nodes to learn that access control is on. A node that has missed
+the push of a change asks for it within 2 s.
+"""
+
+
+@dataclass(slots=True, frozen=True)
+class BegunRestore:
+    """The state of a cluster in which the restore of a backup has just begun or resumed."""
+
+    spec: RestoreSpec
+    access_control: bool
+    """Whether clients must sign in."""
+    notes: list[str]
+    """Messages for the operator about the backup's users and tokens that were left out."""
 
 
 class BackupAdmin:
@@ -91,6 +113,17 @@ class BackupAdmin:
         self._check_copy(backup, shard, node)
         await self._peers.call(node, RELEASE_BACKUP_COPY, ReleaseCopyRequest(backup, shard))
 
+    async def auth_table(self, *, always_enabled: bool) -> AuthTable:
+        """Returns the cluster's current users, roles and tokens for a backup, by a linearizable read of the catalog.
+
+        `always_enabled` says that this node makes clients sign in even while access control is off. The result then has
+        it switched on, because the nodes of a restored cluster may have other settings.
+
+        Raises: `Unavailable` or `DeadlineExpired` if the catalog has no quorum.
+        """
+        table = (await self._peers.read_metadata()).auth
+        return replace(table, enabled=table.enabled or always_enabled)
+
     def _check_copy(self, backup: int, shard: ShardId, node: NodeId) -> None:
         """Validates a request to copy a shard. Raises: `InvalidRequest` for an invalid backup id or an unknown shard or
         node; `Unavailable` outside a cluster.
@@ -107,13 +140,17 @@ class BackupAdmin:
 
     # --- Restoring ----------------------------------------------------------------------------------------------------
 
-    async def begin_restore(self, backup: int, *, revision: int, saved_ms: int) -> RestoreSpec:
+    async def begin_restore(
+        self, backup: int, *, revision: int, saved_ms: int, auth: AuthTable, always_enabled: bool = False
+    ) -> BegunRestore:
         """Begins or resumes the restore of `backup`, closes the cluster to clients, and returns the state of the
-        restore.
+        restore. If access control is on afterwards, every node knows so when it returns.
 
-        `revision` is the highest revision in the backup, and `saved_ms` the time at which it was saved.
+        `revision` is the highest revision in the backup, `saved_ms` the time at which it was saved, and `auth` its
+        users and roles. `always_enabled` says that this node makes clients sign in even while access control is off.
 
-        Raises: `PreconditionFailed` if the cluster holds keys or leases, or has had another or a completed restore.
+        Raises: `PreconditionFailed` if the cluster holds keys or leases, has had another or a completed restore, or has
+        users that do not go with the backup's; `Unavailable` if a node does not respond, and the call must be repeated.
         """
         _check_backup(backup)
         metadata = await self._peers.read_metadata()
@@ -123,13 +160,44 @@ class BackupAdmin:
         begun = RestoreSpec(
             backup, first_revision(saved=revision, saved_ms=saved_ms, now_ms=now_ms), RestoreStage.LOADING
         )
-        spec = _restore_spec(await self._peers.update_metadata(partial(_with_restore_begun, begun, now_ms)), backup)
+        notes: list[str] = []
+
+        def begin(metadata: ClusterMetadata) -> ClusterMetadata:
+            if metadata.restore_job is None or metadata.restore_job.spec == RESTORE_AWAITED:
+                merged, notes[:] = merge_saved_table(metadata.auth, auth, always_enabled=always_enabled)
+                metadata = replace(metadata, auth=merged)
+            return _with_restore_begun(begun, now_ms, metadata)
+
+        metadata = await self._peers.update_metadata(begin)
+        spec = _restore_spec(metadata, backup)
         if spec.stage is RestoreStage.DONE:
             # Success would tell somebody who wants to undo a wrong delete that the keys are back.
             raise PreconditionFailed(
                 f"this backup is restored already, and the cluster is open; nothing was changed. {_NEW_CLUSTER_ADVICE}"
             )
-        return spec
+        if metadata.auth.enabled:
+            await self._await_all_nodes(metadata)
+        return BegunRestore(spec, metadata.auth.enabled or always_enabled, notes)
+
+    async def _await_all_nodes(self, metadata: ClusterMetadata) -> None:
+        """Waits until every node of the cluster has `metadata` or a later version. Raises: `Unavailable` if some node
+        has not confirmed that after a few seconds.
+        """
+        clock, behind = self._node.clock, set(metadata.nodes) - {self._node.node}
+        give_up_ns = clock.monotonic_ns() + SPREAD_TIMEOUT_NS
+        while True:
+            # A node has changes to send only if its version is above the one that is named.
+            responses = await self._peers.call_all(behind, PULL_METADATA, metadata.epoch - 1)
+            behind -= {node for node, changes in responses.items() if changes is not None}
+            if not behind:
+                return
+            if clock.monotonic_ns() >= give_up_ns:
+                names = ", ".join(sorted(map(metadata.short_name, behind)))
+                raise Unavailable(
+                    f"no key is restored until every node has confirmed that access control is on; missing: {names}. "
+                    "Start or replace them, and run the restore again"
+                )
+            await asyncio.sleep(POLL_SECONDS)
 
     async def restore(self, backup: int, namespace: str | None, keys: list[SavedKey]) -> None:
         """Writes a batch of a backup's keys into `namespace`. If that is None, the keys are the backup's records of

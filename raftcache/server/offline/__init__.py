@@ -4,6 +4,7 @@
 - `verify`: checks one data directory for damage, for `raftcache verify`.
 - `unsafe_recovery`: rebuilds each shard from the surviving data directories, for `raftcache recover`.
 - `stopped_node`: opens one such directory, and finds whatever is still readable.
+- `stored_metadata`: reads the cluster metadata, with the users and roles, out of a rebuilt catalog.
 - `salvage`: copies what can be trusted of a possibly damaged checkpoint, and says which keys are lost.
 - `partial_replay`: applies the log to such a copy, and leaves out the keys whose values cannot be known.
 """

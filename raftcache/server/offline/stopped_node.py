@@ -8,10 +8,11 @@ from pathlib import Path
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import ConfigError, Corruption, DataDirectoryInUse, IdentityMismatch, InvalidRequest
 from raftcache.ids import ReplicaId, ShardId, cluster_id_in_realm
-from raftcache.server.node_files import read_metadata
+from raftcache.server.node_files import METADATA_FILE, decode_metadata, read_metadata
 from raftcache.statemachine.tables.meta import CONFIGURATION_KEY, STATE_KEY, AppliedState, StoredConfiguration
 from raftcache.storage.boot_ids import read_boot_history
 from raftcache.storage.data_directory import LOCK, LOG, NO_CLUSTER, REPLICAS, read_identity
+from raftcache.storage.fs.disk import read_file
 from raftcache.storage.fs.read_only_disk import ReadOnlyDisk
 from raftcache.storage.lmdb.damaged_file import DamagedFile, TreeRoot
 from raftcache.storage.lmdb.pages import FORMAT
@@ -79,10 +80,14 @@ class StoppedNode:
         self.notes: list[str] = []
         self.metadata = ClusterMetadata(identity.cluster, 0)
         """The node's copy of the cluster metadata; empty if that is lost."""
+        self.has_whole_metadata = False
+        """Whether `metadata` is the newest version that the node had saved. If not, it is an older one, or empty."""
         self._log: WalInspection | None = None
         self._trusted = False
         with suppress(Corruption, FileNotFoundError):
-            self.metadata = read_metadata(DISK, path)
+            # If only the later changes are damaged, the version before them is left.
+            self.metadata = decode_metadata(read_file(DISK, f"{path}/{METADATA_FILE}"), path)
+            self.metadata, self.has_whole_metadata = read_metadata(DISK, path), True
         with suppress(Corruption):
             history = read_boot_history(DISK, path)
             self.cluster = cluster_id_in_realm(identity.cluster, history.realm)

@@ -12,6 +12,8 @@ Rules of this file:
   reported.
 - A shard counts as complete only if its log would win an election among the survivors that have lost nothing (Raft
   §5.4.1).
+- The users and roles are the newest in any node's saved metadata or in the catalog. That access control was off is
+  believed only if no survivor may have known better.
 """
 
 import os
@@ -21,6 +23,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import Corruption, InvalidRequest
 from raftcache.ids import CATALOG_SHARD, Index, ShardId
@@ -31,6 +34,7 @@ from raftcache.raft.quorum import VoteResult, joint_vote
 from raftcache.server.offline.partial_replay import replay
 from raftcache.server.offline.salvage import KeyLoss, salvage
 from raftcache.server.offline.stopped_node import DISK, ReplicaRemains, StateFile, StoppedNode
+from raftcache.server.offline.stored_metadata import newest_metadata
 from raftcache.statemachine.codec import time_of_day_of
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState, StoredConfiguration
@@ -99,6 +103,12 @@ class UnsafeRecovery:
             raise InvalidRequest("\n  ".join(["none of the directories can be used", *self.notes]))
         self.cluster = self._survivors[0].cluster
         self.metadata = max((survivor.metadata for survivor in self._survivors), key=lambda each: each.epoch)
+        uninformed = self._read_catalog()
+        self.auth: AuthTable | None = self.metadata.auth
+        """The newest users, roles and tokens that were found, or None if it is unknown whether access control was on."""
+        if not self.metadata.epoch or (uninformed and not self.metadata.auth.enabled):
+            self.auth = None
+        self.notes += [f"{path} may have known newer users and roles, which are lost" for path in uninformed]
         if not self.metadata.epoch:
             self.notes.append("the list of shards is lost: all shards that are not named below are missing")
         absent = self.metadata.nodes.keys() - {survivor.node for survivor in self._survivors}
@@ -108,6 +118,26 @@ class UnsafeRecovery:
             for remains in survivor.replicas(self.metadata):
                 self._shards.setdefault(remains.shard, []).append(remains)
         self._shards.pop(CATALOG_SHARD, None)
+
+    def _read_catalog(self) -> list[str]:
+        """Brings `metadata` up to the newest version in the surviving replicas of the catalog (shard 0). Returns the
+        paths of the data directories whose nodes may have known a version that is still newer.
+        """
+        uninformed = [survivor.path for survivor in self._survivors if not survivor.has_whole_metadata]
+        found = [remains for survivor in self._survivors for remains in survivor.replicas(self.metadata)]
+        replicas = [remains for remains in found if remains.shard == CATALOG_SHARD]
+        try:
+            with _rebuild_shard(CATALOG_SHARD, replicas, self.metadata) as (catalog, records):
+                if records is None or catalog.refused:
+                    return uninformed
+                self.metadata = newest_metadata(records, self.metadata)
+        except Corruption as error:
+            self.notes.append(f"the catalog (shard 0) is not used: {error.message}")
+            return uninformed
+        if catalog.lost != KeyLoss():
+            return uninformed
+        covered = {remains.path for remains in replicas if remains.trusted and remains.end[1] <= catalog.index}
+        return [path for path in uninformed if catalog.missing and path not in covered]
 
     def assess_shards(self) -> Iterator[RecoveredShard]:
         """Rebuilds each shard from the surviving data directories as a trial, and yields what can be recovered of it

@@ -2,6 +2,7 @@
 
     LOCATION/NAME/manifest.json
     LOCATION/NAME/shard-<shard>-<number>-<checksum>.part
+    LOCATION/NAME/auth-<checksum>.json                       users, roles and tokens, with the hashes of their secrets
 
 Rules of this file:
 - A file appears whole or not at all, and a part is durable before the manifest names it. So a save may be killed at any
@@ -9,7 +10,8 @@ Rules of this file:
 - A backup is valid once its manifest says `complete`, and never changes afterwards.
 - If two saves write the same backup, the one that finds the manifest changed stops. This is not a lock, because object
   stores have no common locking.
-- Errors of a store's library are translated to `ArchiveError`.
+- Errors of a store's library are translated to `ArchiveError`. No message has the password of a URL.
+- Only their owner can read local files and folders.
 """
 
 import fnmatch
@@ -24,9 +26,12 @@ from pathlib import Path
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
-from raftcache.errors import Corruption, PreconditionFailed, RaftCacheError
+from raftcache.auth.restore import decode_saved_table
+from raftcache.auth.table import AuthTable
+from raftcache.errors import Corruption, InvalidRequest, PreconditionFailed, RaftCacheError
+from raftcache.net.addresses import hide_passwords
 from raftcache.statemachine.model.records import Records
-from raftcache.storage.backup.manifest import BackupManifest, BackupPart, BackupSource, SavedShard
+from raftcache.storage.backup.manifest import BackupManifest, BackupPart, BackupSource, SavedAuth, SavedShard
 from raftcache.storage.backup.stream import END, BackupBlock, Columns, blocks_of, pack, verify_records
 from raftcache.storage.fs.disk import OsDisk
 
@@ -49,8 +54,10 @@ class BackupArchive:
     """
 
     def __init__(self, location: str, name: str) -> None:
-        self.location, self.name = location, name
-        self.url = f"{location.rstrip('/')}/{name}"
+        self.name = name
+        self.location = hide_passwords(location)
+        """The directory or URL that holds the backup, for messages. A password in it is hidden."""
+        self.url = f"{self.location.rstrip('/')}/{name}"
         with _as_archive_error(location):
             self._files, root = url_to_fs(location, use_listings_cache=False)
         self._directory = f"{root.rstrip('/')}/{name}"
@@ -119,8 +126,9 @@ class BackupArchive:
                 manifest.shards[head.shard] = saved
                 self._write(MANIFEST, manifest.encode())
 
-    def finish(self, manifest: BackupManifest) -> None:
-        """Marks the backup as complete, after removing the part files of abandoned attempts.
+    def finish(self, manifest: BackupManifest, auth: AuthTable) -> None:
+        """Stores the users, roles and tokens `auth`, removes the files of abandoned attempts, and marks the backup as
+        complete.
 
         Raises: `Corruption` if a part in the manifest is missing or has the wrong size.
         """
@@ -131,9 +139,15 @@ class BackupArchive:
             for part in manifest.parts:
                 if sizes.pop(part.file, None) != part.stored_bytes:
                     raise Corruption(f"{self.url}/{part.file} is missing, or has another size")
-            for abandoned in fnmatch.filter(sizes, "shard-*.part*"):
+            for abandoned in fnmatch.filter(sizes, "shard-*.part*") + fnmatch.filter(sizes, "auth-*.json*"):
                 self._files.rm_file(f"{self._directory}/{abandoned}")
-        manifest.complete = True
+        data = auth.encode()
+        digest = sha256(data).hexdigest()
+        saved = SavedAuth(
+            f"auth-{digest[:8]}.json", digest, auth.enabled, len(auth.users), len(auth.roles), len(auth.tokens)
+        )
+        self._write(saved.file, data)
+        manifest.auth, manifest.complete = saved, True
         self._write(MANIFEST, manifest.encode())
 
     def _require_unchanged(self, manifest: BackupManifest) -> None:
@@ -144,16 +158,17 @@ class BackupArchive:
             raise ArchiveError(f"{self.url}: another save has taken this backup over")
 
     def save_states(
-        self, states: Iterable[Records], *, cluster: int, settings: dict[str, str], now_ms: int
+        self, states: Iterable[Records], *, cluster: int, settings: dict[str, str], auth: AuthTable, now_ms: int
     ) -> BackupManifest:
-        """Writes a complete backup from the local databases in `states`, one for each shard, and returns its manifest.
+        """Writes a complete backup from the local databases in `states`, one for each shard, and from the users and
+        roles `auth`. Returns its manifest.
 
         Raises: `Corruption` if a state is damaged, `PreconditionFailed` if the backup's name is taken.
         """
         manifest = self.begin(cluster=cluster, settings=settings, now_ms=now_ms)
         for records in states:
             self.save_shard(manifest, BackupSource(node=0, copy=0, taken_ms=now_ms), blocks_of(pack(records)))
-        self.finish(manifest)
+        self.finish(manifest, auth)
         return manifest
 
     # --- Reading ------------------------------------------------------------------------------------------------------
@@ -169,6 +184,23 @@ class BackupArchive:
         """
         blocks = blocks_of(map(self._read_part, shard.parts))
         return verify_records(shard.head, (block.columns() for block in blocks if block.records))
+
+    def read_auth(self, manifest: BackupManifest) -> AuthTable:
+        """Returns the verified users, roles and tokens of the complete backup that `manifest` describes. A backup of
+        release 0.3.0 has none, and access control off.
+
+        Raises: `Corruption` if their file is missing or damaged.
+        """
+        assert manifest.complete, f"{self.url} is unfinished"
+        if manifest.auth is None:
+            return AuthTable()
+        path, data = f"{self.url}/{manifest.auth.file}", self._read(manifest.auth.file)
+        if sha256(data).hexdigest() != manifest.auth.sha256:
+            raise Corruption(f"{path} fails its checksum")
+        try:
+            return decode_saved_table(data)
+        except InvalidRequest as error:
+            raise Corruption(f"{path}: {error.message}") from error
 
     def _read_part(self, part: BackupPart) -> bytes:
         """Returns the content of one of the backup's data files.
@@ -219,7 +251,8 @@ def _write_durably(path: Path, data: bytes) -> None:
     Object stores do this themselves, but fsspec does not for a directory.
     """
     created = [directory for directory in path.parents if not directory.exists()]
-    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for directory in reversed(created):
+        directory.mkdir(mode=0o700, exist_ok=True)
     draft = path.with_name(f"{path.name}.draft")
     draft.touch(mode=0o600)
     with draft.open("wb") as file:
@@ -239,4 +272,4 @@ def _as_archive_error(url: str) -> Iterator[None]:
     except RaftCacheError:
         raise
     except Exception as error:  # noqa: BLE001, RUF100 - the library of each store has exceptions of its own
-        raise ArchiveError(f"{url}: {error}") from error
+        raise ArchiveError(hide_passwords(f"{url}: {error}")) from error

@@ -11,8 +11,10 @@ from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.stream import BackupShardHeader
 
-FORMAT = 1
-"""The format version of a backup, which covers its manifest and its shard streams."""
+FORMAT = 2
+"""The format version of a backup, which covers its manifest, its shard streams and its users."""
+FORMAT_WITHOUT_USERS = 1
+"""The format version of release 0.3.0, which had no access control. Only such backups may lack the file of users."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -53,9 +55,23 @@ class SavedShard:
     complete: bool
 
 
+@dataclass(slots=True, frozen=True)
+class SavedAuth:
+    """The backup manifest's entry for the file with the users, roles and tokens: its name and checksum, whether access
+    control was on, and how many of each there are. It holds no hash of a secret.
+    """
+
+    file: str
+    sha256: str
+    enabled: bool
+    users: int
+    roles: int
+    tokens: int
+
+
 @dataclass(slots=True, kw_only=True)
 class BackupManifest:
-    """The table of contents of a backup: its cluster, settings and shards. Times are milliseconds since 1970."""
+    """The table of contents of a backup: its cluster, settings, shards and users. Times are milliseconds since 1970."""
 
     id: int
     """The backup's random id, by which nodes identify the copies that they hold for it."""
@@ -65,6 +81,8 @@ class BackupManifest:
     started_ms: int
     complete: bool = False
     shards: dict[int, SavedShard] = field(default_factory=dict)
+    auth: SavedAuth | None = None
+    """The file of users, roles and tokens. It is None only in an unfinished backup, and in one of release 0.3.0."""
 
     @property
     def parts(self) -> list[BackupPart]:
@@ -118,7 +136,13 @@ class BackupManifest:
             raise Corruption(f"{path} fails its checksum")
         if (found := fields.pop("format")) > FORMAT:
             raise UnsupportedVersion(f"{path} has format {found}, and this release reads up to {FORMAT}: upgrade it")
-        return msgspec.convert(fields, BackupManifest, str_keys=True)
+        try:
+            manifest = msgspec.convert(fields, BackupManifest, str_keys=True)
+        except msgspec.ValidationError as error:
+            raise Corruption(f"{path} is malformed: {error}") from error
+        if manifest.complete and manifest.auth is None and found != FORMAT_WITHOUT_USERS:
+            raise Corruption(f"{path} does not name the file with the users and roles")
+        return manifest
 
 
 def _digest(fields: dict[str, object]) -> str:

@@ -1,9 +1,13 @@
 """What `raftcache backup` and `import` decide without a cluster."""
 
+import re
 from dataclasses import replace
 from io import BytesIO
 from pathlib import Path
 
+import pytest
+
+from raftcache.auth.table import AuthTable
 from raftcache.cli.backup.restore import REQUEST_KEYS_MAX, restore_requests
 from raftcache.cli.data.export_import import BATCH_LINES, _read_batches
 from raftcache.statemachine.model.ttl import TtlKind
@@ -14,11 +18,13 @@ from raftcache.storage.backup.archive import BackupArchive
 from tests.framework.cli.shell import Run
 from tests.framework.statemachine.shard import Shard
 
+USERS = AuthTable().with_new_user("root", roles=("admin",), password_hash="<hash>").with_enabled(True)
+
 
 def saved(location: Path, name: str, *puts: Put, cluster: int = 1, now_ms: int = 0) -> BackupArchive:
     (shard := Shard()).run(Put(b"k", b""), *puts)
     archive = BackupArchive(str(location), name)
-    archive.save_states([shard.records], cluster=cluster, settings={}, now_ms=now_ms)
+    archive.save_states([shard.records], cluster=cluster, settings={}, auth=USERS, now_ms=now_ms)
     return archive
 
 
@@ -47,6 +53,40 @@ def test_backups_of_two_clusters_need_a_name(run: Run, tmp_path: Path) -> None:
     saved(tmp_path, "full")
     saved(tmp_path, "empty", cluster=2)
     assert "name one" in run("backup", "verify", str(tmp_path)).stderr
+
+
+@pytest.mark.parametrize("action", ["list", "verify"])
+def test_a_summary_tells_the_switch_and_no_hash(run: Run, tmp_path: Path, action: str) -> None:
+    """`backup list` and `verify` say that access control is on, and print nothing of the users."""
+    saved(tmp_path, "one")
+    text, document = (run("backup", action, str(tmp_path), "-o", kind).output for kind in ("table", "json"))
+    assert re.search(r"\bon\b", text)
+    assert re.search(r'"access_control": ?"on", ?"users": ?1', document)
+    assert "<hash>" not in text + document
+
+
+def test_verify_finds_a_missing_file_of_users(run: Run, tmp_path: Path) -> None:
+    """A restore runs the same check before it changes anything."""
+    (tmp_path / "one" / saved(tmp_path, "one").manifest().auth.file).unlink()
+    assert re.search(r"damaged: .*auth-\w+.json is missing", run("backup", "verify", str(tmp_path)).stderr)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "backup list memory://ada:a@b/hunter2@host/backups",
+        "backup verify memory://ada:hunter2@host/backups",
+        "backup verify memory://ada:hunter2@host/backups name",
+        "backup verify nothing://ada:hunter2@host/backups",
+        "import valkey://:hunter2@host",
+        "config show --set telemetry.otlp_endpoint=https://ada:hunter2@host:4317",
+    ],
+)
+def test_the_password_of_a_url_is_never_printed(run: Run, command: str) -> None:
+    """Each of these commands ends with a message about its URL."""
+    output = run(*command.split()).output
+    assert re.search(r"ada:\*\*\*@host|a URL begins|no user or password", output)
+    assert "hunter2" not in output
 
 
 def test_a_key_keeps_its_version_and_sliding_ttl(tmp_path: Path) -> None:

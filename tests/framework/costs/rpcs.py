@@ -213,6 +213,7 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "AdminService/CopyShard": _COPY,
     "AdminService/ReadCopy": _COPY,
     "AdminService/ReleaseCopy": _COPY,
+    "AdminService/CopyAuthTable": {},
     "AdminService/BeginRestore": {"backup": 1},
     "AdminService/RestoreKeys": {"backup": 1, "keys": [{"key": b"k", "version": 1}] * 1_000},
     "AdminService/FinishRestore": {"backup": 1},

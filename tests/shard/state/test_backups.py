@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.errors import PreconditionFailed, SessionExpired, Unavailable
@@ -35,12 +36,13 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[InProcess
         node.engine.backups.close()
 
 
-def ask(nodes: InProcessCluster, method: str, *arguments: object, backup: int = BACKUP, **options: int) -> Any:
+def ask(nodes: InProcessCluster, method: str, *arguments: object, backup: int = BACKUP, **options: object) -> Any:
     return administer(nodes, getattr(nodes.lead().administration.backups, method)(backup, *arguments, **options))
 
 
 def begin(nodes: InProcessCluster, backup: int = BACKUP) -> int:
-    return ask(nodes, "begin_restore", backup=backup, revision=100, saved_ms=nodes[1].clock.wall_ms()).revision
+    now_ms = nodes[1].clock.wall_ms()
+    return ask(nodes, "begin_restore", backup=backup, revision=100, saved_ms=now_ms, auth=AuthTable()).spec.revision
 
 
 def restore(nodes: InProcessCluster, *keys: SavedKey) -> int:

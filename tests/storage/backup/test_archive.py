@@ -4,10 +4,12 @@ import random
 import time
 from collections.abc import Callable
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from raftcache.auth.table import AuthTable
 from raftcache.errors import Corruption, PreconditionFailed, UnsupportedVersion
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX
 from raftcache.statemachine.model.records import Records
@@ -20,6 +22,8 @@ from raftcache.storage.backup.manifest import BackupManifest, BackupSource
 from raftcache.storage.backup.state_copy import BackupCopy
 from raftcache.storage.lmdb.records import DATA_FILE, LmdbConfig, LmdbRecords
 from tests.framework.statemachine.shard import Shard
+
+USERS = AuthTable().with_new_user("root", roles=("admin",), password_hash="<hash>").with_enabled(True)
 
 
 @pytest.fixture
@@ -34,12 +38,13 @@ def shard(monkeypatch: pytest.MonkeyPatch) -> Shard:
 
 def saved(location: object, records: Records) -> BackupArchive:
     archive = BackupArchive(str(location), "one")
-    archive.save_states([records], cluster=1, settings={}, now_ms=0)
+    archive.save_states([records], cluster=1, settings={}, auth=USERS, now_ms=0)
     return archive
 
 
 def read(archive: BackupArchive) -> list[tuple[bytes, bytes]]:
     (shard,) = archive.manifest().shards.values()
+    archive.read_auth(archive.manifest())
     return [pair for columns in archive.read_shard(shard) for pair in zip(*columns, strict=True)]
 
 
@@ -52,6 +57,7 @@ def test_records_come_back_from_compressed_parts(shard: Shard, tmp_path: Path, p
     assert [read(archive)] == list(map(read, BackupArchive.all_in(f"{archive.url}/")))
     parts = archive.manifest().parts
     assert len(parts) > 2
+    assert USERS == archive.read_auth(archive.manifest())
     assert 2 * sum(part.stored_bytes for part in parts) < sum(part.plain_bytes for part in parts)
 
 
@@ -101,9 +107,9 @@ def test_of_two_saves_of_one_backup_the_overtaken_one_stops(shard: Shard, tmp_pa
     store(archive, slow := archive.begin(cluster=1, settings={}, now_ms=0), shard)
     shard.one(Put(b"k0", b"new"))
     store(archive, resumed := archive.manifest(), shard)
-    archive.finish(resumed)
+    archive.finish(resumed, AuthTable())
     with pytest.raises(ArchiveError, match="another save"):
-        archive.finish(slow)
+        archive.finish(slow, AuthTable())
     with pytest.raises(ArchiveError, match="another save"):
         store(archive, slow, shard)
     assert list(shard.records.scan(b"D", b"E")) == read(archive)
@@ -118,7 +124,7 @@ def test_a_backup_that_has_lost_a_part_is_not_completed(
     store(archive, manifest := archive.begin(cluster=1, settings={}, now_ms=0), shard)
     lose(tmp_path / "one" / manifest.parts[0].file)
     with pytest.raises(Corruption, match=manifest.parts[0].file):
-        archive.finish(manifest)
+        archive.finish(manifest, AuthTable())
     assert not archive.manifest().complete
 
 
@@ -128,6 +134,20 @@ def test_files_are_private_and_those_of_others_stay(shard: Shard, tmp_path: Path
     (notes := tmp_path / "one" / "notes").touch(0o600)
     saved(tmp_path, shard.records)
     assert {0o600} == {path.stat().st_mode & 0o777 for path in (notes, *notes.parent.iterdir())}
+
+
+def test_all_new_folders_are_private(shard: Shard, tmp_path: Path) -> None:
+    """Every folder that a save creates has mode 0700."""
+    saved(tmp_path / "a" / "b", shard.records)
+    assert [0o700] * 3 == [path.stat().st_mode & 0o777 for path in tmp_path.rglob("*") if path.is_dir()]
+
+
+def test_a_backup_that_is_stripped_of_its_users_is_damaged(shard: Shard, tmp_path: Path) -> None:
+    """Even with a fitting checksum, a manifest without them does not pass for that of an open cluster."""
+    archive = saved(tmp_path, shard.records)
+    (tmp_path / "one" / "manifest.json").write_bytes(replace(archive.manifest(), auth=None).encode())
+    with pytest.raises(Corruption, match="users and roles"):
+        archive.manifest()
 
 
 def test_a_newer_format_is_refused(shard: Shard, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,9 @@
 from crc32c import crc32c
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.auth.authorizer import Authorizer
+from raftcache.auth.restore import decode_saved_table
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.restore import RestoreStage
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.cluster import ClusterAdmin
@@ -14,8 +17,9 @@ class BackupService:
     of `BackupAdmin`.
     """
 
-    def __init__(self, admin: ClusterAdmin) -> None:
+    def __init__(self, admin: ClusterAdmin, authorizer: Authorizer) -> None:
         self._admin = admin
+        self._authorizer = authorizer
 
     async def copy_shard(self, request: admin_pb2.CopyShardRequest) -> admin_pb2.CopyShardResponse:
         """Tells a node to make a copy of a shard's data, which a backup then downloads. The response has the copy's id,
@@ -39,14 +43,28 @@ class BackupService:
         await self._admin.backups.release(of.backup, ShardId(of.shard), NodeId(of.node))
         return admin_pb2.ReleaseCopyResponse()
 
+    async def copy_auth_table(self, _: admin_pb2.CopyAuthTableRequest) -> admin_pb2.CopyAuthTableResponse:
+        """Returns all users, roles and tokens with the hashes of their secrets, and a CRC-32C, for a backup."""
+        data = (await self._admin.backups.auth_table(always_enabled=self._authorizer.always_enabled)).encode()
+        return admin_pb2.CopyAuthTableResponse(auth_table=data, crc32c=crc32c(data))
+
     async def begin_restore(self, request: admin_pb2.BeginRestoreRequest) -> admin_pb2.BeginRestoreResponse:
         """Begins or resumes restoring a backup into an empty cluster, and closes the cluster to clients meanwhile. The
-        response says whether the keys are loaded already.
+        response says whether the keys are loaded already, and what became of the backup's users.
         """
         begun = await self._admin.backups.begin_restore(
-            request.backup, revision=request.revision, saved_ms=request.saved_ms
+            request.backup,
+            revision=request.revision,
+            saved_ms=request.saved_ms,
+            auth=decode_saved_table(request.auth_table) if request.auth_table else AuthTable(),
+            always_enabled=self._authorizer.always_enabled,
         )
-        return admin_pb2.BeginRestoreResponse(revision=begun.revision, loaded=begun.stage is not RestoreStage.LOADING)
+        return admin_pb2.BeginRestoreResponse(
+            revision=begun.spec.revision,
+            loaded=begun.spec.stage is not RestoreStage.LOADING,
+            access_control=begun.access_control,
+            notes=begun.notes,
+        )
 
     async def restore_keys(self, request: admin_pb2.RestoreKeysRequest) -> admin_pb2.RestoreKeysResponse:
         """Writes one batch of a backup's keys, or of its records of fencing tokens, into the cluster that is being

@@ -32,8 +32,8 @@ CALLS_AT_ONCE_MAX = 8
 """The maximum number of concurrent calls of one admin method. All may continue in the same event loop iteration, and
 each takes milliseconds."""
 REQUEST_BYTES_MAX = 64 << 10
-"""The maximum size of every admin request except `RestoreKeys`. Requests hold names, addresses and reasons, some of
-which are stored in the cluster metadata."""
+"""The maximum size of every admin request except `BeginRestore` and `RestoreKeys`. Requests hold names, addresses and
+reasons, some of which are stored in the cluster metadata."""
 
 AnyRequest = TypeVar("AnyRequest", bound=Message)
 
@@ -63,7 +63,7 @@ class _AdminMethod(Generic[AnyRequest]):
         try:
             self._gateway.check_cluster(call.peer.cluster)
             self._gateway.authorizer.require_privilege(call.peer.login, call.method, Privilege.ADMIN)
-            if len(call.message) > REQUEST_BYTES_MAX and not call.method.endswith("/RestoreKeys"):
+            if len(call.message) > REQUEST_BYTES_MAX and not call.method.endswith(("/BeginRestore", "/RestoreKeys")):
                 raise InvalidRequest(
                     f"the request has {len(call.message)} bytes; at most {REQUEST_BYTES_MAX} are allowed"
                 )
@@ -95,7 +95,7 @@ def admin_methods(admin: ClusterAdmin, gateway: Gateway) -> dict[str, AwaitedMet
         ClusterService(admin, gateway),
         JobService(admin),
         NamespaceService(admin),
-        BackupService(admin),
+        BackupService(admin, gateway.authorizer),
         DiagnosticsService(admin),
     )
     methods: dict[str, AwaitedMethod] = {}

@@ -1,0 +1,110 @@
+"""Combines the users, roles and tokens of a backup with those of the cluster into which it is restored.
+
+Rules of this file:
+- The result is never more open than either side. Access control is on if it was on in one of them.
+- While access control is off, anybody may add an administrator. So the users of an open side never get into a closed
+  result.
+- The cluster's own users stay as they are, with their ids. The operator who restores is one of them, and so stays
+  signed in.
+- No user and no token gains a right because two names are equal.
+"""
+
+from dataclasses import replace
+
+from raftcache.auth.roles import BUILTIN_ROLES
+from raftcache.auth.table import TABLE_BYTES_MAX, AuthTable
+from raftcache.errors import InvalidRequest, PreconditionFailed
+from raftcache.ids import NODE_ADMIN, UserId
+
+NAMES_SHOWN_MAX = 10
+"""The most names of users or roles that one message lists."""
+_WAY_OUT = "Nothing was changed; `--without-users` restores only the keys"
+
+
+def decode_saved_table(data: bytes) -> AuthTable:
+    """Parses and checks the users, roles and tokens of a backup, as `AuthTable.encode` wrote them.
+
+    Raises: `InvalidRequest` if a field is missing or malformed, or the entries do not fit together. The message quotes
+    nothing of `data`.
+    """
+    try:
+        table = AuthTable.decode(data)
+    except (ValueError, RecursionError):
+        raise InvalidRequest("the users and roles of the backup are malformed") from None
+    ids = {user.id for user in table.users.values()}
+    roles = {role for user in table.users.values() for role in user.roles}
+    if not (
+        # Every field has a default, and the default of the switch is off. So it must have been written.
+        data.startswith(b'{"enabled":')
+        and len(ids) == len(table.users)
+        and min(ids | {table.next_user_id}) > 0
+        and max(ids, default=0) < table.next_user_id
+        and roles <= table.roles.keys() | BUILTIN_ROLES.keys()
+        and all(token.user in table.users for token in table.tokens.values())
+    ):
+        raise InvalidRequest("the users and roles of the backup are incomplete, or contradict each other")
+    return table
+
+
+def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool) -> tuple[AuthTable, list[str]]:
+    """Returns the table that a cluster with the table `own` has after the restore of a backup with the table `saved`,
+    and messages for the operator about what was left out.
+
+    `always_enabled` says that the cluster's nodes make clients sign in even while access control is off.
+
+    Raises: `PreconditionFailed`, with advice, if the two tables cannot be combined safely.
+    """
+    if not saved.enabled and (own.enabled or always_enabled):
+        message = (
+            f"access control was off in the backup, so anybody may have added its users; they are not restored: "
+            f"{_listed(set(saved.users))}"
+        )
+        return own, [message] if saved.users else []
+    _require_compatible(own, saved, trusts_own_users=own.enabled or not saved.enabled)
+    # Sessions in this cluster may belong to any id that it has given out.
+    offset = own.next_user_id - 1
+    users = {name: replace(user, id=UserId(user.id + offset)) for name, user in saved.users.items()}
+    twins = users.keys() & own.users.keys()
+    changed = {name for name in twins if set(users[name].roles) != set(own.users[name].roles)}
+    merged = AuthTable(
+        enabled=saved.enabled,
+        next_user_id=saved.next_user_id + offset,
+        users=users | own.users,
+        roles=saved.roles | own.roles,
+        tokens={token_id: token for token_id, token in saved.tokens.items() if token.user not in changed} | own.tokens,
+    )
+    if merged.next_user_id > NODE_ADMIN or len(merged.encode()) > TABLE_BYTES_MAX:
+        raise PreconditionFailed(f"the backup and this cluster together have too many users. {_WAY_OUT}")
+    messages = []
+    if twins:
+        messages.append(f"these users exist here already, and keep their present passwords and roles: {_listed(twins)}")
+    if lost := {token.user for token in saved.tokens.values()} & changed:
+        messages.append(f"these users have other roles here, so their saved tokens are not restored: {_listed(lost)}")
+    return merged, messages
+
+
+def _require_compatible(own: AuthTable, saved: AuthTable, *, trusts_own_users: bool) -> None:
+    """Raises `PreconditionFailed` if adding the backup's table `saved` to the cluster's table `own` would give somebody
+    rights that were meant for another. Without `trusts_own_users`, the cluster must have no users.
+    """
+    if own.users and not trusts_own_users:
+        raise PreconditionFailed(
+            f"the backup has access control on. Here it is off, so anybody may have added the users that exist: "
+            f"{_listed(set(own.users))}. Nothing was changed; check them and run `raftcache auth enable`, or delete them"
+        )
+    if roles := {name for name, role in saved.roles.items() if own.roles.get(name, role) != role}:
+        raise PreconditionFailed(
+            f"these roles have other rights here than in the backup, and must be deleted first: {_listed(roles)}. "
+            f"{_WAY_OUT}"
+        )
+    certificates = {user.certificate_name for name, user in saved.users.items() if name not in own.users} - {""}
+    if users := {name for name, user in own.users.items() if user.certificate_name in certificates}:
+        raise PreconditionFailed(
+            f"the certificates of these users sign in as other users in the backup: {_listed(users)}. {_WAY_OUT}"
+        )
+
+
+def _listed(names: set[str]) -> str:
+    """Returns the first few `names` in alphabetical order, and how many more there are."""
+    more = len(names) - NAMES_SHOWN_MAX
+    return ", ".join(sorted(names)[:NAMES_SHOWN_MAX]) + (f" and {more} more" if more > 0 else "")
