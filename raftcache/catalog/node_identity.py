@@ -33,12 +33,14 @@ class NodeIdentity:
     """
     free_bytes: int = 0
     """The node's free disk space beyond `storage.disk_free_bytes_min`."""
+    auth_required: bool = False
+    """Whether the node has the setting `auth.required`, and so refuses clients that do not sign in."""
 
     def check_can_join(self, metadata: ClusterMetadata) -> None:
         """Checks that the node can be a member of the cluster that `metadata` describes.
 
-        Raises: `PreconditionFailed` if it belongs to another cluster, or if its release is too old for the formats and
-        features that the cluster uses.
+        Raises: `PreconditionFailed` if it belongs to another cluster, if its release is too old for the formats and
+        features that the cluster uses, or if it requires access control and that is off.
         """
         if self.cluster not in (None, metadata.cluster):
             raise PreconditionFailed(
@@ -49,4 +51,15 @@ class NodeIdentity:
             raise PreconditionFailed(
                 f"the cluster has feature level {metadata.feature_level}, and the release of the node at {self.address} knows "
                 f"up to {self.feature_level}: start a newer release on it"
+            )
+        self.check_auth(metadata, "first run `raftcache auth enable`")
+
+    def check_auth(self, metadata: ClusterMetadata, advice: str) -> None:
+        """Raises `PreconditionFailed` with `advice` if the node requires access control, and the cluster that
+        `metadata` describes has it off. The node would refuse that cluster's clients.
+        """
+        if self.auth_required and not metadata.auth.enabled:
+            raise PreconditionFailed(
+                f"the node at {self.address} has the setting auth.required, and the cluster's access control is off: "
+                f"{advice}, or change that node's settings (docs/operating/ports.md)"
             )

@@ -127,12 +127,14 @@ class Node:
         build: str,
         findings: Callable[[], ProcessFindings] = ProcessFindings,
         siblings: Sequence[str] = (),
+        auth_required: bool = False,
     ) -> None:
         """Creates a server node on the data directory `files`, and registers the RPCs by which others query it and make
         it a member of a cluster. Its replicas do not run before `open`.
 
         `entry` is this node as the cluster metadata should list it. `findings` returns the problems and notices of the
-        process for `raftcache status`. `siblings` are the peer addresses of the other nodes on this host.
+        process for `raftcache status`. `siblings` are the peer addresses of the other nodes on this host. With
+        `auth_required` the node enters no cluster whose access control is off.
         """
         self.node = entry.node
         self.cluster = files.cluster
@@ -154,6 +156,7 @@ class Node:
         """
         self.entry = entry
         self.siblings = tuple(siblings)
+        self.auth_required = auth_required
         self._version = version
         self._build = build
         self._started_ms = self.clock.wall_ms()
@@ -321,6 +324,7 @@ class Node:
             cores=self.env.cores,
             siblings=self.siblings,
             free_bytes=usable_bytes(self.env),
+            auth_required=self.auth_required,
         )
 
     def _encoded_plan(self) -> bytes:

@@ -325,7 +325,16 @@ class NodeProcess:
         )
         siblings = self._hosted.sibling_peer_addresses() if self._hosted else []
         findings = partial(self._findings, telemetry)
-        node = Node(env, node_files, entry=entry, version=VERSION, build=BUILD, findings=findings, siblings=siblings)
+        node = Node(
+            env,
+            node_files,
+            entry=entry,
+            version=VERSION,
+            build=BUILD,
+            findings=findings,
+            siblings=siblings,
+            auth_required=config.auth.required,
+        )
         collector = FactsCollector(config, self._clock, self._memory, self._certificates)
         examine = partial(collector.on_request, node, lambda: render(telemetry.metrics.registry)[1])
         env.rpc.serve(EXAMINE_NODE, examine)

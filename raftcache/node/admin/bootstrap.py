@@ -197,6 +197,8 @@ class ClusterBootstrap:
         plan = initial_metadata(cluster, entries, shards, session_limits(self._node.env.limits), feature_level=level)
         if for_restore:
             plan = submit_job(plan, RESTORE_AWAITED, OPERATOR, self._node.clock.wall_ms())
+        for member in members.values():
+            member.check_auth(plan, "name the first administrator with `raftcache init --admin NAME`")
         self._node.save_plan(plan)
         return plan
 
