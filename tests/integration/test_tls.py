@@ -9,6 +9,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import grpc
@@ -163,6 +164,17 @@ def test_client_that_cannot_prove_itself_is_refused(cluster: Cluster, ours: Path
     assert handled == node.metric("raftcache_rpc_handled_total", method="Get")
     # A stranger's failed handshakes put nothing of gRPC's own among the node's lines.
     assert [] == [line for line in node.log.read_text().splitlines() if not line.startswith("{")]
+
+
+def test_only_the_nodes_user_can_read_its_data_directory(cluster: Cluster) -> None:
+    """The admin token, and the log, database and metadata with the hashes of passwords, have private modes."""
+    data = cluster.nodes[0].data
+    modes = {}
+    for path in (data, *data.rglob("*")):
+        with suppress(FileNotFoundError):  # The node renames its temporary files meanwhile.
+            modes[path.name] = path.stat().st_mode
+    assert {"admin.token", "metadata.json", "data.mdb"} <= modes.keys()
+    assert [] == [name for name, mode in modes.items() if mode & 0o077]
 
 
 def test_client_does_not_take_a_stranger_for_the_cluster(cluster: Cluster, theirs: Path) -> None:
