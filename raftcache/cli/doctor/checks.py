@@ -174,13 +174,9 @@ def _check_software(facts: NodeFacts) -> Iterator[CheckResult]:
     for notice in facts.certificate_notices:
         verdict = FAILURE if facts.certificates_end_ms <= facts.wall_ms else WARNING
         yield CheckResult("certificates", verdict, notice, "renew it: docs/operating/certificates.md")
-    if settings["tls.insecure"] and not (settings["tls.client_cert"] and settings["tls.peer_cert"]):
-        text = "tls.insecure is on: anybody who reaches the ports can read and change the data"
-        yield CheckResult("config", WARNING, text, "create certificates: docs/operating/install.md")
-    elif settings["tls.client_cert"] and not settings["tls.client_ca"]:
-        yield CheckResult(
-            "config", WARNING, "clients need no certificate, even to change the cluster", "set tls.client_ca"
-        )
+    if settings["tls.insecure"]:
+        text = "tls.insecure is on: the ports may be open to anybody, and data and passwords may be sent in the clear"
+        yield CheckResult("config", WARNING, text, "secure the ports, and turn it off: docs/operating/ports.md")
     if not settings["storage.scrub_bytes_per_second"]:
         yield CheckResult(
             "config", WARNING, "the scrub is off: damage is found late", "set storage.scrub_bytes_per_second"

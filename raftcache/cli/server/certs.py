@@ -29,7 +29,7 @@ def certs() -> None:
     \b
     raftcache certs ca                                 an authority, in ./certs
     raftcache certs node n1 --host n1.example.com      for a node: serves and dials
-    raftcache certs client backup                      for a client
+    raftcache certs client backup                      for a client or a user
 
     A node then runs with
 
@@ -68,7 +68,7 @@ def ca(directory: Path, days: int | None, force: bool, output: str) -> None:
 def node(name: str, hosts: tuple[str, ...], directory: Path, days: int | None, force: bool, output: str) -> None:
     """Create a certificate for a node.
 
-    It serves both the client port and the peer port.
+    It serves all ports, and never signs in as a user.
 
     \b
     raftcache certs node n1 --host n1.example.com --host 10.0.0.5
@@ -85,10 +85,13 @@ def node(name: str, hosts: tuple[str, ...], directory: Path, days: int | None, f
 @_force_option
 @output_option
 def client(name: str, directory: Path, days: int | None, force: bool, output: str) -> None:
-    """Create a certificate for a client.
+    """Create a certificate for a client or a user.
+
+    NAME is its common name. With access control on, it signs in as the user who has NAME as certificate name.
 
     \b
     raftcache certs client backup
+    raftcache user add backup --role backup --certificate-name backup
     """
     from raftcache.server.system.dev_ca import CERTIFICATE_DAYS, issue_client
 

@@ -54,7 +54,6 @@ def complaints(third: ExaminedNode) -> list[tuple[str, str]]:
         ({"unreachable": ["1"]}, "ports", FAILURE),
         ({"settings": SETTINGS | {"raft.tick_ms": 50}}, "config", FAILURE),
         ({"settings": SETTINGS | {"tls.insecure": True}}, "config", WARNING),
-        ({"settings": SETTINGS | {"tls.client_cert": "a"}}, "config", WARNING),
         ({"settings": SETTINGS | {"storage.scrub_bytes_per_second": 0}}, "config", WARNING),
     ],
 )
