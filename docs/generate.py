@@ -46,7 +46,8 @@ def pages() -> dict[Path, str]:
             },
         ),
         TOP / "docs/operating/admin-reference.md": proto_reference(
-            "Admin API reference", {"raftcache/admin/v1/admin.proto": "Calls"}
+            "Admin API reference",
+            {"raftcache/admin/v1/admin.proto": "Calls", "raftcache/admin/v1/auth.proto": "Access control"},
         ),
         TOP / "docs/operating/metrics-and-events.md": metrics_and_events(),
         TOP / "docs/operating/alerts.md": alerts(),

@@ -146,6 +146,15 @@ class Authorizer:
         """Stops the calls that `subscribe` has arranged for `callback`, if there are any."""
         self._subscribers.pop(callback, None)
 
+    def preview(self, table: AuthTable) -> "Authorizer":
+        """Returns an authorizer that decides as this one would by `table`, which must have the same passwords. It audits
+        nothing, but wrong passwords count as guesses.
+        """
+        audit = AuditLog(lambda kind, line: None, self._clock)
+        other = Authorizer(self._clock, self._verifier, audit, node_secret_digests=self.node_secret_digests)
+        other.set_table(table)
+        return other
+
     # --- Who is the client? -------------------------------------------------------------------------------------------
 
     def is_ready(self, login: Login) -> bool:

@@ -99,9 +99,10 @@ class Role:
         """Returns this role without the grants and privileges that `other` lists. A grant is removed only if it is
         listed exactly, with the same access, namespace and prefix.
         """
+        keys, channels = set(other.keys), set(other.channels)
         return Role(
-            tuple(grant for grant in self.keys if grant not in other.keys),
-            tuple(grant for grant in self.channels if grant not in other.channels),
+            tuple(grant for grant in self.keys if grant not in keys),
+            tuple(grant for grant in self.channels if grant not in channels),
             tuple(privilege for privilege in self.privileges if privilege not in other.privileges),
         )
 

@@ -181,6 +181,8 @@ class JobOrigin:
     """An idempotency key that the caller chose, or empty. While a job with this key is remembered, submitting it again
     creates no new job.
     """
+    user: str = ""
+    """The user who submitted the job, or empty if the cluster itself did or access control was off."""
 
 
 OPERATOR: Final = JobOrigin()

@@ -56,9 +56,10 @@ class NodeIdentity:
 
     def check_auth(self, metadata: ClusterMetadata, advice: str) -> None:
         """Raises `PreconditionFailed` with `advice` if the node requires access control, and the cluster that
-        `metadata` describes has it off. The node would refuse that cluster's clients.
+        `metadata` describes has it off. The node would refuse that cluster's clients. A cluster that awaits a restore
+        passes, because it gets its users from the backup.
         """
-        if self.auth_required and not metadata.auth.enabled:
+        if self.auth_required and not (metadata.auth.enabled or metadata.restoring):
             raise PreconditionFailed(
                 f"the node at {self.address} has the setting auth.required, and the cluster's access control is off: "
                 f"{advice}, or change that node's settings (docs/operating/ports.md)"

@@ -19,6 +19,7 @@ from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
 from raftcache.ids import NodeId
+from raftcache.node.admin.auth.node_state import AUTH_STATE, NodeAuthState
 from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.node import Node
 from raftcache.shard.rpc.messages import PULL_METADATA
@@ -44,11 +45,21 @@ class AuthSync:
     that no newer one exists. Without confirmation for longer than `grace_ms`, the authorizer refuses clients.
     """
 
-    def __init__(self, node: Node, authorizer: Authorizer, *, grace_ms: int, was_closed: bool = False) -> None:
+    def __init__(
+        self,
+        node: Node,
+        authorizer: Authorizer,
+        *,
+        grace_ms: int,
+        was_closed: bool = False,
+        plain_peer_port: bool = False,
+    ) -> None:
         """Begins to follow the metadata of `node`. `was_closed` says that its data directory has started over, and that
         access control may have been on before. The node then refuses clients until it is in a cluster again.
+        `plain_peer_port` says, for its reports, that its peer port listens beyond loopback without TLS.
         """
         self._was_closed = was_closed
+        self._plain_peer_port = plain_peer_port
         self._node = node
         self._authorizer = authorizer
         self._grace_ns = grace_ms * NS_PER_MS
@@ -59,6 +70,7 @@ class AuthSync:
         self._started_ns = node.clock.monotonic_ns()
         self._next_read_ns = 0
         self._was_member_at_start = node.cluster is not None
+        node.env.rpc.serve(AUTH_STATE, lambda _: self._state())
         node.metadata_subscribers.append(self._on_metadata)
         self._update()
 
@@ -136,6 +148,18 @@ class AuthSync:
         self._update()
         if self._authorizer.generation != generation:
             self._node.env.scheduler.call_soon(self._authorizer.tick)
+
+    def _state(self) -> NodeAuthState:
+        """Returns this node's report for `raftcache auth`. Raises: `Unavailable` if it belongs to no cluster."""
+        authorizer = self._authorizer
+        cut_off = authorizer.state is TableState.CURRENT and self.unconfirmed_ns() >= CUT_OFF_AFTER_NS
+        return NodeAuthState(
+            epoch=self._node.require_engine().metadata.epoch,
+            enabled=authorizer.enabled,
+            required=authorizer.always_enabled,
+            table="unconfirmed" if cut_off else authorizer.state.value,
+            plain_peer_port=self._plain_peer_port,
+        )
 
     def _on_read(self, started_ns: int, outcome: ClusterMetadata | RaftCacheError) -> None:
         """Notes that the table was current at `started_ns`, if the linearizable read that began then has succeeded."""

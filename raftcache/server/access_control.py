@@ -12,7 +12,9 @@ from raftcache.auth.authorizer import Authorizer
 from raftcache.auth.password_verifier import PasswordVerifier
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.config.settings import Config
+from raftcache.config.validation import is_loopback
 from raftcache.errors import ConfigError
+from raftcache.net.addresses import parse_address
 from raftcache.node.auth_sync import AuthSync
 from raftcache.node.node import Node
 from raftcache.server.loop import Ticker
@@ -113,8 +115,11 @@ class AccessControl:
             clock, PasswordVerifier(clock, self._scheduler), audit, always_enabled=config.auth.required
         )
         self._secrets = NodeSecrets(config, node, self.authorizer, supervised=supervised)
+        plain_peer_port = not (config.tls.peer_cert or is_loopback(parse_address(config.listen.peer)[0]))
         was_closed = node.cluster is None and was_closed_before_quarantine(OsDisk(), config.node.data_dir)
-        self.sync = AuthSync(node, self.authorizer, grace_ms=config.auth.grace_ms, was_closed=was_closed)
+        self.sync = AuthSync(
+            node, self.authorizer, grace_ms=config.auth.grace_ms, was_closed=was_closed, plain_peer_port=plain_peer_port
+        )
         self._ticker = Ticker(clock, TICK_NS, self._tick)
 
     def _tick(self) -> None:

@@ -89,6 +89,10 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
         EventLevel.WARNING,
         "A node that cannot replace a `member` responds at that member's `address`; `reason` says what it is.",
     ),
+    "access_changed": (
+        EventLevel.INFO,
+        "Access control was switched on or off, or a user, role or token was changed. The audit log has the details.",
+    ),
     "job_submitted": (EventLevel.INFO, "An operator, the balancer or the cluster has submitted a job."),
     "job_ended": (EventLevel.INFO, "A job is done, was cancelled or has failed."),
     "joined_cluster": (EventLevel.INFO, "The node became a member of a cluster; from now on its data belongs to it."),

@@ -4,6 +4,10 @@ isort:skip_file
 The API for operators. Any node responds for the whole cluster, and every call is safe to repeat.
 
 Errors are as in raftcache.v1. An unsafe change fails with FAILED_PRECONDITION and says why.
+
+With access control on, a call that only looks needs the privilege `monitor`, and one that changes the cluster needs
+`operate`. Copying shards needs `backup`; Init and a restore need `admin`. Namespaces need their own right `admin`, but
+operators may create them, and change limits where that deletes no key.
 """
 
 from collections import abc as _abc
@@ -201,6 +205,7 @@ class GetClusterResponse(_message.Message):
     FINDINGS_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
+    AUTH_ENABLED_FIELD_NUMBER: _builtins.int
     cluster: _builtins.int
     """The cluster's id."""
     epoch: _builtins.int
@@ -211,6 +216,8 @@ class GetClusterResponse(_message.Message):
     """Whether there are no problems."""
     feature_level: _builtins.int
     """The number of the newest feature set that all nodes support and may use. An upgrade raises it."""
+    auth_enabled: _builtins.bool
+    """Whether access control is on."""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Node]:
         """All nodes."""
@@ -254,10 +261,11 @@ class GetClusterResponse(_message.Message):
         findings: _abc.Iterable[Global___Finding] | None = ...,
         feature_level: _builtins.int = ...,
         settings: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        auth_enabled: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["auth_enabled", b"auth_enabled", "cluster", b"cluster", "epoch", b"epoch", "failure_tolerance", b"failure_tolerance", "feature_level", b"feature_level", "findings", b"findings", "healthy", b"healthy", "jobs", b"jobs", "nodes", b"nodes", "notices", b"notices", "problems", b"problems", "settings", b"settings", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -754,10 +762,16 @@ class InitRequest(_message.Message):
     PEER_ADDRESSES_FIELD_NUMBER: _builtins.int
     SHARDS_FIELD_NUMBER: _builtins.int
     FOR_RESTORE_FIELD_NUMBER: _builtins.int
+    ADMIN_FIELD_NUMBER: _builtins.int
+    ADMIN_PASSWORD_FIELD_NUMBER: _builtins.int
     shards: _builtins.int
     """The number of shards. 0 chooses one from the numbers of nodes and CPU cores."""
     for_restore: _builtins.bool
     """Whether the cluster refuses clients until a backup is restored into it, or the restore job is cancelled."""
+    admin: _builtins.str
+    """The name of the first administrator. With it, the cluster has access control on from its first moment."""
+    admin_password: _builtins.bytes
+    """That administrator's password."""
     @_builtins.property
     def peer_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The peer addresses of all nodes, each once."""
@@ -768,10 +782,12 @@ class InitRequest(_message.Message):
         peer_addresses: _abc.Iterable[_builtins.str] | None = ...,
         shards: _builtins.int = ...,
         for_restore: _builtins.bool = ...,
+        admin: _builtins.str = ...,
+        admin_password: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_restore", b"for_restore", "peer_addresses", b"peer_addresses", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admin", b"admin", "admin_password", b"admin_password", "for_restore", b"for_restore", "peer_addresses", b"peer_addresses", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1151,6 +1167,7 @@ class Job(_message.Message):
     DONE_FIELD_NUMBER: _builtins.int
     TOTAL_FIELD_NUMBER: _builtins.int
     NOTE_FIELD_NUMBER: _builtins.int
+    USER_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """The job's number, which is never reused."""
     kind: _builtins.str
@@ -1175,6 +1192,8 @@ class Job(_message.Message):
     """How many parts it has."""
     note: _builtins.str
     """What it waits for while it is queued or running; else why it is cancelled or has failed."""
+    user: _builtins.str
+    """The user who submitted it; empty if the cluster itself did, or access control was off."""
     def __init__(
         self,
         *,
@@ -1190,10 +1209,11 @@ class Job(_message.Message):
         done: _builtins.int = ...,
         total: _builtins.int = ...,
         note: _builtins.str = ...,
+        user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "done", b"done", "ended_ms", b"ended_ms", "id", b"id", "key", b"key", "kind", b"kind", "note", b"note", "reason", b"reason", "state", b"state", "submitted_ms", b"submitted_ms", "total", b"total", "what", b"what"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "done", b"done", "ended_ms", b"ended_ms", "id", b"id", "key", b"key", "kind", b"kind", "note", b"note", "reason", b"reason", "state", b"state", "submitted_ms", b"submitted_ms", "total", b"total", "user", b"user", "what", b"what"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -4,6 +4,10 @@ isort:skip_file
 The API for operators. Any node responds for the whole cluster, and every call is safe to repeat.
 
 Errors are as in raftcache.v1. An unsafe change fails with FAILED_PRECONDITION and says why.
+
+With access control on, a call that only looks needs the privilege `monitor`, and one that changes the cluster needs
+`operate`. Copying shards needs `backup`; Init and a restore need `admin`. Namespaces need their own right `admin`, but
+operators may create them, and change limits where that deletes no key.
 """
 
 from collections import abc as _abc

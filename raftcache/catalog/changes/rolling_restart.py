@@ -13,13 +13,19 @@ from dataclasses import replace
 from msgspec import structs
 
 from raftcache.catalog.changes.job_submit import REASON_CHARACTERS_MAX, cancel_job, submit_job
-from raftcache.catalog.jobs import OPERATOR, Job, JobState, RollingRestartSpec
+from raftcache.catalog.jobs import OPERATOR, Job, JobOrigin, JobState, RollingRestartSpec
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.errors import PreconditionFailed
 
 
 def record_rolling_restart(
-    metadata: ClusterMetadata, restart: RollingRestartSpec, *, note: str, finished: bool, now_ms: int
+    metadata: ClusterMetadata,
+    restart: RollingRestartSpec,
+    *,
+    note: str,
+    finished: bool,
+    now_ms: int,
+    origin: JobOrigin = OPERATOR,
 ) -> ClusterMetadata:
     """Returns the cluster metadata with the progress of a rolling restart recorded in its job. The CLI command that
     restarts the nodes reports this progress.
@@ -30,7 +36,7 @@ def record_rolling_restart(
     rolling restart.
     """
     if find_rolling_restart(metadata, restart.runner) is None:
-        metadata = _with_runner(metadata, restart, now_ms)
+        metadata = _with_runner(metadata, restart, origin, now_ms)
     job = find_rolling_restart(metadata, restart.runner)
     assert job is not None, f"runner {restart.runner} got no job"
     assert isinstance(job.spec, RollingRestartSpec), job
@@ -59,7 +65,9 @@ def find_rolling_restart(metadata: ClusterMetadata, runner: int) -> Job | None:
     )
 
 
-def _with_runner(metadata: ClusterMetadata, restart: RollingRestartSpec, now_ms: int) -> ClusterMetadata:
+def _with_runner(
+    metadata: ClusterMetadata, restart: RollingRestartSpec, origin: JobOrigin, now_ms: int
+) -> ClusterMetadata:
     """Returns the cluster metadata with a rolling restart job assigned to the CLI command whose id is `restart.runner`.
     It continues a paused job for the same release, or else creates a new one.
 
@@ -76,4 +84,4 @@ def _with_runner(metadata: ClusterMetadata, restart: RollingRestartSpec, now_ms:
         if spec.release == restart.release:
             return metadata.with_job(replace(job, spec=structs.replace(spec, runner=restart.runner)))
         metadata = cancel_job(metadata, job.id, now_ms, "another restart or upgrade has begun")
-    return submit_job(metadata, restart, OPERATOR, now_ms)
+    return submit_job(metadata, restart, origin, now_ms)

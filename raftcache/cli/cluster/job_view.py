@@ -38,7 +38,7 @@ def jobs_text(jobs: Iterable[admin_pb2.Job]) -> str:
             job.state,
             f"{job.done}/{job.total}",
             _format_time(job.submitted_ms),
-            job.by,
+            job.user or job.by,
             job.what,
             _note_cell(job),
         )
@@ -54,7 +54,7 @@ def job_text(job: admin_pb2.Job, steps: Sequence[str]) -> str:
     facts = {
         "state": f"{job.state}, {job.done} of {job.total} done",
         "waits for" if _is_blocked(job) else "note": job.note,
-        "submitted": f"{_format_time(job.submitted_ms)} by the {job.by}",
+        "submitted": f"{_format_time(job.submitted_ms)} by {f'user {job.user}' if job.user else f'the {job.by}'}",
         "reason": printable(job.reason.encode()),
         "job id": job.key,
         "ended": _format_time(job.ended_ms),
@@ -71,6 +71,7 @@ def job_document(job: admin_pb2.Job) -> Document:
         "what": job.what,
         "state": job.state,
         "by": job.by,
+        "user": job.user or None,
         "reason": job.reason or None,
         "key": job.key or None,
         "submitted": _format_time(job.submitted_ms),

@@ -83,6 +83,7 @@ def status_text(cluster: Cluster) -> str:
     heading = (
         f"cluster {cluster.cluster}: {health}; {_tolerance_text(tolerance)}; feature level {cluster.feature_level}"
     )
+    heading += f"; access control {'on' if cluster.auth_enabled else 'off'}"
     changed = sorted(cluster.settings.items())  # Nodes state only the settings that differ from their defaults.
     heading += "".join(f"; {name} {value}" for name, value in changed)
     shown = list(cluster.shards)
@@ -181,6 +182,7 @@ def status_document(cluster: Cluster) -> Document:
         "healthy": cluster.healthy,
         "failure_tolerance": cluster.failure_tolerance,
         "feature_level": cluster.feature_level,
+        "access_control": cluster.auth_enabled,
         "settings": dict(sorted(cluster.settings.items())),
         "problems": list(cluster.problems),
         "notices": list(cluster.notices),

@@ -310,7 +310,8 @@ class AdminClient:
         """Sends one call to one endpoint with a timeout of `seconds`. Returns the response or the failure; it does not
         raise.
         """
-        method = UnaryMethod(f"/raftcache.admin.v1.AdminService/{name}", response.FromString)
+        (service,) = request.DESCRIPTOR.file.services_by_name.values()
+        method = UnaryMethod(f"/{service.full_name}/{name}", response.FromString)
         call = ClientCall(endpoint, method, request, seconds, self._cluster, endpoint != self._endpoints[-1])
         call.authorization = self._authorization.current()
         result: Response | CallFailure = self._transport.call(call)

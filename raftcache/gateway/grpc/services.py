@@ -17,7 +17,7 @@ from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.shard.watch.hub import WatchHub
 
-SERVICES: Final = (convert.SERVICE, service.SERVICE)
+SERVICES: Final = (convert.SERVICE, service.SERVICE, service.AUTH_SERVICE)
 
 
 def build_handlers(

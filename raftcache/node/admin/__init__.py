@@ -8,6 +8,7 @@ The calls:
 - `jobs`: submits, lists and cancels jobs.
 - `namespaces`: creates, changes, drops and lists namespaces.
 - `backup`: copies shards for a backup, and restores one.
+- `auth`: manages access control: the switch, users, roles and tokens.
 - `diagnostics`: lists the cluster's events, and fetches one node's facts for `raftcache doctor`.
 
 What they are built from:

@@ -26,7 +26,7 @@ from msgspec import structs
 from raftcache.auth.restore import merge_saved_table
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.changes.job_submit import submit_job
-from raftcache.catalog.jobs import OPERATOR, JobState
+from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.restore import RESTORE_AWAITED, RestoreSpec, RestoreStage
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
@@ -141,7 +141,14 @@ class BackupAdmin:
     # --- Restoring ----------------------------------------------------------------------------------------------------
 
     async def begin_restore(
-        self, backup: int, *, revision: int, saved_ms: int, auth: AuthTable, always_enabled: bool = False
+        self,
+        backup: int,
+        *,
+        revision: int,
+        saved_ms: int,
+        auth: AuthTable,
+        always_enabled: bool = False,
+        origin: JobOrigin = OPERATOR,
     ) -> BegunRestore:
         """Begins or resumes the restore of `backup`, closes the cluster to clients, and returns the state of the
         restore. If access control is on afterwards, every node knows so when it returns.
@@ -166,7 +173,7 @@ class BackupAdmin:
             if metadata.restore_job is None or metadata.restore_job.spec == RESTORE_AWAITED:
                 merged, notes[:] = merge_saved_table(metadata.auth, auth, always_enabled=always_enabled)
                 metadata = replace(metadata, auth=merged)
-            return _with_restore_begun(begun, now_ms, metadata)
+            return _with_restore_begun(begun, origin, now_ms, metadata)
 
         metadata = await self._peers.update_metadata(begin)
         spec = _restore_spec(metadata, backup)
@@ -312,15 +319,17 @@ def _restore_spec(metadata: ClusterMetadata, backup: int) -> RestoreSpec:
     return job.spec
 
 
-def _with_restore_begun(spec: RestoreSpec, now_ms: int, metadata: ClusterMetadata) -> ClusterMetadata:
+def _with_restore_begun(
+    spec: RestoreSpec, origin: JobOrigin, now_ms: int, metadata: ClusterMetadata
+) -> ClusterMetadata:
     """Returns the cluster metadata with the job that restores the backup `spec` marked as running. It creates the job,
     uses the one that `init --for-restore` made, or resumes a cancelled one.
     """
     job = metadata.restore_job
     if job is None:
-        metadata = submit_job(metadata, spec, OPERATOR, now_ms)
+        metadata = submit_job(metadata, spec, origin, now_ms)
     elif job.spec == RESTORE_AWAITED:
-        metadata = metadata.with_job(replace(job, spec=spec, what=spec.describe(metadata.short_name)))
+        metadata = metadata.with_job(replace(job, spec=spec, origin=origin, what=spec.describe(metadata.short_name)))
     elif job.state is JobState.CANCELLED:
         metadata = metadata.with_job(replace(job, state=JobState.QUEUED, ended_ms=0))
     return _with_restore_stage(spec.backup, RestoreStage.LOADING, now_ms, metadata)

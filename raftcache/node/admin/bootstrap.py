@@ -10,8 +10,11 @@ are members. If a node crashes on the way, the same call to any of the nodes con
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
 
+from raftcache.auth.roles import ADMIN_ROLE
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.jobs import OPERATOR
 from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, initial_metadata
@@ -19,6 +22,7 @@ from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.errors import InvalidRequest, PreconditionFailed, RaftCacheError, Unavailable
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId
+from raftcache.node.admin.auth import password_hasher
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_callback
 from raftcache.node.node import Node
 from raftcache.shard.raft_groups.bootstrap import session_limits
@@ -35,6 +39,14 @@ GROWTH_MAX = 8
 """The maximum number of CPU cores per node that `init` counts when it chooses the number of shards. More shards would
 slow down the nodes that run now.
 """
+
+
+@dataclass(slots=True, frozen=True)
+class FirstAdmin:
+    """The name and password of the administrator with which a cluster is created."""
+
+    name: str
+    password: bytes = field(repr=False)
 
 
 def pick_shards(members: Sequence[NodeIdentity]) -> int:
@@ -56,21 +68,24 @@ class ClusterBootstrap:
         self._node = node
         self._peers = peers
 
-    async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
+    async def init(
+        self, peer_addresses: list[str], shards: int, *, for_restore: bool = False, admin: FirstAdmin | None = None
+    ) -> ClusterId:
         """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
 
         `shards` is the number of shards; 0 chooses one from the numbers of nodes and CPU cores. With `for_restore` the
-        cluster refuses clients until a backup is restored into it.
+        cluster refuses clients until a backup is restored into it. With `admin`, its initial metadata has that user and
+        access control on, so no node is ever a member without them.
 
         The call is safe to repeat on any of the nodes, because each stores the initial cluster metadata durably. A
         repeated call continues an interrupted one, or returns the id of the finished cluster.
-        Raises: `PreconditionFailed` if a node belongs to another cluster; `InvalidRequest` for invalid arguments;
-        `Unavailable` or `OutcomeUnknown` if the call should be repeated.
+        Raises: `PreconditionFailed` if a node belongs to another cluster, or requires access control and there is no
+        `admin`; `InvalidRequest` for invalid arguments; `Unavailable` or `OutcomeUnknown` if the call should be repeated.
         """
         if self._node.initializing_cluster is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
         members = await self._first_members(peer_addresses)
-        plan = await self._plan_for(members, shards, for_restore=for_restore)
+        plan = await self._plan_for(members, shards, admin, for_restore=for_restore)
         if self._node.initializing_cluster is not None:
             raise Unavailable("an init is in progress on this node; wait for it")
         self._node.initializing_cluster = plan.cluster
@@ -152,7 +167,7 @@ class ClusterBootstrap:
         return members
 
     async def _plan_for(
-        self, members: dict[NodeId, NodeIdentity], shards: int, *, for_restore: bool
+        self, members: dict[NodeId, NodeIdentity], shards: int, admin: FirstAdmin | None, *, for_restore: bool
     ) -> ClusterMetadata:
         """Returns the initial cluster metadata: that of an interrupted `init` of the same nodes, or else a new one,
         which is saved on this node.
@@ -173,9 +188,16 @@ class ClusterBootstrap:
                     f"the node at {member.address} belongs to cluster {cluster} already: "
                     "start it on an empty data directory, or leave it out"
                 )
+        auth = await _initial_auth_table(admin, plan)
         if plan is not None and set(plan.nodes) == set(members):
-            if shards in (0, len(plan.shards) - 1) and plan.restoring == for_restore:
+            if shards in (0, len(plan.shards) - 1) and plan.restoring == for_restore and plan.auth == auth:
                 return plan
+            if made and plan.auth != auth:
+                raise PreconditionFailed(
+                    "an init of these nodes has begun "
+                    + ("with another --admin or password" if plan.auth.enabled else "without --admin")
+                    + ": repeat it with the same options"
+                )
             if made and plan.restoring != for_restore:
                 raise PreconditionFailed(
                     f"an init of these nodes {'with' if plan.restoring else 'without'} --for-restore has begun: repeat it with the same options"
@@ -195,10 +217,13 @@ class ClusterBootstrap:
         cluster = ClusterId(self._node.env.random.getrandbits(62) + 1)
         shards = shards or pick_shards(list(members.values()))
         plan = initial_metadata(cluster, entries, shards, session_limits(self._node.env.limits), feature_level=level)
+        plan = replace(plan, auth=auth)
         if for_restore:
             plan = submit_job(plan, RESTORE_AWAITED, OPERATOR, self._node.clock.wall_ms())
         for member in members.values():
             member.check_auth(plan, "name the first administrator with `raftcache init --admin NAME`")
+        if self._node.initializing_cluster is not None:
+            raise Unavailable("an init is in progress on this node; wait for it")
         self._node.save_plan(plan)
         return plan
 
@@ -208,3 +233,16 @@ class ClusterBootstrap:
         """
         plan = await self._peers.call_address(member.entry.peer_address, FETCH_INIT_PLAN, None)
         return ClusterMetadata.decode(plan, 1) if plan else None
+
+
+async def _initial_auth_table(admin: FirstAdmin | None, earlier: ClusterMetadata | None) -> AuthTable:
+    """Returns the users of a new cluster: none, or `admin` with access control on. It equals those in `earlier`, the
+    initial metadata of an interrupted `init`, if that had the same name and password.
+
+    Raises: `InvalidRequest` for an invalid name or password.
+    """
+    if admin is None:
+        return AuthTable()
+    known = earlier.auth.users.get(admin.name) if earlier is not None else None
+    hashed = await password_hasher.stored_hash(admin.password, known.password_hashes if known else ())
+    return AuthTable().with_new_user(admin.name, roles=(ADMIN_ROLE,), password_hash=hashed).with_enabled(True)

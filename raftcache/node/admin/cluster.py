@@ -36,8 +36,13 @@ from raftcache.errors import (
 )
 from raftcache.feature_level import NEWEST
 from raftcache.ids import NO_REPLICA, ClusterId, NodeId, ShardId, Slot
+from raftcache.node.admin.auth.roles import RoleAdmin
+from raftcache.node.admin.auth.switch import AuthSwitch
+from raftcache.node.admin.auth.table_updater import AuthTableUpdater
+from raftcache.node.admin.auth.tokens import TokenAdmin
+from raftcache.node.admin.auth.users import UserAdmin
 from raftcache.node.admin.backup import BackupAdmin
-from raftcache.node.admin.bootstrap import ClusterBootstrap
+from raftcache.node.admin.bootstrap import ClusterBootstrap, FirstAdmin
 from raftcache.node.admin.cluster_status import feature_level_blockers, fill_in_steps
 from raftcache.node.admin.diagnostics import DiagnosticsAdmin
 from raftcache.node.admin.health import uneven_timeouts
@@ -63,7 +68,7 @@ after an election timeout.
 
 class ClusterAdmin:
     """Serves operators' calls on this node. Its methods concern the cluster, nodes and shards; its attributes serve
-    jobs, namespaces, backups and diagnostics.
+    jobs, namespaces, backups, diagnostics and access control.
     """
 
     def __init__(self, node: Node) -> None:
@@ -73,14 +78,23 @@ class ClusterAdmin:
         self.namespaces = NamespaceAdmin(node)
         self.jobs = JobAdmin(node, self.cluster)
         self.backups = BackupAdmin(node)
+        self.auth_table = AuthTableUpdater(node)
+        self.auth = AuthSwitch(node, self.auth_table)
+        self.users = UserAdmin(self.auth_table)
+        self.roles = RoleAdmin(self.auth_table)
+        self.tokens = TokenAdmin(self.auth_table, node.clock)
 
-    async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
+    async def init(
+        self, peer_addresses: list[str], shards: int, *, for_restore: bool = False, admin: FirstAdmin | None = None
+    ) -> ClusterId:
         """Creates a cluster of this node and the nodes at `peer_addresses`, and returns its id.
 
         With `shards` 0 it chooses the number of shards. With `for_restore` the cluster refuses clients until a backup
-        is restored into it. A repeated call continues an interrupted one. `ClusterBootstrap.init` lists the errors.
+        is restored into it. With `admin` it has that user, and access control on. A repeated call continues an interrupted one. `ClusterBootstrap.init` lists the errors.
         """
-        return await ClusterBootstrap(self._node, self._peers).init(peer_addresses, shards, for_restore=for_restore)
+        return await ClusterBootstrap(self._node, self._peers).init(
+            peer_addresses, shards, for_restore=for_restore, admin=admin
+        )
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
@@ -104,7 +118,7 @@ class ClusterAdmin:
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 
-    async def node_join(self, peer_address: str) -> JoinResult:
+    async def node_join(self, peer_address: str, origin: JobOrigin = OPERATOR) -> JoinResult:
         """Adds the node at `peer_address` to the cluster without replicas, or updates its addresses if it is a member
         already.
 
@@ -117,7 +131,9 @@ class ClusterAdmin:
         nodes = await self._identify_host(peer_address)
         before = await self._peers.read_metadata()
         realm, now_ms = self._node.env.realm, self._node.clock.wall_ms()
-        after = await self._peers.update_metadata(partial(with_joined, nodes=nodes, realm=realm, now_ms=now_ms))
+        after = await self._peers.update_metadata(
+            partial(with_joined, nodes=nodes, realm=realm, now_ms=now_ms, origin=origin)
+        )
         await self._invite(nodes, after)
         return JoinResult(
             nodes[0].entry.node, "\n".join(describe_join(found, before=before, after=after) for found in nodes)

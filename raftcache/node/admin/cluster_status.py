@@ -38,6 +38,7 @@ def fill_in_steps(info: ClusterInfo, metadata: ClusterMetadata, statuses: NodeSt
     reports = {report.replica: report for status in statuses.values() for report in status.replicas}
     info.feature_level = metadata.feature_level
     info.settings = settings_as_text(metadata.settings)
+    info.auth_enabled = metadata.auth.enabled
     info.jobs = metadata.open_jobs()
     for listed in metadata.shards.values():
         info.shards.append(_shard_info(listed, reports))

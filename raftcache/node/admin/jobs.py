@@ -106,13 +106,20 @@ class JobAdmin:
             return submit_result(job, before, dry_run=dry_run)
         return SubmitResult(f"{spec.describe(after.short_name)}: nothing to do")
 
-    async def record_rolling_restart(self, restart: RollingRestartSpec, *, note: str, finished: bool) -> Job:
+    async def record_rolling_restart(
+        self, restart: RollingRestartSpec, origin: JobOrigin = OPERATOR, *, note: str, finished: bool
+    ) -> Job:
         """Records the progress of a rolling restart or upgrade, and returns its job.
 
         Raises: `PreconditionFailed` if the job was cancelled, or another command drives a rolling restart.
         """
         record = partial(
-            record_rolling_restart, restart=restart, note=note, finished=finished, now_ms=self._node.clock.wall_ms()
+            record_rolling_restart,
+            restart=restart,
+            note=note,
+            finished=finished,
+            origin=origin,
+            now_ms=self._node.clock.wall_ms(),
         )
         job = find_rolling_restart(await self._peers.update_metadata(record), restart.runner)
         assert job is not None, f"runner {restart.runner} has no job"

@@ -5,7 +5,7 @@ pure.
 from collections import Counter
 
 from raftcache.catalog.changes.node_replacement import is_automatic_successor, replace_node, replacements_by
-from raftcache.catalog.jobs import OPERATOR, JobState
+from raftcache.catalog.jobs import OPERATOR, JobOrigin, JobState
 from raftcache.catalog.metadata import RENAME_ADVICE, ClusterMetadata, NodeMetadata, NodeState, with_node
 from raftcache.catalog.node_identity import NodeIdentity
 from raftcache.catalog.placement import missing_label
@@ -15,7 +15,9 @@ from raftcache.ids import CATALOG_SHARD
 from raftcache.node.admin.failure_domains import remaining_localities
 
 
-def with_joined(metadata: ClusterMetadata, *, nodes: list[NodeIdentity], realm: str, now_ms: int) -> ClusterMetadata:
+def with_joined(
+    metadata: ClusterMetadata, *, nodes: list[NodeIdentity], realm: str, now_ms: int, origin: JobOrigin = OPERATOR
+) -> ClusterMetadata:
     """Returns the cluster metadata with `nodes` added, or with their entries updated if they are members.
 
     A new node with a member's name and address replaces that member, as it would a moment later without this call.
@@ -29,7 +31,7 @@ def with_joined(metadata: ClusterMetadata, *, nodes: list[NodeIdentity], realm: 
         if namesake is None or entry.node in metadata.nodes:
             metadata = with_node(metadata, entry)
         elif is_automatic_successor(metadata, namesake, found, realm):
-            metadata = replace_node(metadata, old=namesake.node, new=found, origin=OPERATOR, now_ms=now_ms)
+            metadata = replace_node(metadata, old=namesake.node, new=found, origin=origin, now_ms=now_ms)
         else:
             raise PreconditionFailed(
                 f"the cluster has a node named {entry.name} already, at {namesake.peer_address}. If that one is lost, run "

@@ -109,6 +109,8 @@ class ClusterInfo:
     """All problems and notices, each with its code, its advice and the time at which it began."""
     jobs: list[Job] = field(default_factory=list)
     """The jobs that have not ended yet, oldest first."""
+    auth_enabled: bool = False
+    """Whether access control is on."""
 
 
 @dataclass(slots=True)

@@ -18,7 +18,7 @@ from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.shard.settings import MS
-from raftcache.statemachine.tables.namespaces import Eviction, Namespace
+from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 
 PROPAGATION_TIMEOUT_NS: Final = 5_000 * MS
 """How long a call waits for a namespace change to reach all nodes and shards. A node that missed the update asks within
@@ -42,13 +42,23 @@ class NamespaceAdmin:
         listed = await self._update(lambda old: old.with_new(name, settings))
         return await self._wait_until_propagated(listed, f"namespace {name} is created")
 
-    async def change(self, name: str, change: NamespaceChange) -> str:
+    async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:
         """Changes a namespace's settings, waits until the nodes and shards know them, and returns a message that also
         says if it is now over its limit.
 
+        If the change could make keys expire or be evicted sooner, `before_loss` is called first, and may refuse it by
+        raising an error.
+
         Raises: `NamespaceNotFound`; `InvalidRequest` for invalid settings.
         """
-        listed = await self._update(lambda old: old.with_changed(name, change))
+
+        def checked(old: NamespaceList) -> NamespaceList:
+            new = old.with_changed(name, change)
+            if _may_lose_keys(old=old.named(name), new=new.named(name)):
+                before_loss()
+            return new
+
+        listed = await self._update(checked)
         namespace = listed.named(name)
         _, reports = await self._collect_usage(leaders=True)
         shares, excess = self._info(namespace, reports).shares, ""
@@ -69,13 +79,14 @@ class NamespaceAdmin:
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
         return await self._wait_until_propagated(listed, f"namespace {name} {outcome}")
 
-    async def describe(self, name: str) -> list[NamespaceInfo]:
-        """Returns the settings and statistics of the namespace `name`, or of all namespaces if `name` is empty.
+    async def describe(self, name: str, visible: Callable[[str], bool] = lambda _: True) -> list[NamespaceInfo]:
+        """Returns the settings and statistics of the namespace `name`. If that is empty, it returns those of all
+        namespaces for whose names `visible` is true.
 
         Raises: `NamespaceNotFound` if this node's copy of the cluster metadata has no such namespace.
         """
         listed = self._node.require_engine().metadata.namespaces
-        namespaces = [listed.named(name)] if name else list(listed.by_name.values())
+        namespaces = [listed.named(name)] if name else [each for each in listed.by_name.values() if visible(each.name)]
         _, reports = await self._collect_usage(leaders=False)
         return [self._info(namespace, reports) for namespace in namespaces]
 
@@ -134,3 +145,11 @@ class NamespaceAdmin:
             info.expirations += held.expirations
             info.shares.append(ShareInfo(shard, held.used_bytes, held.keys, held.share.bytes_max, held.share.keys_max))
         return info
+
+
+def _may_lose_keys(*, old: Namespace, new: Namespace) -> bool:
+    """Returns whether a namespace with the settings `new` could evict or expire keys that it would keep with `old`."""
+    evicts_more = new.eviction is not Eviction.NONE and (
+        new.eviction is not old.eviction or new.bytes_max < old.bytes_max or new.keys_max < old.keys_max
+    )
+    return evicts_more or 0 < new.default_ttl_ms < (old.default_ttl_ms or UNLIMITED)

@@ -54,7 +54,7 @@ def test_setting_of_the_cluster_is_changed_and_shown(run: Run, admin: FakeAdmin)
     assert [admin_pb2.ChangeSettingRequest(name="read-leases", value="on")] == admin.changes
     admin.clusters[0].settings.update({"read-leases": "on", "heal": "off"})
     heading = run("status", "--endpoint", admin.address).stdout.splitlines()[0]
-    assert heading.endswith("feature level 1; heal off; read-leases on")
+    assert heading.endswith("feature level 1; access control off; heal off; read-leases on")
 
 
 def test_status_of_an_unhealthy_cluster_ends_with_five_and_says_why(run: Run, admin: FakeAdmin) -> None:

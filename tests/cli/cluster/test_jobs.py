@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.auth.authorizer import standalone_authorizer
+from raftcache.auth.login import Login
 from raftcache.cli.cluster import job_view
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import ExitCode
@@ -14,6 +16,7 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.client.flows.failure import CallFailure
 from raftcache.errors import DeadlineExpired
 from raftcache.gateway.grpc.admin.service import SERVICE, admin_methods
+from raftcache.node.admin.auth.caller import AdminCaller
 from tests.framework.cli.shell import Run
 from tests.framework.gateway.memory_node import MemoryNode
 from tests.framework.nodes.cluster import InProcessCluster, administer
@@ -26,9 +29,12 @@ def nodes(run: Run, monkeypatch: pytest.MonkeyPatch) -> InProcessCluster:
     nodes = cluster()
     methods = admin_methods(nodes[ASKED].administration, MemoryNode().gateway())
 
+    caller = AdminCaller(standalone_authorizer(), Login("nowhere"), "test")
+
     def ask(_: AdminClient, endpoint: str, name: str, request: Any, *rest: Any) -> Any:
         nodes.tick()
-        return administer(nodes, methods[f"/{SERVICE}/{name}"]._run(request))
+        method = methods[f"/{SERVICE}/{name}"]
+        return administer(nodes, method._run(request, *[caller] * method._takes_caller))
 
     monkeypatch.setattr(AdminClient, "_call", ask)
     monkeypatch.setattr(job_view, "POLL_SECONDS", 0)

@@ -19,7 +19,7 @@ from google.protobuf.message_factory import GetMessageClass
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from raftcache.admin.v1 import admin_pb2
+from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.config.settings import LimitsSection
 from raftcache.gateway.grpc.admin import service as admin_service
 from raftcache.gateway.grpc.server.parsing import FIELDS_MAX
@@ -45,7 +45,7 @@ TRANSACTION_KEYS = COMMAND_VALUE_BYTES_CEILING // LIMITS.value_bytes_max
 
 METHODS: dict[str, MethodDescriptor] = {
     f"{service.name}/{method.name}": method
-    for file in (kv_pb2, admin_pb2, health_pb2, reflection_pb2)
+    for file in (kv_pb2, admin_pb2, auth_pb2, health_pb2, reflection_pb2)
     for service in file.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
@@ -163,6 +163,7 @@ def read(call: Any, count: int) -> Counter[str]:
 
 # --- Loads that are generated from the descriptors --------------------------------------------------------------------
 
+_GRANTS = {"keys": [{"access": "read", "namespace": "*", "prefix": b"%d:" % number} for number in range(256)]}
 _COPY = {"of": {"backup": 1, "shard": 1}}
 EXAMPLES: dict[str, dict[str, Any]] = {
     "KvService/Get": {"key": LARGE},
@@ -217,6 +218,22 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "AdminService/BeginRestore": {"backup": 1},
     "AdminService/RestoreKeys": {"backup": 1, "keys": [{"key": b"k", "version": 1}] * 1_000},
     "AdminService/FinishRestore": {"backup": 1},
+    "AuthService/WhoAmI": {},
+    "AuthService/GetAuthStatus": {},
+    "AuthService/EnableAuth": {},
+    "AuthService/DisableAuth": {},
+    "AuthService/AddUser": {"name": "costs", "roles": ["readonly"]},
+    "AuthService/ChangeUser": {"name": "costs", "grant_roles": ["monitor"]},
+    "AuthService/ChangePassword": {"user": "costs", "action": "PASSWORD_ACTION_REMOVE_OLD"},
+    "AuthService/DeleteUser": {"name": "absent"},
+    "AuthService/ListUsers": {},
+    "AuthService/CreateRole": {"name": "costs", "rights": _GRANTS},
+    "AuthService/ChangeRole": {"name": "costs", "revoke": _GRANTS},
+    "AuthService/DeleteRole": {"name": "absent"},
+    "AuthService/ListRoles": {},
+    "AuthService/CreateToken": {"user": "costs", "secret": b"rct_" + b"0" * 12 + b"_" + b"0" * 64},
+    "AuthService/RevokeToken": {"id": "1" * 12},
+    "AuthService/ListTokens": {},
     "Health/Check": {},
     "Health/List": {},
     "Health/Watch": {},
@@ -231,7 +248,7 @@ def loads_of(caller: Caller, method: str) -> Iterator[Load]:
     yield caller.load("many at once", method, [example] * caller.sizes.calls, expected="")
     # The small sizes pass the limits on the fields and bytes of a request, and so reach what lies behind them.
     sizes = (
-        admin_service.REQUEST_BYTES_MAX - 1024 if "Admin" in method else 2 * FIELDS_MAX - 1024,
+        admin_service.REQUEST_BYTES_MAX - 1024 if method.startswith(("Admin", "Auth")) else 2 * FIELDS_MAX - 1024,
         caller.sizes.message_bytes,
     )
 

@@ -230,7 +230,9 @@ class MemoryAdministration:
         if self.error is not None:
             raise self.error
 
-    async def init(self, peer_addresses: list[str], shards: int, *, for_restore: bool = False) -> ClusterId:
+    async def init(
+        self, peer_addresses: list[str], shards: int, *, for_restore: bool = False, admin: object = None
+    ) -> ClusterId:
         self._ask("init", peer_addresses, shards)
         return CLUSTER
 
@@ -246,7 +248,7 @@ class MemoryAdministration:
         )
         return ClusterInfo(CLUSTER, EPOCH, [node], [shard], 0, False, ["one voter"], feature_level=1)
 
-    async def node_join(self, peer_address: str) -> JoinResult:
+    async def node_join(self, peer_address: str, origin: JobOrigin) -> JoinResult:
         self._ask("node_join", peer_address)
         return JoinResult(OTHER_NODE, "has joined")
 

@@ -1,7 +1,10 @@
-"""The gRPC service for operators, `raftcache.admin.v1.AdminService`. It converts messages and calls `node.admin`, which
-decides.
+"""The gRPC services for operators, `AdminService` and `AuthService` of `raftcache.admin.v1`. They check the caller's right,
+convert messages, and call `node.admin`, which decides.
 
-- `service`: finds the handler of each method in `admin.proto`, and limits the size and number of calls.
+- `service`: finds the handler of each method, and limits the size and number of calls.
+- `rules`: the right that each method needs, and whether it is audited.
+- `audit`: records changes in the audit log.
+- `auth`: the methods that manage access control.
 - `cluster`: the methods for the cluster, its nodes and its shards.
 - `jobs`: the methods that submit, list and cancel jobs.
 - `namespaces`: the methods that manage namespaces.

@@ -8,6 +8,7 @@ from raftcache.auth.restore import decode_saved_table
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.restore import RestoreStage
 from raftcache.ids import NodeId, ShardId
+from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.statemachine.operations.internal.restore import SavedKey
 
@@ -48,7 +49,9 @@ class BackupService:
         data = (await self._admin.backups.auth_table(always_enabled=self._authorizer.always_enabled)).encode()
         return admin_pb2.CopyAuthTableResponse(auth_table=data, crc32c=crc32c(data))
 
-    async def begin_restore(self, request: admin_pb2.BeginRestoreRequest) -> admin_pb2.BeginRestoreResponse:
+    async def begin_restore(
+        self, request: admin_pb2.BeginRestoreRequest, caller: AdminCaller
+    ) -> admin_pb2.BeginRestoreResponse:
         """Begins or resumes restoring a backup into an empty cluster, and closes the cluster to clients meanwhile. The
         response says whether the keys are loaded already, and what became of the backup's users.
         """
@@ -56,6 +59,7 @@ class BackupService:
             request.backup,
             revision=request.revision,
             saved_ms=request.saved_ms,
+            origin=caller.job_origin(),
             auth=decode_saved_table(request.auth_table) if request.auth_table else AuthTable(),
             always_enabled=self._authorizer.always_enabled,
         )

@@ -1,14 +1,17 @@
 """The gRPC admin methods for the cluster, its nodes and its shards."""
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
+from raftcache.catalog.jobs import ReplicaChangeSpec
 from raftcache.errors import InvalidRequest
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin.diagnostics import finding_message
 from raftcache.gateway.grpc.admin.jobs import job_id_of, job_message
 from raftcache.ids import NodeId, ShardId
+from raftcache.node.admin.auth.caller import AdminCaller
+from raftcache.node.admin.bootstrap import FirstAdmin
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import ClusterInfo, ShardInfo
+from raftcache.telemetry.events import redact_keys
 
 _ACTIONS = {
     admin_pb2.REPLICA_ACTION_ADD: "add",
@@ -35,7 +38,10 @@ class ClusterService:
 
     async def init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
         """Creates a new cluster from the fresh nodes at the request's addresses, and returns the cluster's id."""
-        cluster = await self._admin.init(list(request.peer_addresses), request.shards, for_restore=request.for_restore)
+        admin = FirstAdmin(request.admin, request.admin_password) if request.admin or request.admin_password else None
+        cluster = await self._admin.init(
+            list(request.peer_addresses), request.shards, for_restore=request.for_restore, admin=admin
+        )
         return admin_pb2.InitResponse(cluster=self._public_cluster_id(cluster))
 
     def _public_cluster_id(self, cluster: int) -> int:
@@ -44,16 +50,18 @@ class ClusterService:
         """
         return int(self._gateway.routes.cluster() or cluster)
 
-    async def join_node(self, request: admin_pb2.JoinNodeRequest) -> admin_pb2.JoinNodeResponse:
+    async def join_node(self, request: admin_pb2.JoinNodeRequest, caller: AdminCaller) -> admin_pb2.JoinNodeResponse:
         """Adds the fresh node at the request's address to the cluster, and returns its node id."""
-        joined = await self._admin.node_join(request.peer_address)
+        joined = await self._admin.node_join(request.peer_address, caller.job_origin())
         return admin_pb2.JoinNodeResponse(node=joined.node, description=joined.description)
 
-    async def replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
+    async def replace_node(
+        self, request: admin_pb2.ReplaceNodeRequest, caller: AdminCaller
+    ) -> admin_pb2.ReplaceNodeResponse:
         """Begins to move all replicas of the named nodes to a fresh node or host, after which the old nodes are
         removed. It returns the ids of the background jobs that do so.
         """
-        origin = JobOrigin(reason=request.reason, key=request.key)
+        origin = caller.job_origin(reason=request.reason, key=request.key)
         submitted = await self._admin.node_replace(
             [NodeId(node) for node in request.nodes],
             request.peer_address,
@@ -71,7 +79,9 @@ class ClusterService:
         description = await self._admin.node_remove(NodeId(request.node), dry_run=request.dry_run)
         return admin_pb2.RemoveNodeResponse(description=description)
 
-    async def change_replicas(self, request: admin_pb2.ChangeReplicasRequest) -> admin_pb2.ChangeReplicasResponse:
+    async def change_replicas(
+        self, request: admin_pb2.ChangeReplicasRequest, caller: AdminCaller
+    ) -> admin_pb2.ChangeReplicasResponse:
         """Starts a background job that adds, removes, moves or promotes one replica of a shard, and returns the job's
         id.
 
@@ -88,7 +98,7 @@ class ClusterService:
                 "a move needs a target_node, and nothing else has one", metadata={"field": "target_node"}
             )
         spec = ReplicaChangeSpec(ShardId(request.shard), action, NodeId(request.node), target)
-        origin = JobOrigin(reason=request.reason, key=request.key)
+        origin = caller.job_origin(reason=request.reason, key=request.key)
         submitted = await self._admin.change_replicas(spec, origin, dry_run=request.dry_run)
         return admin_pb2.ChangeReplicasResponse(description=submitted.description, job=job_id_of(submitted))
 
@@ -135,6 +145,7 @@ def cluster_message(info: ClusterInfo) -> admin_pb2.GetClusterResponse:
         findings=[finding_message(finding) for finding in info.findings],
         feature_level=info.feature_level,
         settings=info.settings,
+        auth_enabled=info.auth_enabled,
     )
     for node in info.nodes:
         response.nodes.add(
@@ -174,7 +185,7 @@ def _fill_shard(message: admin_pb2.Shard, shard: ShardInfo) -> None:
     message.commit_index = shard.commit_index
     message.applied_index = shard.applied_index
     message.failure_tolerance = shard.failure_tolerance
-    message.change = shard.change
+    message.change = redact_keys(shard.change)
     if shard.keys >= 0:
         message.keys = shard.keys
     for replica in shard.replicas:

@@ -8,7 +8,7 @@ from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.ids import NodeId
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.findings import Finding
-from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, EventFilter, JournalEvent
+from raftcache.telemetry.events import LIMIT_DEFAULT, LIMIT_MAX, EventFilter, JournalEvent, redact_keys
 from raftcache.telemetry.names import EventLevel
 
 NAMES_MAX = 100
@@ -55,7 +55,7 @@ class DiagnosticsService:
         try:
             response = await self._admin.diagnostics.examine(NodeId(request.node), metrics=request.metrics)
         except RaftCacheError as error:
-            return admin_pb2.ExamineNodeResponse(error=error.message)
+            return admin_pb2.ExamineNodeResponse(error=redact_keys(error.message))
         return admin_pb2.ExamineNodeResponse(facts=json.dumps(asdict(response.facts)), metrics=response.metrics)
 
 

@@ -1,20 +1,23 @@
 """The gRPC admin methods that submit, list and cancel jobs."""
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.auth.roles import Privilege
 from raftcache.catalog.jobs import (
     DecommissionSpec,
     DrainSpec,
     Job,
-    JobOrigin,
     JobSpec,
     LabelSpec,
     RollingRestartSpec,
     UndrainSpec,
 )
+from raftcache.catalog.restore import RestoreSpec
 from raftcache.errors import InvalidRequest
 from raftcache.ids import NodeId
+from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import SubmitResult
+from raftcache.telemetry.events import redact_keys
 
 RELEASE_CHARACTERS_MAX = 64
 
@@ -43,17 +46,22 @@ class JobService:
         if job is None:
             return admin_pb2.GetJobResponse()
         steps = await self._admin.jobs.steps(job) if request.steps else []
-        return admin_pb2.GetJobResponse(job=job_message(job), steps=steps)
+        return admin_pb2.GetJobResponse(job=job_message(job), steps=map(redact_keys, steps))
 
-    async def cancel_job(self, request: admin_pb2.CancelJobRequest) -> admin_pb2.CancelJobResponse:
+    async def cancel_job(self, request: admin_pb2.CancelJobRequest, caller: AdminCaller) -> admin_pb2.CancelJobResponse:
         """Cancels a job (a long-running change of the cluster, such as a decommission), and returns its record. It is
-        refused if the job has ended or is in its last step.
+        refused if the job has ended or is in its last step. Only an administrator cancels a restore, because that can
+        open a cluster that has no users yet.
         """
+        if not caller.has(Privilege.ADMIN):
+            found = await self._admin.jobs.cancel(request.id, dry_run=True)
+            if isinstance(found.spec, RestoreSpec):
+                caller.require(Privilege.ADMIN)
         job = await self._admin.jobs.cancel(request.id, dry_run=request.dry_run)
         return admin_pb2.CancelJobResponse(job=job_message(job))
 
     async def record_rolling_restart(
-        self, request: admin_pb2.RecordRollingRestartRequest
+        self, request: admin_pb2.RecordRollingRestartRequest, caller: AdminCaller
     ) -> admin_pb2.RecordRollingRestartResponse:
         """Stores in the cluster how far a rolling restart or upgrade has got, as the command-line tool that drives it
         reports. It returns the id of that record and the nodes that are done.
@@ -69,15 +77,19 @@ class JobService:
             request.release, request.runner, done, paused=request.state == admin_pb2.ROLLING_RESTART_STATE_PAUSED
         )
         finished = request.state == admin_pb2.ROLLING_RESTART_STATE_FINISHED
-        job = await self._admin.jobs.record_rolling_restart(restart, note=request.note, finished=finished)
+        job = await self._admin.jobs.record_rolling_restart(
+            restart, caller.job_origin(), note=request.note, finished=finished
+        )
         assert isinstance(job.spec, RollingRestartSpec), job
         return admin_pb2.RecordRollingRestartResponse(job=job.id, done_nodes=job.spec.done)
 
-    async def change_nodes(self, request: admin_pb2.ChangeNodesRequest) -> admin_pb2.ChangeNodesResponse:
+    async def change_nodes(
+        self, request: admin_pb2.ChangeNodesRequest, caller: AdminCaller
+    ) -> admin_pb2.ChangeNodesResponse:
         """Starts a background job that drains, undrains, labels or decommissions nodes, and returns its id and
         description.
         """
-        origin = JobOrigin(reason=request.reason, key=request.key)
+        origin = caller.job_origin(reason=request.reason, key=request.key)
         submitted = await self._admin.jobs.submit(_spec_of(request), origin, dry_run=request.dry_run)
         return admin_pb2.ChangeNodesResponse(description=submitted.description, job=job_id_of(submitted))
 
@@ -121,5 +133,6 @@ def job_message(job: Job) -> admin_pb2.Job:
         ended_ms=job.ended_ms,
         done=job.done,
         total=job.total,
-        note=job.note,
+        note=redact_keys(job.note),
+        user=job.origin.user,
     )

@@ -1,10 +1,13 @@
 """The gRPC admin methods that create, change, drop and list namespaces."""
 
+from functools import partial
 from typing import Final
 
 from raftcache.admin.v1 import admin_pb2
+from raftcache.auth.roles import Privilege
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import InvalidRequest
+from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import NamespaceInfo
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
@@ -35,11 +38,15 @@ class NamespaceService:
         description = await self._admin.namespaces.create(request.name, _to_change(request.settings))
         return admin_pb2.CreateNamespaceResponse(description=description)
 
-    async def change_namespace(self, request: admin_pb2.ChangeNamespaceRequest) -> admin_pb2.ChangeNamespaceResponse:
+    async def change_namespace(
+        self, request: admin_pb2.ChangeNamespaceRequest, caller: AdminCaller
+    ) -> admin_pb2.ChangeNamespaceResponse:
         """Changes the limits, eviction policy or default TTL of a namespace (a separate key space). Settings that the
-        request leaves unset stay as they are.
+        request leaves unset stay as they are. A change that could make keys vanish needs the right to administer it.
         """
-        description = await self._admin.namespaces.change(request.name, _to_change(request.settings))
+        description = await self._admin.namespaces.change(
+            request.name, _to_change(request.settings), partial(caller.require_namespace_admin, request.name)
+        )
         return admin_pb2.ChangeNamespaceResponse(description=description)
 
     async def drop_namespace(self, request: admin_pb2.DropNamespaceRequest) -> admin_pb2.DropNamespaceResponse:
@@ -47,11 +54,21 @@ class NamespaceService:
         description = await self._admin.namespaces.drop(request.name)
         return admin_pb2.DropNamespaceResponse(description=description)
 
-    async def list_namespaces(self, request: admin_pb2.ListNamespacesRequest) -> admin_pb2.ListNamespacesResponse:
+    async def list_namespaces(
+        self, request: admin_pb2.ListNamespacesRequest, caller: AdminCaller
+    ) -> admin_pb2.ListNamespacesResponse:
         """Returns the settings and usage statistics of all namespaces (separate key spaces), or of the one that the
-        request names.
+        request names. A caller without the privilege `monitor` sees only those in which it has a grant.
         """
-        found = await self._admin.namespaces.describe(request.name)
+        permissions = caller.permissions()
+
+        def visible(name: str) -> bool:
+            allowed = permissions.in_namespace(name)
+            return permissions.has(Privilege.MONITOR) or bool(allowed.readable.ranges or allowed.writable.ranges)
+
+        if request.name and not visible(request.name):
+            raise caller.deny(f"see namespace {request.name[:64]!r}")
+        found = await self._admin.namespaces.describe(request.name, visible)
         return admin_pb2.ListNamespacesResponse(namespaces=[_namespace_message(info) for info in found])
 
 

@@ -1,32 +1,50 @@
-"""The gRPC service `raftcache.admin.v1.AdminService`: it finds each method's handler, and applies the limits on calls.
+"""The gRPC services `AdminService` and `AuthService`: finds each method's handler, checks the caller's right, applies the
+limits on calls, and has changes audited.
 
-A method in `admin.proto`, such as `GetCluster`, is handled by the method of the same name in snake case, `get_cluster`,
-of one of this package's services. Those decide nothing: each converts its request, calls `node.admin`, and converts the
-result. A `RaftCacheError` becomes a gRPC status, as in the other services.
+A method such as `GetCluster` is handled by the method of the same name in snake case, `get_cluster`, of one of this
+package's services. Those decide nothing: each converts its request, calls `node.admin`, and converts the result. A
+handler that needs to know who calls has a second parameter, `caller`. A `RaftCacheError` becomes a gRPC status, as in the
+other services.
 """
 
 import asyncio
+import inspect
 import re
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
+from typing import Final
 
+from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
 
-from raftcache.admin.v1 import admin_pb2
+from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.auth.roles import Privilege
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.grpc.admin.audit import CallAuditor
+from raftcache.gateway.grpc.admin.auth import AuthService
 from raftcache.gateway.grpc.admin.backup import BackupService
 from raftcache.gateway.grpc.admin.cluster import ClusterService
 from raftcache.gateway.grpc.admin.diagnostics import DiagnosticsService
 from raftcache.gateway.grpc.admin.jobs import JobService
 from raftcache.gateway.grpc.admin.namespaces import NamespaceService
+from raftcache.gateway.grpc.admin.rules import RULES
 from raftcache.gateway.grpc.server.handlers import AwaitedMethod, ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
+from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 
 SERVICE = "raftcache.admin.v1.AdminService"
+AUTH_SERVICE = "raftcache.admin.v1.AuthService"
+
+METHODS: Final[tuple[MethodDescriptor, ...]] = tuple(
+    method
+    for file in (admin_pb2.DESCRIPTOR, auth_pb2.DESCRIPTOR)
+    for service in file.services_by_name.values()
+    for method in service.methods
+)
+"""The methods of both services."""
 
 CALLS_AT_ONCE_MAX = 8
 """The maximum number of concurrent calls of one admin method. All may continue in the same event loop iteration, and
@@ -35,25 +53,22 @@ REQUEST_BYTES_MAX = 64 << 10
 """The maximum size of every admin request except `BeginRestore` and `RestoreKeys`. Requests hold names, addresses and
 reasons, some of which are stored in the cluster metadata."""
 
-AnyRequest = TypeVar("AnyRequest", bound=Message)
 
-
-class _AdminMethod(Generic[AnyRequest]):
-    """The async callable that serves one gRPC admin method: it parses the request, runs the method's handler and
-    serializes the response.
+class _AdminMethod:
+    """The async callable that serves one gRPC admin method: it checks the caller's right, parses the request, runs the
+    method's handler and serializes the response.
 
     Calls beyond `CALLS_AT_ONCE_MAX` wait in the order of their arrival.
     """
 
-    def __init__(
-        self,
-        gateway: Gateway,
-        from_string: Callable[[bytes], AnyRequest],
-        run: Callable[[AnyRequest], Awaitable[Message]],
-    ) -> None:
+    def __init__(self, gateway: Gateway, method: MethodDescriptor, run: Callable[..., Awaitable[Message]]) -> None:
         self._gateway = gateway
-        self._from_string = from_string
+        self._rule = RULES[method.name]
+        self._action = f"admin.{method.name}"
+        self._from_string = GetMessageClass(method.input_type).FromString
         self._run = run
+        self._takes_caller = "caller" in inspect.signature(run).parameters
+        self._auditor = CallAuditor(self._rule.audit, gateway.clock)
         self._call_slots = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
 
     async def __call__(self, call: GrpcCall) -> bytes | ErrorStatus:
@@ -62,16 +77,27 @@ class _AdminMethod(Generic[AnyRequest]):
         """
         try:
             self._gateway.check_cluster(call.peer.cluster)
-            self._gateway.authorizer.require_privilege(call.peer.login, call.method, Privilege.ADMIN)
+            caller = AdminCaller(self._gateway.authorizer, call.peer.login, self._action)
+            await self._admit(caller)
             if len(call.message) > REQUEST_BYTES_MAX and not call.method.endswith(("/BeginRestore", "/RestoreKeys")):
                 raise InvalidRequest(
                     f"the request has {len(call.message)} bytes; at most {REQUEST_BYTES_MAX} are allowed"
                 )
-            return await self._respond(call.message)
+            return await self._respond(caller, call.message)
         except RaftCacheError as error:
             return error_status_of(error)
 
-    async def _respond(self, message: bytes) -> bytes:
+    async def _admit(self, caller: AdminCaller) -> None:
+        """Checks as much of the method's rule as needs no request: that the caller is signed in, and has the privilege
+        if the rule is one.
+        """
+        await caller.sign_in()
+        if isinstance(self._rule.right, Privilege):
+            caller.require(self._rule.right)
+        else:
+            caller.permissions()
+
+    async def _respond(self, caller: AdminCaller, message: bytes) -> bytes:
         """Runs the method's handler on the serialized request `message`, and returns the serialized response.
 
         It first waits until fewer than `CALLS_AT_ONCE_MAX` calls of the method are running and the event-loop iteration
@@ -83,25 +109,31 @@ class _AdminMethod(Generic[AnyRequest]):
             await asyncio.sleep(0)
             while self._gateway.budget.spent():  # noqa: ASYNC110 - the budget is whole again in the next turn
                 await asyncio.sleep(0)
-            response = await self._run(parse(self._from_string, message))
+            # The right may have been revoked while the call waited.
+            await self._admit(caller)
+            request = parse(self._from_string, message)
+            if not isinstance(self._rule.right, Privilege):
+                self._rule.right(caller, request)
+            with self._auditor.recording(caller, request):
+                response = await (self._run(request, caller) if self._takes_caller else self._run(request))
             return response.SerializeToString()
         finally:
             self._call_slots.release()
 
 
 def admin_methods(admin: ClusterAdmin, gateway: Gateway) -> dict[str, AwaitedMethod]:
-    """Returns the handler of every method in `admin.proto`, by its full gRPC path."""
+    """Returns the handler of every method in `admin.proto` and `auth.proto`, by its full gRPC path."""
     services = (
         ClusterService(admin, gateway),
         JobService(admin),
         NamespaceService(admin),
         BackupService(admin, gateway.authorizer),
         DiagnosticsService(admin),
+        AuthService(admin, gateway.clock),
     )
     methods: dict[str, AwaitedMethod] = {}
-    for method in admin_pb2.DESCRIPTOR.services_by_name["AdminService"].methods:
+    for method in METHODS:
         name = re.sub(r"(?<=.)(?=[A-Z])", "_", method.name).lower()
         (run,) = [getattr(service, name) for service in services if hasattr(service, name)]
-        request_type = getattr(admin_pb2, method.input_type.name)
-        methods[f"/{SERVICE}/{method.name}"] = _AdminMethod(gateway, request_type.FromString, run)
+        methods[f"/{method.containing_service.full_name}/{method.name}"] = _AdminMethod(gateway, method, run)
     return methods

@@ -7,7 +7,7 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.catalog.jobs import JobOrigin, ReplicaChangeSpec
 from raftcache.errors import PreconditionFailed
 from raftcache.gateway.caller import NO_DEADLINE
-from raftcache.gateway.grpc.admin.service import admin_methods
+from raftcache.gateway.grpc.admin.service import METHODS, admin_methods
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
 from raftcache.ids import NodeId, ShardId
 from tests.framework.gateway.memory_node import (
@@ -126,6 +126,7 @@ async def test_bad_requests_are_refused(method: str, request_: Message) -> None:
 def test_every_method_has_a_handler_for_its_messages() -> None:
     """Handlers are found by name, so this checks what mypy cannot: each takes and returns the messages of its method."""
     handlers = admin_methods(MemoryAdministration(), MemoryNode().gateway())
-    for method in admin_pb2.DESCRIPTOR.services_by_name["AdminService"].methods:
-        annotations = handlers[f"/raftcache.admin.v1.AdminService/{method.name}"]._run.__annotations__
-        assert [method.input_type, method.output_type] == [each.DESCRIPTOR for each in annotations.values()]
+    for method in METHODS:
+        annotations = handlers[f"/{method.containing_service.full_name}/{method.name}"]._run.__annotations__
+        messages = [each.DESCRIPTOR for name, each in annotations.items() if name != "caller"]
+        assert [method.input_type, method.output_type] == messages

@@ -41,7 +41,7 @@ def caller() -> Caller:
 
 def test_every_method_of_the_interface_has_a_handler() -> None:
     """The services' descriptors and the handlers name the same methods."""
-    from raftcache.admin.v1 import admin_pb2
+    from raftcache.admin.v1 import admin_pb2, auth_pb2
 
     handlers = build_handlers(
         MemoryNode().gateway(), MemoryAdministration(), HealthService(SERVICES), MemoryNode.watches
@@ -49,6 +49,7 @@ def test_every_method_of_the_interface_has_a_handler() -> None:
     services = (
         kv_pb2.DESCRIPTOR.services_by_name["KvService"],
         admin_pb2.DESCRIPTOR.services_by_name["AdminService"],
+        auth_pb2.DESCRIPTOR.services_by_name["AuthService"],
     )
     declared = {f"/{service.full_name}/{method.name}" for service in services for method in service.methods}
     served = {*handlers.unary, *handlers.awaited, *handlers.streams}

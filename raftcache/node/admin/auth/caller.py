@@ -1,0 +1,89 @@
+"""`AdminCaller`: the client that makes one admin call, with the checks of its rights."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from raftcache.auth.authorizer import Authorizer
+from raftcache.auth.hashing import TOKEN_PREFIX
+from raftcache.auth.login import Login
+from raftcache.auth.permissions import Permissions
+from raftcache.auth.roles import Privilege
+from raftcache.catalog.jobs import JobOrigin
+from raftcache.errors import PermissionDenied
+from raftcache.ids import NODE_ADMIN
+from raftcache.node.admin.peer_client import wait_for_callback
+
+
+@dataclass(slots=True, frozen=True)
+class AdminCaller:
+    """The client that makes one admin call. Every check asks the node's `Authorizer` anew, so it sees a revocation that
+    has happened during the call.
+    """
+
+    authorizer: Authorizer
+    login: Login
+    action: str
+    """The name of the call in the audit log."""
+
+    async def sign_in(self) -> None:
+        """Waits until the client's password has been checked, if it gave one. The result shows in `permissions`."""
+        if not self.authorizer.is_ready(self.login):
+
+            def start(done: Callable[[None], None]) -> None:
+                self.authorizer.when_ready(self.login, lambda: done(None))
+
+            await wait_for_callback(start)
+
+    def permissions(self) -> Permissions:
+        """Returns what the client may do now. Raises: the errors of `Authorizer.permissions`."""
+        return self.authorizer.permissions(self.login, self.action)
+
+    def has(self, privilege: Privilege) -> bool:
+        """Returns whether the client has `privilege`. Raises: the errors of `Authorizer.permissions`."""
+        return self.permissions().has(privilege)
+
+    def require(self, privilege: Privilege) -> None:
+        """Raises `PermissionDenied`, or an error of `Authorizer.permissions`, unless the client has `privilege`."""
+        self.authorizer.require_privilege(self.login, self.action, privilege)
+
+    def require_namespace_admin(self, namespace: str) -> None:
+        """Raises `PermissionDenied` unless the client may administer the named namespace, which need not exist."""
+        self.authorizer.require_namespace_admin(self.login, self.action, namespace)
+
+    def deny(self, forbidden: str) -> PermissionDenied:
+        """Records a refusal, and returns its error. `forbidden` completes the message "user NAME may not ..."."""
+        return self.authorizer.deny(self.login, self.action, forbidden)
+
+    @property
+    def verified_user(self) -> str:
+        """The name of the client's user, or "" while access control is off and anybody could claim any name."""
+        return self.authorizer.user_name(self.login) if self.authorizer.enabled else ""
+
+    @property
+    def sign_in_method(self) -> str:
+        """How the client has signed in: `password`, `token`, `certificate` or `node secret`. It is "" while access
+        control is off.
+        """
+        if not self.authorizer.enabled:
+            return ""
+        if self.permissions().user_id == NODE_ADMIN:
+            return "node secret"
+        if self.login.secret.startswith(TOKEN_PREFIX):
+            return "token"
+        return "password" if self.login.user else "certificate"
+
+    def job_origin(self, *, reason: str = "", key: str = "") -> JobOrigin:
+        """Returns the origin of a job that this client submits, with its reason and idempotency key."""
+        return JobOrigin(reason=reason, key=key, user=self.verified_user)
+
+    async def knows_password(self, password: bytes) -> str:
+        """Returns the stored hash of the client's own password if that is `password`, and otherwise "". A wrong one is
+        delayed and audited like any failed sign-in.
+
+        Raises: `Overloaded` if too many attempts of the client's host are waiting.
+        """
+        attempt = replace(self, login=Login(self.login.address, user=self.permissions().user, secret=password))
+        await attempt.sign_in()
+        if attempt.login.unverified:
+            attempt.permissions()
+        return attempt.login.matched_hash

@@ -1,0 +1,84 @@
+"""The admin calls that create, change and delete roles. Their descriptions name no prefixes, because the event journal
+keeps them, and operators read it.
+"""
+
+from raftcache.auth.roles import Access, Role, check_name
+from raftcache.auth.table import AuthTable
+from raftcache.errors import PreconditionFailed
+from raftcache.node.admin.auth.caller import AdminCaller
+from raftcache.node.admin.auth.table_updater import AuthChange, AuthTableUpdater
+
+
+class RoleAdmin:
+    """Serves the admin calls behind `raftcache role`. They raise the errors of `AuthTable` and of
+    `AuthTableUpdater.update`.
+    """
+
+    def __init__(self, updater: AuthTableUpdater) -> None:
+        self._updater = updater
+
+    async def create(self, caller: AdminCaller, name: str, rights: Role) -> AuthChange:
+        """Creates a role, unless it exists with these rights. Raises: `PreconditionFailed` if it has others."""
+        rights = Role().plus(rights)
+        rights.check()
+
+        def change(table: AuthTable) -> AuthTable:
+            old = table.roles.get(name)
+            if old is None:
+                return table.with_role(name, rights)
+            if old.minus(rights) != Role() or rights.minus(old) != Role():
+                raise PreconditionFailed(f"role {name} exists with other rights: `raftcache role grant` adds some")
+            return table
+
+        return await self._updater.update(
+            caller, change, done=f"role {name} is created", unchanged=f"role {name} exists already"
+        )
+
+    async def change(self, caller: AdminCaller, name: str, *, grant: Role, revoke: Role) -> AuthChange:
+        """Takes the rights `revoke` from a role, and gives it the rights `grant`.
+
+        Raises: `PreconditionFailed` if a wider grant of the role would still include a revoked right.
+        """
+        grant.check()
+        revoke.check()
+
+        def change(table: AuthTable) -> AuthTable:
+            rest = table.role(name).minus(revoke)
+            changed = table.with_role(name, rest.plus(grant))
+            if _includes_any(rest, revoke):
+                raise PreconditionFailed(
+                    f"role {name} would keep that right through a wider grant. Revoke the wider one, and grant what is to "
+                    f"remain; `raftcache role show {name}` lists its grants"
+                )
+            return changed
+
+        if revoke == Role():
+            done, unchanged = f"role {name} has more rights now", f"role {name} has these rights already"
+        else:
+            done, unchanged = f"role {name} has lost rights", f"role {name} has no grant that is exactly like this"
+        return await self._updater.update(caller, change, done=done, unchanged=unchanged)
+
+    async def delete(self, caller: AdminCaller, name: str) -> AuthChange:
+        """Deletes a role if it exists, and takes it from all its users."""
+        check_name("role", name)
+        return await self._updater.update(
+            caller,
+            lambda table: table.without_role(name),
+            done=f"role {name} is deleted, and no user has it any more",
+            unchanged=f"there is no role {name}",
+        )
+
+
+def _includes_any(role: Role, other: Role) -> bool:
+    """Returns whether `role` allows all that one of the grants of `other` allows, on keys or on channels."""
+    return any(
+        grant.prefix.startswith(wide.prefix)
+        and wide.access in (grant.access, Access.ADMIN)
+        and wide.matches(grant.namespace)
+        for grant in other.keys
+        for wide in role.keys
+    ) or any(
+        wide.access is grant.access and grant.prefix.startswith(wide.prefix)
+        for grant in other.channels
+        for wide in role.channels
+    )

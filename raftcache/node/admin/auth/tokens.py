@@ -1,0 +1,107 @@
+"""The admin calls that create and revoke API tokens."""
+
+import re
+from typing import Final
+
+from raftcache.auth.hashing import TOKEN_PREFIX, new_token, token_digest, token_id_of
+from raftcache.auth.roles import Privilege, check_name
+from raftcache.auth.table import AuthTable, Token
+from raftcache.clock import Clock
+from raftcache.errors import InvalidRequest, PreconditionFailed
+from raftcache.node.admin.auth.caller import AdminCaller
+from raftcache.node.admin.auth.table_updater import AuthChange, AuthTableUpdater
+
+DAY_MS: Final = 86_400_000
+LIFETIME_DEFAULT_MS: Final = 90 * DAY_MS
+"""How long a token is valid unless its request says otherwise. Only an administrator may ask for longer."""
+LIFETIME_MS_MAX: Final = 3_650 * DAY_MS
+"""The longest that any token is valid."""
+OWN_TOKENS_MAX: Final = 64
+"""The number of valid tokens beyond which a user cannot create more itself, so that no user fills the table."""
+
+_TOKEN_ID: Final = re.compile(r"[0-9a-f]{12}")
+_TOKEN: Final = re.compile(TOKEN_PREFIX + rb"[0-9a-f]{12}_[0-9a-f]{64}")
+
+
+class TokenAdmin:
+    """Serves the admin calls behind `raftcache token`. They raise the errors of `AuthTable` and of
+    `AuthTableUpdater.update`.
+    """
+
+    def __init__(self, updater: AuthTableUpdater, clock: Clock) -> None:
+        self._updater = updater
+        self._clock = clock
+
+    async def create(
+        self, caller: AdminCaller, user: str, *, lifetime_ms: int, description: str, secret: bytes
+    ) -> tuple[AuthChange, Token, bytes]:
+        """Creates a token for `user`, or for the caller if that is empty. Returns the outcome, what is stored, and the
+        token itself.
+
+        `lifetime_ms` may be 0 for the default. The token is `secret`, so that the call can be repeated, or a random one
+        if that is empty. Raises: `PermissionDenied` if a caller who is no administrator asks for another user or a long
+        lifetime, or has itself signed in by a token, which it could otherwise outlive.
+        """
+        user, lifetime_ms, secret = (
+            user or caller.permissions().user,
+            lifetime_ms or LIFETIME_DEFAULT_MS,
+            secret or new_token(),
+        )
+        check_name("user", user)
+        if not _TOKEN.fullmatch(secret):
+            raise InvalidRequest("a token is rct_, 12 hexadecimal digits, _ and 64 more", metadata={"field": "secret"})
+        if lifetime_ms > LIFETIME_MS_MAX:
+            raise InvalidRequest("a token is valid for at most ten years", metadata={"field": "lifetime_ms"})
+        token_id, now_ms = token_id_of(secret), self._clock.wall_ms()
+        token = Token(user, token_digest(secret), now_ms, now_ms + lifetime_ms, description)
+
+        def authorize() -> None:
+            if caller.has(Privilege.ADMIN) or user != caller.verified_user:
+                caller.require(Privilege.ADMIN)
+            elif caller.sign_in_method == "token":
+                raise caller.deny("create a token with a token: sign in by password or certificate")
+            elif lifetime_ms > LIFETIME_DEFAULT_MS:
+                raise caller.deny(f"create a token for more than {LIFETIME_DEFAULT_MS // DAY_MS} days")
+
+        def change(table: AuthTable) -> AuthTable:
+            nonlocal token
+            stored = table.tokens.get(token_id)
+            if stored is not None and (stored.user, stored.digest) == (user, token.digest):
+                token = stored
+                return table
+            valid = sum(each.user == user and each.expires_ms > now_ms for each in table.tokens.values())
+            if valid >= OWN_TOKENS_MAX and not caller.has(Privilege.ADMIN):
+                raise PreconditionFailed(
+                    f"user {user} has {valid} tokens: `raftcache token revoke` removes unused ones"
+                )
+            return table.with_token(token_id, token)
+
+        authorize()
+        self._updater.admit_own_change(caller)
+        name = f"token {token_id} of user {user}"
+        outcome = await self._updater.update(
+            caller, change, done=f"{name} is created", unchanged=f"{name} exists already", authorize=authorize
+        )
+        return outcome, token, secret
+
+    async def revoke(self, caller: AdminCaller, token_id: str) -> AuthChange:
+        """Revokes the token with this id. For a caller who is no administrator, the tokens of others do not exist."""
+        if not _TOKEN_ID.fullmatch(token_id):
+            raise InvalidRequest(
+                "the id of a token has 12 hexadecimal digits; `raftcache token list` shows it", metadata={"field": "id"}
+            )
+        self._updater.admit_own_change(caller)
+
+        def change(table: AuthTable) -> AuthTable:
+            token = table.tokens.get(token_id)
+            if token is None or not (caller.has(Privilege.ADMIN) or token.user == caller.verified_user):
+                return table
+            return table.without_token(token_id)
+
+        return await self._updater.update(
+            caller,
+            change,
+            done=f"token {token_id} is revoked",
+            unchanged=f"there is no token {token_id}",
+            authorize=lambda: None,  # `change` has checked the caller.
+        )

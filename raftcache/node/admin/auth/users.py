@@ -1,0 +1,166 @@
+"""The admin calls that add, change and delete users, and change their passwords."""
+
+from dataclasses import replace
+from enum import Enum
+
+from raftcache.auth.hashing import check_new_password
+from raftcache.auth.roles import Privilege, check_name
+from raftcache.auth.table import AuthTable
+from raftcache.errors import InvalidRequest, Unavailable
+from raftcache.node.admin.auth import password_hasher
+from raftcache.node.admin.auth.caller import AdminCaller
+from raftcache.node.admin.auth.table_updater import AuthChange, AuthTableUpdater
+
+
+class PasswordAction(Enum):
+    """What to do with the passwords of a user. The value describes the user afterwards."""
+
+    SET = "has this password and no other"
+    ADD = "has this password as its newest"
+    REMOVE_OLD = "has no password but its newest"
+    REMOVE_ALL = "has no password"
+
+    def apply_to(self, hashes: tuple[str, ...], new: str) -> tuple[str, ...]:
+        """Returns the password hashes, oldest first, of a user who had `hashes`. `new` is the hash to set or add."""
+        if self is PasswordAction.SET:
+            return (new,)
+        if self is PasswordAction.ADD:
+            return (*[each for each in hashes if each != new], new)
+        return hashes[-1:] if self is PasswordAction.REMOVE_OLD else ()
+
+
+class UserAdmin:
+    """Serves the admin calls behind `raftcache user`. They raise the errors of `AuthTable` and of
+    `AuthTableUpdater.update`.
+    """
+
+    def __init__(self, updater: AuthTableUpdater) -> None:
+        self._updater = updater
+
+    async def add(
+        self, caller: AdminCaller, name: str, *, roles: tuple[str, ...], password: bytes, certificate_name: str
+    ) -> AuthChange:
+        """Adds a user, unless it exists with these roles and credentials. `password` and `certificate_name` may be
+        empty.
+        """
+        check_name("user", name)
+        known = _password_hashes(await self._updater.read(), name)
+        hashed = await password_hasher.stored_hash(password, known) if password else ""
+
+        def change(table: AuthTable) -> AuthTable:
+            _check_hash_is_usable(hashed, known=known, current=_password_hashes(table, name))
+            return table.with_new_user(name, roles=roles, password_hash=hashed, certificate_name=certificate_name)
+
+        done = f"user {name} is added, with {_describe_roles(roles)}"
+        return await self._updater.update(caller, change, done=done, unchanged=f"user {name} exists already")
+
+    async def change(
+        self,
+        caller: AdminCaller,
+        name: str,
+        *,
+        grant: tuple[str, ...],
+        revoke: tuple[str, ...],
+        certificate_name: str | None,
+    ) -> AuthChange:
+        """Takes the roles `revoke` from a user, gives it the roles `grant`, and sets its certificate name unless that is
+        None.
+        """
+        check_name("user", name)
+
+        def change(table: AuthTable) -> AuthTable:
+            user = table.user(name)
+            for role in revoke:
+                table.role(role)  # A mistyped name must not pass for a revocation.
+            roles = tuple(dict.fromkeys([role for role in user.roles if role not in revoke] + list(grant)))
+            certificate = user.certificate_name if certificate_name is None else certificate_name
+            return table.with_changed_user(name, replace(user, roles=roles, certificate_name=certificate))
+
+        facts = [f"has {_describe_roles(grant)}"] if grant else []
+        facts += [f"does not have {_describe_roles(revoke)}"] if revoke else []
+        if certificate_name is not None:
+            facts.append("signs in with this certificate" if certificate_name else "signs in with no certificate")
+        if not facts:
+            raise InvalidRequest("name roles to grant or revoke, or a certificate name")
+        state = f"user {name} {' and '.join(facts)}"
+        return await self._updater.update(caller, change, done=f"{state} now", unchanged=state)
+
+    async def delete(self, caller: AdminCaller, name: str) -> AuthChange:
+        """Deletes a user and its tokens, if it exists."""
+        check_name("user", name)
+        return await self._updater.update(
+            caller,
+            lambda table: table.without_user(name),
+            done=f"user {name} is deleted, and so are its tokens",
+            unchanged=f"there is no user {name}",
+        )
+
+    async def change_password(
+        self, caller: AdminCaller, name: str, action: PasswordAction, *, password: bytes, current_password: bytes
+    ) -> AuthChange:
+        """Changes the passwords of the user `name`, or of the caller if that is empty. `password` is the one to set or
+        add.
+
+        A caller who is no administrator may change only its own, and must have signed in by password or give it as
+        `current_password`. So a stolen token or certificate does not yield a password. Raises: `PermissionDenied`.
+        """
+        name = name or caller.permissions().user
+        check_name("user", name)
+        if action in (PasswordAction.SET, PasswordAction.ADD):
+            check_new_password(password)
+        elif password:
+            raise InvalidRequest("a request that removes passwords names none", metadata={"field": "password"})
+        proof = ""
+        if not caller.has(Privilege.ADMIN):
+            if name != caller.verified_user or action is PasswordAction.REMOVE_ALL:
+                caller.require(Privilege.ADMIN)
+            self._updater.admit_own_change(caller)
+            proof = await _prove_password(caller, current=current_password, new=password)
+        known = _password_hashes(await self._updater.read(), name)
+        hashed = await password_hasher.stored_hash(password, known) if password else ""
+
+        def change(table: AuthTable) -> AuthTable:
+            user = table.user(name)
+            _check_hash_is_usable(hashed, known=known, current=user.password_hashes)
+            hashes = action.apply_to(user.password_hashes, hashed)
+            return table.with_changed_user(name, replace(user, password_hashes=hashes))
+
+        def authorize() -> None:
+            caller.permissions()
+            if proof not in _password_hashes(caller.authorizer.table, name):
+                caller.require(Privilege.ADMIN)
+
+        state = f"user {name} {action.value}"
+        return await self._updater.update(caller, change, done=f"{state} now", unchanged=state, authorize=authorize)
+
+
+async def _prove_password(caller: AdminCaller, *, current: bytes, new: bytes) -> str:
+    """Returns the stored hash of a password that the caller has shown to know: the one with which it signed in, or
+    `current`, or `new`. The last is what remains when a call that has set it is repeated.
+
+    Raises: `PermissionDenied` if it knows none.
+    """
+    if caller.sign_in_method == "password":
+        return caller.login.matched_hash
+    for password in (current, new) if current else ():
+        if password and (matched := await caller.knows_password(password)):
+            return matched
+    raise caller.deny("change its password without giving the current one")
+
+
+def _password_hashes(table: AuthTable, name: str) -> tuple[str, ...]:
+    """Returns the password hashes of the user `name`, or none if there is no such user."""
+    return table.users[name].password_hashes if name in table.users else ()
+
+
+def _check_hash_is_usable(hashed: str, *, known: tuple[str, ...], current: tuple[str, ...]) -> None:
+    """Raises `Unavailable` if the password behind `hashed` was compared with the `known` hashes of a user who has
+    others by now. One of the `current` ones may be of the same password, which would then be stored twice.
+    """
+    if hashed and hashed not in current and not set(current) <= set(known):
+        raise Unavailable("another call has changed this user's passwords meanwhile; try again")
+
+
+def _describe_roles(roles: tuple[str, ...]) -> str:
+    """Returns a phrase such as "the role admin", for a message."""
+    return f"the role{'s' * (len(roles) > 1)} {', '.join(roles)}" if roles else "no role"
