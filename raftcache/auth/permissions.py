@@ -37,10 +37,13 @@ class PrefixSet:
             else:
                 self.ranges.append((prefix, end))
         self._starts: list[bytes] = [each[0] for each in self.ranges]
+        self._shortest: bytes | None = min(prefixes, key=len, default=None)
+        """The shortest prefix. Most sets have only one, and comparing with it is much quicker than a search."""
 
     def contains(self, key: bytes) -> bool:
         """Returns whether `key` begins with one of the prefixes."""
-        if self.everything:
+        shortest = self._shortest
+        if shortest is not None and key.startswith(shortest):
             return True
         at = self._last_starting_at_or_before(key)
         if at < 0:

@@ -3,6 +3,7 @@
 from collections.abc import Generator
 from random import Random
 
+from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import Unavailable
 from raftcache.gateway.gateway import Gateway
 from raftcache.ids import ShardId
@@ -26,8 +27,19 @@ and returns bytes.
 """
 
 
+def draw_key_within(shards: list[ShardId], namespace: int, readable: PrefixSet, random: Random) -> Rounds:
+    """Picks a random key of the namespace that is in the set `readable`, as a generator like `draw_key`. Each of the
+    set's ranges that has keys is equally likely. It returns empty bytes if there is no such key.
+    """
+    for lo, hi in random.sample(readable.ranges, len(readable.ranges)):
+        key = yield from draw_key(shards, PickKey(random.getrandbits(64), namespace, lo, hi), random)
+        if key:
+            return key
+    return b""
+
+
 def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
-    """Picks a random key from all of `shards`, for RANDOMKEY and the gRPC method `RandomKey`. It returns empty bytes if
+    """Picks a random key in the range of `pick` from all of `shards`, for RANDOMKEY and the gRPC method `RandomKey`. It returns empty bytes if
     there is no key.
 
     It is a generator that yields one operation per shard and is sent their replies. Each shard answers `pick` with a
@@ -38,10 +50,10 @@ def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
     while picks:
         shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
         # If the picked key has expired, take the next live one, and wrap around after the last.
-        for start_key in (picks.pop(shard).next_key, b""):
+        for start_key in (picks.pop(shard).next_key, pick.lo):
             more = True
             while more:
-                replies = yield {shard: Scan(start_key, limit=1, keys_only=True, namespace=pick.namespace)}
+                replies = yield {shard: Scan(start_key, pick.hi, limit=1, keys_only=True, namespace=pick.namespace)}
                 page = page_of(replies[shard])
                 if page.entries:
                     return page.entries[0].key

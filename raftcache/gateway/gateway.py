@@ -4,8 +4,11 @@ operation passes before it is submitted to the node.
 
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from typing import Final
 
 from raftcache.auth.authorizer import Authorizer, standalone_authorizer
+from raftcache.auth.permissions import PrefixSet
+from raftcache.catalog.namespaces import NAME_BYTES_MAX
 from raftcache.clock import NS_PER_MS, Clock, SystemClock
 from raftcache.errors import (
     BatchTooLarge,
@@ -22,9 +25,13 @@ from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.routes import Routes
 from raftcache.shard.request import Consistency, Reply, Request, Submitter
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.operations import Failure, Operation, SessionStamp
+from raftcache.statemachine.operations import DEFAULT_NAMESPACE, Failure, KeyOperation, Operation, SessionStamp
+from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
+
+_NAME_LENGTH_CUT: Final = NAME_BYTES_MAX + 1
+"""The length to which a client's name for a namespace is cut before it is cached or repeated. No valid name is as long."""
 
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
 """A decoded request: the operation, its session stamp if it is a write with one, and the consistency if it is a
@@ -168,11 +175,48 @@ class Gateway:
         authorizer, login = self.authorizer, peer.login
         if authorizer.permissions(login, method).all_keys:
             return
+        if isinstance(operation, KeyOperation) and not operation.has_conditions():
+            # Most requests are of this kind, and `accesses` would cost more than the check.
+            name, reads, writes = self.namespace_name(operation.namespace), operation.reads(), operation.writes()
+            authorizer.require_key(login, method, name, operation.key, reads=reads, writes=writes)
+            return
         for access in operation.accesses():
-            name = self.routes.namespace_name(access.namespace)
+            name = self.namespace_name(access.namespace)
             authorizer.require_range(
                 login, method, name, access.lo, access.hi, reads=access.reads, writes=access.writes
             )
+
+    def namespace_for(self, peer: Peer, method: str, name: str) -> int:
+        """Returns the number of the namespace that a client has named; an empty `name` means the default namespace. A user
+        without any right in it is refused, and does not learn whether it exists.
+
+        Raises: `Unauthenticated`, `PermissionDenied`, `NamespaceNotFound`, `Unavailable`.
+        """
+        if not name:
+            return DEFAULT_NAMESPACE
+        authorizer, login = self.authorizer, peer.login
+        permissions = authorizer.permissions(login, method)
+        if not permissions.all_keys:
+            allowed = permissions.in_namespace(name[:_NAME_LENGTH_CUT])
+            if not (allowed.readable.ranges or allowed.writable.ranges):
+                raise authorizer.deny(login, method, f"read or write any key in namespace {name[:_NAME_LENGTH_CUT]!r}")
+        return self.routes.namespace(name)
+
+    def namespace_name(self, number: int) -> str:
+        """Returns the name by which grants refer to the namespace with this number, or "" if it no longer exists."""
+        return DEFAULT_NAME if number == DEFAULT_NAMESPACE else self.routes.namespace_name(number)
+
+    def readable_keys(self, peer: Peer, method: str, namespace: int, lo: bytes, hi: bytes | None) -> PrefixSet:
+        """Returns all keys of the namespace that `peer` may read, for a call that shows only those of the range
+        `[lo, hi)`, such as a scan. A `hi` of None means no upper bound.
+
+        Raises: `PermissionDenied` if none of them is in the range; `Unauthenticated`; `Unavailable`.
+        """
+        authorizer, name = self.authorizer, self.namespace_name(namespace)
+        readable = authorizer.permissions(peer.login, method).in_namespace(name).readable
+        if not readable.everything and not readable.intersect(lo, hi):
+            raise authorizer.deny(peer.login, method, f"read any of these keys in namespace {name!r}")
+        return readable
 
     def check_request_size(self, method: str, message: bytes) -> None:
         """Raises `InvalidRequest` if the serialized request `message` is larger than `limits.batch_bytes_max`."""

@@ -38,6 +38,6 @@ def build_handlers(
             PIPELINE: kv,
             WATCH: WatchService(gateway, watches),
             **health.stream_methods(),
-            **ReflectionService((*SERVICES, HEALTH)).stream_methods(),
+            **ReflectionService((*SERVICES, HEALTH), gateway.authorizer).stream_methods(),
         },
     )

@@ -11,6 +11,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
@@ -34,6 +35,8 @@ class WatchFilter:
     """Whether each event includes the key's previous entry."""
     all_namespaces: bool = False
     """Whether the filter covers all namespaces, including future ones."""
+    within: PrefixSet | None = None
+    """The keys to which the range is limited, because the client may read only those. None means no limit."""
 
     def is_one_key(self) -> bool:
         """Returns whether the range holds only the key `lo`."""
@@ -49,11 +52,12 @@ class WatchFilter:
         return lo[: shared + 1] if is_prefix else lo[:shared]
 
     def matches(self, change: Change) -> bool:
-        """Returns whether the change is in the filter's namespace and key range, and of a wanted kind."""
+        """Returns whether the change is in the filter's namespace and among its keys, and of a wanted kind."""
         return (
             (change.namespace == self.namespace or self.all_namespaces)
             and self.lo <= change.key
             and (self.hi is None or change.key < self.hi)
+            and (self.within is None or self.within.contains(change.key))
             and (not self.kinds or change.kind in self.kinds)
         )
 

@@ -142,7 +142,9 @@ class KeyOperation(Operation):
         return False
 
     def reads(self) -> bool:
-        """Returns whether the operation's result depends on the key's stored entry."""
+        """Returns whether the operation's result may reveal something of the key's stored entry other than that it
+        exists. A client then needs the right to read the key.
+        """
         return True
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:

@@ -2,6 +2,7 @@
 
 from google.protobuf.message import Message
 
+from raftcache.auth.login import Login
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.service import KvService
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
@@ -29,7 +30,8 @@ REPLIES: dict[str, type[Message]] = {
 class Caller:
     """Calls the key-value service synchronously. That works because a `MemoryNode` responds at once."""
 
-    def __init__(self, node: MemoryNode, gateway: Gateway | None = None) -> None:
+    def __init__(self, node: MemoryNode, gateway: Gateway | None = None, login: Login | None = None) -> None:
+        self.login = login
         self.node = node
         self.sink = CollectingSink()
         self.submit = KvService(gateway or node.gateway()).attach(self.sink)
@@ -37,7 +39,7 @@ class Caller:
     def answer(self, method: str, request: Message | bytes, **options: int) -> bytes | ErrorStatus:
         data = request if isinstance(request, bytes) else request.SerializeToString()
         token = len(self.sink.answers)
-        self.submit([call_of(method, data, token, **options)])
+        self.submit([call_of(method, data, token, login=self.login, **options)])
         return self.sink.answers[token]
 
     def refused(self, method: str, request: Message | bytes, **options: int) -> str:

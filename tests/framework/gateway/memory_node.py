@@ -198,6 +198,13 @@ class NobodyPeer:
     metadata: dict[str, str | bytes] = {}  # noqa: RUF012 # never written
 
 
+class SignedInPeer(NobodyPeer):
+    """A gRPC caller that has given the credentials in `login`."""
+
+    def __init__(self, login: Login) -> None:
+        self.login = login
+
+
 class CollectingSink:
     """A `CallSink` that stores each response under its call's token."""
 
@@ -213,9 +220,12 @@ class CollectingSink:
             self.answers[call.token] = answer
 
 
-def call_of(method: str, message: bytes, token: object = None, *, deadline_ns: int = NO_DEADLINE) -> GrpcCall:
-    """Returns a call of the key-value service's `method` from an anonymous caller."""
-    return GrpcCall(f"/raftcache.v1.KvService/{method}", message, deadline_ns, NobodyPeer(), token)
+def call_of(
+    method: str, message: bytes, token: object = None, *, deadline_ns: int = NO_DEADLINE, login: Login | None = None
+) -> GrpcCall:
+    """Returns a call of the key-value service's `method` from a caller with `login`, or from an anonymous one."""
+    peer = NobodyPeer() if login is None else SignedInPeer(login)
+    return GrpcCall(f"/raftcache.v1.KvService/{method}", message, deadline_ns, peer, token)
 
 
 class MemoryAdministration:

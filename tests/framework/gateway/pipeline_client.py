@@ -1,5 +1,6 @@
 """The client end of a `Pipeline` stream to a gateway, without a server between them."""
 
+from raftcache.auth.login import Login
 from raftcache.gateway.caller import NO_DEADLINE
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.grpc.kv.pipeline import PipelineStream
@@ -20,7 +21,14 @@ SETTINGS = GatewaySettings(
 class Client:
     """Plays both the gRPC server and the client of one `Pipeline` stream, and records the responses."""
 
-    def __init__(self, node: MemoryNode, *, gateway: Gateway | None = None, deadline_ns: int = NO_DEADLINE) -> None:
+    def __init__(
+        self,
+        node: MemoryNode,
+        *,
+        gateway: Gateway | None = None,
+        deadline_ns: int = NO_DEADLINE,
+        login: Login | None = None,
+    ) -> None:
         self.node = node
         self.received: list[kv_pb2.PipelineResponse] = []
         self.ends: list[ErrorStatus | None] = []
@@ -28,7 +36,7 @@ class Client:
         self.reads = True
         """Whether the client reads its responses. If not, they count as unsent."""
         self.stream: PipelineStream = KvService(gateway or node.gateway(SETTINGS)).open(
-            call_of("Pipeline", b"", deadline_ns=deadline_ns), self
+            call_of("Pipeline", b"", deadline_ns=deadline_ns, login=login), self
         )
 
     def send(self, messages: list[bytes]) -> None:

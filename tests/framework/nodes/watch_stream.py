@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from raftcache.gateway.caller import NO_DEADLINE
-from raftcache.gateway.grpc.kv.watch import WATCH, WatchService
-from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
+from raftcache.auth.login import Login
+from raftcache.gateway.grpc.kv.watch import WatchService
+from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.v1.watch_pb2 import WatchCreate, WatchEvent, WatchRequest, WatchResponse
-from tests.framework.gateway.memory_node import MemoryNode, NobodyPeer
+from tests.framework.gateway.memory_node import MemoryNode, call_of
 from tests.framework.nodes.cluster import InProcessNode
 
 GATEWAY = MemoryNode().gateway()
@@ -15,12 +15,12 @@ GATEWAY = MemoryNode().gateway()
 class Stream:
     """The client end of a `Watch` stream. It implements `StreamSink`."""
 
-    def __init__(self, node: InProcessNode, gateway: Any = GATEWAY) -> None:
+    def __init__(self, node: InProcessNode, gateway: Any = GATEWAY, login: Login | None = None) -> None:
         self.node = node
         self.responses: list[WatchResponse] = []
         self.unread: list[bytes] = []
         self.finished: list[ErrorStatus | None] = []
-        call = GrpcCall(WATCH, b"", NO_DEADLINE, NobodyPeer(), None)
+        call = call_of("Watch", b"", login=login)
         self.handler = WatchService(gateway, lambda: node.engine.watches).open(call, self)
 
     def send(self, messages: list[bytes]) -> None:

@@ -121,7 +121,7 @@ class BatchRunner:
         self._stopped = False
         self._queued: deque[_QueuedBatch] = deque()
         self._deferred = False
-        """Whether this runner waits in the queue of the gateway's time budget."""
+        """Whether this runner waits in the queue of the gateway's time budget, or for the check of its client's password."""
         self._request_bytes = 0
         """The bytes of this runner's operations that were checked and have no result yet."""
         self.unfinished_bytes = 0
@@ -154,6 +154,21 @@ class BatchRunner:
         self._advance([])
 
     def _advance(self, complete: list[Batch]) -> None:
+        """Starts queued operations unless the client's password must be checked first, which happens if access control
+        is switched on meanwhile. It reports the batches in `complete` as finished.
+        """
+        authorizer = self._gateway.authorizer
+        if self._queued and not self._deferred and not authorizer.is_ready(self._peer.login):
+            self._deferred = True
+            authorizer.when_ready(self._peer.login, self._on_password_checked)
+        self._start_operations(complete)
+
+    def _on_password_checked(self) -> None:
+        """Continues to start the queued operations, which have waited for the check of the client's password."""
+        self._deferred = False
+        self._start_operations([])
+
+    def _start_operations(self, complete: list[Batch]) -> None:
         """Starts queued operations while the time and memory budgets allow, submits those that are ready to the node,
         and reports the batches in `complete` as finished.
         """
@@ -190,7 +205,7 @@ class BatchRunner:
             converter, message = converter_of(
                 parse(kv_pb2.Operation.FromString, item) if isinstance(item, bytes) else item
             )
-            decoded = decode(converter, message, gateway.routes, queued.namespace)
+            decoded = decode(gateway, self._peer, converter, message, queued.namespace)
             request = gateway.build_request(self._peer, converter.method, decoded, queued.deadline_ns)
         except RaftCacheError as error:
             fill_detail(result.error, error)

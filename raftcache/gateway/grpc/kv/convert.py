@@ -12,11 +12,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from raftcache.errors import InvalidRequest, RaftCacheError
-from raftcache.gateway.gateway import Decoded, failure_of
+from raftcache.gateway.caller import Peer
+from raftcache.gateway.gateway import Decoded, Gateway, failure_of
 from raftcache.gateway.grpc.kv.convert_leases import LEASE_CONVERSIONS
 from raftcache.gateway.grpc.kv.fast_encode import fast_encode_response
 from raftcache.gateway.grpc.server.status import fill_detail
-from raftcache.gateway.routes import LeaderHints, Routes
+from raftcache.gateway.routes import LeaderHints
 from raftcache.shard.request import Consistency, Reply
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN
 from raftcache.statemachine.model.ttl import bad_ttl_error
@@ -421,17 +422,17 @@ def converter_of(message: kv_pb2.Operation) -> tuple[Converter, Any]:
     return _BY_FIELD[field], getattr(message, field)
 
 
-def decode(converter: Converter, message: Any, routes: Routes, namespace: str = "") -> Decoded:
-    """Converts a protobuf request to `(operation, stamp, read consistency)`. The stamp is the session id and sequence
+def decode(gateway: Gateway, peer: Peer, converter: Converter, message: Any, namespace: str = "") -> Decoded:
+    """Converts a protobuf request of `peer` to `(operation, stamp, read consistency)`. The stamp is the session id and sequence
     number that make a write safe to retry, or None.
 
     `namespace` is the enclosing batch's, which applies if the request names none.
 
-    Raises: `InvalidRequest`, `NamespaceNotFound`.
+    Raises: `InvalidRequest`; `NamespaceNotFound`; `PermissionDenied` if the client has no right in the namespace.
     """
     operation = converter.decode(message)
     if converter.has_namespace and (name := message.namespace or namespace):
-        set_namespace(operation, routes.namespace(name))
+        set_namespace(operation, gateway.namespace_for(peer, converter.method, name))
     if type(operation) is Get and operation.max_age_ms:
         if message.consistency == types_pb2.CONSISTENCY_LINEARIZABLE:
             raise InvalidRequest(

@@ -6,6 +6,7 @@ Rules of this file:
   sends too fast or does not read its responses.
 - A batch that is refused as a whole (too large, expired, not decodable) gets its error as a response, and the stream
   continues. Only a message that is not a `PipelineRequest` ends it, because it has no id to respond under.
+- Each operation is authorized on its own. If the client is no longer signed in, the stream ends as when the server stops.
 - When the server stops, every batch that was read gets its response, and then the stream ends as UNAVAILABLE. A batch
   without a response was never read, and had no effect.
 """
@@ -20,6 +21,7 @@ from raftcache.gateway.grpc.kv.batch import Batch, BatchRunner
 from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
 from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink
 from raftcache.gateway.grpc.server.parsing import parse_batch
+from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of, fill_detail
 from raftcache.v1 import kv_pb2
 
@@ -34,6 +36,7 @@ class PipelineStream:
 
     def __init__(self, gateway: Gateway, call: GrpcCall, sink: StreamSink) -> None:
         self._gateway = gateway
+        self._call = call
         self._sink = sink
         self._deadline_ns = call.deadline_ns
         self._reply_bytes_max = response_bytes_max(call.peer)
@@ -54,10 +57,19 @@ class PipelineStream:
         """Whether the stream has stopped reading. It ends once every running batch has its response."""
         self._finished = False
         self._was_reading = True
+        self._subscription = RightsSubscription(gateway.authorizer, call.peer.login, self._check_caller)
+        self._check_caller()
+
+    def _check_caller(self) -> None:
+        """Stops reading, and ends the stream after its running batches, unless the client is signed in and means this
+        cluster.
+        """
         try:
-            gateway.check_cluster(call.peer.cluster)
+            self._gateway.authorizer.permissions(self._call.peer.login, self._call.method)
+            self._gateway.check_cluster(self._call.peer.cluster)
         except RaftCacheError as error:
             self._final_error, self._closing = error, True
+            self._subscription.close()
             self._maybe_finish()
 
     @property
@@ -83,6 +95,7 @@ class PipelineStream:
         now_ns = self._gateway.clock.monotonic_ns()
         done: list[Batch] = []
         try:
+            self._gateway.authorizer.permissions(self._call.peer.login, self._call.method)
             for data in messages:
                 self._start_batch(data, now_ns, done)
         except RaftCacheError as error:
@@ -125,6 +138,7 @@ class PipelineStream:
 
     def cancel(self) -> None:
         """Abandons the stream and its running batches, because the client is gone or the stream has ended."""
+        self._subscription.close()
         if not self._finished:
             self._finished = True
             self._closing = True

@@ -62,10 +62,15 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
     if min(shards) < 0:
         return None
     try:
+        permissions = gateway.authorizer.permissions(call.peer.login, PUT.method)
         namespace = gateway.routes.namespace(name)
-        gateway.authorize(call.peer, PUT.method, PutMany(keys, values, namespace=namespace))
     except RaftCacheError:
         return None
+    # The general path refuses a forbidden put, and records that in the audit log.
+    if not permissions.all_keys:
+        writable = permissions.in_namespace(gateway.namespace_name(namespace)).writable
+        if not all(writable.contains(key) for key in keys):
+            return None
     by_shard: dict[ShardId, Sequence[int]] = {}
     if shards.count(shards[0]) == len(shards):
         by_shard[shards[0]] = range(len(shards))

@@ -10,6 +10,9 @@ node and however late: it never removes a key that was created after the first c
 One log entry for a whole range would stall every replica for a time that grows with the range. And since the caller
 holds the position, a failover has nothing to recover.
 
+A range delete needs the rights to write and to read its whole range: its token holds key names, and even its first call,
+which deletes nothing, tells whether a range is empty.
+
 Caveat: as in `scan`, the shards are those in this node's shard map.
 """
 
@@ -20,7 +23,7 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest
-from raftcache.gateway.fanout import Rounds, all_shards, draw_key, page_of
+from raftcache.gateway.fanout import Rounds, all_shards, draw_key_within, page_of
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.grpc.kv.scan import client_shard
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
@@ -34,7 +37,6 @@ from raftcache.statemachine.operations import (
     DeleteMany,
     IncrementResult,
     Operation,
-    PickKey,
     Scan,
 )
 from raftcache.v1 import kv_pb2
@@ -70,12 +72,11 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
         )
     keys_max = min(request.limit or STEP_KEYS_MAX, STEP_KEYS_MAX, limits.scan_entries_max)
     bytes_max = min(STEP_BYTES_MAX, limits.scan_bytes_max)
-    scan = Scan(
-        request.lo, request.hi or None, keys_max, bytes_max, namespace=gateway.routes.namespace(request.namespace)
-    )
+    namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
+    scan = Scan(request.lo, request.hi or None, keys_max, bytes_max, namespace=namespace)
     scan.check(limits)
-    name = gateway.routes.namespace_name(scan.namespace)
-    gateway.authorizer.require_range(call.peer.login, call.method, name, scan.lo, scan.hi, reads=False, writes=True)
+    name = gateway.namespace_name(namespace)
+    gateway.authorizer.require_range(call.peer.login, call.method, name, scan.lo, scan.hi, reads=True, writes=True)
 
     if not request.token:
         replies = yield dict.fromkeys(all_shards(gateway), replace(scan, limit=1, count_only=True))
@@ -98,17 +99,16 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
 
 
 def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
-    """Runs one `RandomKey` call, as a generator for `FanoutCall`. Its response has a random key of the namespace, if
-    there is one.
+    """Runs one `RandomKey` call, as a generator for `FanoutCall`. Its response has a random key of the namespace that
+    the client may read, if there is one.
 
     Raises: `InvalidRequest`, `PermissionDenied`, `Unavailable`.
     """
     request = parse(kv_pb2.RandomKeyRequest.FromString, call.message)
     random = Random(gateway.clock.monotonic_ns())
-    pick = PickKey(random.getrandbits(64), gateway.routes.namespace(request.namespace))
-    pick.check(gateway.kv_limits)
-    gateway.authorize(call.peer, call.method, pick)
-    key = yield from draw_key(all_shards(gateway), pick, random)
+    namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
+    readable = gateway.readable_keys(call.peer, call.method, namespace, b"", None)
+    key = yield from draw_key_within(all_shards(gateway), namespace, readable, random)
     return (kv_pb2.RandomKeyResponse(key=key) if key else kv_pb2.RandomKeyResponse()).SerializeToString()
 
 

@@ -14,6 +14,8 @@ Rules of this file:
   for less than a minimum.
 - A page token holds a start key and refers to no server state, so any node can continue the scan. The token of a count
   has one start key per unfinished shard, because a count returns no keys to merge by.
+- A scan shows only the keys that its user may read. Each shard is asked for one contiguous part of them, so no other key
+  is read, counted or put into a token. A token is not trusted: its start keys are limited in the same way.
 
 Caveat: the shards are those in this node's shard map. A map that is older than a split would miss the new shard, so
 splits will have to make scans notice that.
@@ -22,6 +24,7 @@ splits will have to make scans notice that.
 import struct
 from collections.abc import Callable
 
+from raftcache.auth.permissions import KeyRange
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
 from raftcache.gateway.fanout import all_shards
 from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
@@ -64,6 +67,8 @@ class ScanCall:
         self._call = call
         self._respond = respond
         self._request = kv_pb2.ScanRequest()
+        self._next_parts: dict[ShardId, bytes] = {}
+        """For each shard whose part of the readable keys is not the last, the key at which the next part begins."""
         self._request_count = 0
         self._replies: list[Reply] = []
         self._buffered_bytes = 0
@@ -91,12 +96,15 @@ class ScanCall:
         start_keys = self._start_keys()
         entries_each = min(self._limit, max(SHARE_ENTRIES_MIN, -(-2 * self._limit // len(start_keys))))
         bytes_each = min(self._bytes_max, max(SHARE_BYTES_MIN, 2 * self._bytes_max // len(start_keys)))
-        hi = request.hi or None
         consistency = consistency_of(request.consistency)
-        namespace = gateway.routes.namespace(request.namespace)
-        gateway.authorize(call.peer, call.method, Scan(request.lo, hi, namespace=namespace))
+        namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
+        parts_from = {key: self._readable_parts(namespace, key) for key in dict.fromkeys(start_keys.values())}
         requests, traceparent = [], gateway.traceparent(self._call.peer)
-        for shard, lo in start_keys.items():
+        for shard, start_key in start_keys.items():
+            parts = parts_from[start_key]
+            lo, hi = parts[0]
+            if len(parts) > 1:
+                self._next_parts[shard] = parts[1][0]
             scan = Scan(lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace=namespace)
             scan.check(limits)
             requests.append(
@@ -104,6 +112,14 @@ class ScanCall:
             )
         self._request_count = len(requests)
         gateway.node.submit(requests, self)
+
+    def _readable_parts(self, namespace: int, start_key: bytes) -> list[KeyRange]:
+        """Returns the first two contiguous ranges of keys, or the only one, that the client may read between `start_key`
+        and the end of the scan. Raises: `PermissionDenied` if there is none.
+        """
+        hi: bytes | None = self._request.hi or None
+        readable = self._gateway.readable_keys(self._call.peer, self._call.method, namespace, start_key, hi)
+        return [(start_key, hi)] if readable.everything else readable.intersect(start_key, hi)[:2]
 
     def deliver(self, replies: list[Reply]) -> None:
         """Collects the shards' replies. Once all have arrived, it responds with the merged page or the first error."""
@@ -170,7 +186,10 @@ class ScanCall:
             result = reply.result
             assert isinstance(result, ScanResult), f"a Scan has the result {result}"
             fill_header(response.headers.add(), reply, result.revision, self._gateway.routes.leader_hint)
-            pages.append((_shard_of(reply), result))
+            shard = _shard_of(reply)
+            if not result.more and shard in self._next_parts:
+                result.more, result.next_key = True, self._next_parts[shard]
+            pages.append((shard, result))
         if request.count_only:
             response.count = sum(page.count for _, page in pages)
             response.next_page_token = _encode_token(

@@ -207,22 +207,22 @@ class _UnaryHandler:
         node's router gets next.
         """
         gateway = self._gateway
-        decoded = _fast_decode(converter, call.message) or self._decode(converter, call.message)
+        decoded = _fast_decode(converter, call.message) or self._decode(call, converter)
         request = gateway.build_request(call.peer, converter.method, decoded, deadline_ns)
         token: _Token = (call, request.operation)
         request.token = token
         self._requests.append(request)
 
-    def _decode(self, converter: Converter, message: bytes) -> Decoded:
+    def _decode(self, call: GrpcCall, converter: Converter) -> Decoded:
         """Decodes the request message of one operation, including its namespace. It uses the protobuf library only if
-        the fast decoder cannot handle the rest. Raises: `InvalidRequest`, `NamespaceNotFound`.
+        the fast decoder cannot handle the rest. Raises: `InvalidRequest`, `NamespaceNotFound`, `PermissionDenied`.
         """
-        routes = self._gateway.routes
+        gateway, message = self._gateway, call.message
         rest, name = split_namespace(message)
         decoded = _fast_decode(converter, rest) if name else None
         if decoded is None:
-            return decode(converter, parse(converter.request.FromString, message), routes)
-        set_namespace(decoded[0], routes.namespace(name))
+            return decode(gateway, call.peer, converter, parse(converter.request.FromString, message))
+        set_namespace(decoded[0], gateway.namespace_for(call.peer, call.method, name))
         return decoded
 
     def _scan(self, call: GrpcCall, deadline_ns: int) -> None:

@@ -3,6 +3,8 @@
 Rules of this file:
 - While `UNSENT_BYTES_MAX` bytes wait for the transport, the stream is not read and its watchers get no events.
 - A watcher that is refused or ended gets its error as a response, and the stream continues.
+- A watcher gets the changes of those keys of its range that its user could read when it was created. It ends as soon
+  as the user may not read one of them any more, so it never misses an event silently.
 - A revision with many large values is encoded and sent in fragments, within the gateway's time budget. Later responses
   wait behind it.
 - Events are encoded once for all watchers that share them. That works because concatenated protobuf messages parse as
@@ -14,14 +16,17 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from raftcache.auth.permissions import prefix_end
 from raftcache.errors import InvalidRequest, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.kv.convert import SERVICE, fill_entry
 from raftcache.gateway.grpc.server.handlers import GrpcCall, StreamSink, stopping_error
 from raftcache.gateway.grpc.server.parsing import parse
+from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from raftcache.gateway.grpc.server.status import error_status_of, fill_detail
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
@@ -96,6 +101,9 @@ class WatchStream:
         """
         self._half_closed = False
         self._finished = False
+        self._refusal: RaftCacheError | None = None
+        """The error with which the stream is ending because its client has lost all rights at this node, or None."""
+        self._subscription = RightsSubscription(gateway.authorizer, call.peer.login, self._check_rights)
 
     @property
     def reading(self) -> bool:
@@ -104,16 +112,16 @@ class WatchStream:
 
     @property
     def accepts_events(self) -> bool:
-        """Returns whether the stream accepts more events, which it does unless its send buffer is full or it has
-        ended.
+        """Returns whether the stream accepts more events, which it does unless its send buffer is full, it is
+        ending, or its client's password is being checked.
         """
-        return not (self._full or self._finished)
+        return not (self._full or self._finished or self._refusal is not None or self._subscription.checking_password)
 
     def receive(self, messages: list[bytes]) -> None:
         """Handles the client's serialised `WatchRequest` messages. An invalid one ends the stream."""
         try:
             for data in messages:
-                if not (self._finished or self._finish_when_sent):
+                if not (self._finished or self._finish_when_sent or self._refusal is not None):
                     self._on_request(parse(watch_pb2.WatchRequest.FromString, data))
         except InvalidRequest as error:
             self._finish(error)
@@ -132,9 +140,50 @@ class WatchStream:
             self._unsent_bytes -= self._unsent_sizes.popleft()
         if self._full and self._unsent_bytes <= UNSENT_BYTES_MAX // 2 and not (self._finished or self._deferred):
             self._full = False
-            if paused := [watcher for watcher in self._watchers.values() if watcher.paused]:
-                self._watches().for_each(paused, self._watches().resume)
+            self._resume_watchers()
             self._sink.resume()
+
+    def _resume_watchers(self) -> None:
+        """Continues the watchers that were paused while the stream accepted no events."""
+        if paused := [watcher for watcher in self._watchers.values() if watcher.paused]:
+            self._watches().for_each(paused, self._watches().resume)
+
+    def _check_rights(self) -> None:
+        """Ends the watchers whose keys the client may no longer read, or the whole stream if the client is not signed in
+        any more or this node cannot tell.
+        """
+        try:
+            permissions = self._gateway.authorizer.permissions(self._peer.login, WATCH)
+        except RaftCacheError as error:
+            self._refuse(error)
+            return
+        if self._watchers and not permissions.all_keys:
+            self._watches().for_each(list(self._watchers.values()), self._check_watcher)
+        if self.accepts_events:
+            self._resume_watchers()
+
+    def _refuse(self, error: RaftCacheError) -> None:
+        """Ends all watchers with `error`, over several event-loop iterations if they are many, and then the stream."""
+        self._refusal = error
+        self._subscription.close()
+        if self._watchers:
+            self._watches().for_each(list(self._watchers.values()), partial(self._watches().end, error=error))
+        else:
+            self._finish(error)
+
+    def _check_watcher(self, watcher: Watcher) -> None:
+        """Ends the watcher unless the client may still read all keys that it covers."""
+        if watcher.ended:
+            return
+        gateway, selection = self._gateway, watcher.selection
+        name, within = gateway.namespace_name(selection.namespace), selection.within
+        try:
+            for lo, hi in (
+                [(selection.lo, selection.hi)] if within is None else within.intersect(selection.lo, selection.hi)
+            ):
+                gateway.authorizer.require_range(self._peer.login, WATCH, name, lo, hi, reads=True, writes=False)
+        except RaftCacheError as error:
+            self._watches().end(watcher, error)
 
     def drain(self) -> None:
         """Ends all watchers and the stream, because the server is stopping. Each watcher's last response has the
@@ -148,6 +197,7 @@ class WatchStream:
     def cancel(self) -> None:
         """Ends all watchers without further responses, because the client is gone or the stream has ended."""
         self._finished = True
+        self._subscription.close()
         self._deferred.clear()
         watchers, self._watchers = list(self._watchers.values()), {}
         if watchers:
@@ -187,13 +237,13 @@ class WatchStream:
         self.sent(0)  # Space that the transport freed while responses were deferred has not resumed the stream yet.
 
     def forget(self, watch_id: int) -> None:
-        """Removes a watcher that has had its last response. If it was the last of a half-closed stream, the stream
+        """Removes a watcher that has had its last response. If it was the last of a half-closed or refused stream, the stream
         ends.
         """
         self._watchers.pop(watch_id, None)
         self._cursors_total -= self._cursors.pop(watch_id, 0)
-        if self._half_closed and not self._watchers:
-            self._finish(None)
+        if not self._watchers and (self._half_closed or self._refusal is not None):
+            self._finish(self._refusal)
 
     def _on_request(self, request: watch_pb2.WatchRequest) -> None:
         """Handles one request to create or cancel a watcher, or to report its progress. Raises: `InvalidRequest` if it
@@ -218,12 +268,13 @@ class WatchStream:
         """
         gateway, sink = self._gateway, _ResponseSink(self, watch_id, create.previous)
         try:
+            gateway.authorizer.permissions(self._peer.login, WATCH)
             gateway.check_cluster(self._peer.cluster)
-            selection = _selection_of(create, gateway.routes.namespace(create.namespace))
+            selection = _selection_of(create, gateway.namespace_for(self._peer, WATCH, create.namespace))
             # A watcher reads what a scan of its range would.
             scan = Scan(selection.lo, selection.hi, limit=1, bytes_max=1, namespace=selection.namespace)
             scan.check(gateway.kv_limits)
-            gateway.authorize(self._peer, WATCH, scan)
+            selection = self._limit_to_readable(selection)
             watcher = self._watchers[watch_id] = self._watches().open(
                 selection, sink, position=create.position, progress_ms=create.progress_ms, held=self._cursors_total
             )
@@ -231,6 +282,16 @@ class WatchStream:
             self._cursors_total += len(watcher.cursors)
         except RaftCacheError as error:
             sink.ended(error, "")
+
+    def _limit_to_readable(self, selection: WatchFilter) -> WatchFilter:
+        """Returns `selection` limited to the keys that the client may read. Raises: `PermissionDenied` if it may read
+        none of them.
+        """
+        readable = self._gateway.readable_keys(self._peer, WATCH, selection.namespace, selection.lo, selection.hi)
+        if readable.everything:
+            return selection
+        parts = readable.intersect(selection.lo, selection.hi)
+        return replace(selection, lo=parts[0][0], hi=parts[-1][1], within=readable if len(parts) > 1 else None)
 
     def _finish(self, error: RaftCacheError | None) -> None:
         """Ends the stream with `error`, or with OK for None, once the queued responses are sent."""
@@ -309,8 +370,7 @@ def _selection_of(create: watch_pb2.WatchCreate, namespace: int) -> WatchFilter:
     if create.key:
         lo, hi = create.key, create.key + b"\0"
     elif create.prefix:
-        stem = create.prefix.rstrip(b"\xff")
-        lo, hi = create.prefix, stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
+        lo, hi = create.prefix, prefix_end(create.prefix) or b""
     elif hi and hi <= lo:
         raise InvalidRequest("the range is empty: its end must come after its first key", metadata={"field": "hi"})
     kinds = tuple([kind for kind, number in _EVENT_KINDS.items() if number in create.kinds])

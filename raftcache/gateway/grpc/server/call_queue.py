@@ -82,28 +82,30 @@ class CallQueue:
 
     def _take_chunk(self, service: int, calls: list[GrpcCall]) -> list[GrpcCall]:
         """Removes the first of the service's `calls`, up to `CHUNK_CALLS_MAX` calls or about `CHUNK_BYTES_MAX` bytes, and
-        returns those that need not wait for a password check.
+        returns those whose clients are still signed in.
         """
         authorizer = self._gate.authorizer
         count = size = 0
-        all_ready = True
+        all_signed_in = True
         for call in calls:
             count += 1
             size += len(call.message)
-            if authorizer.enabled and not authorizer.is_ready(call.peer.login):
-                all_ready = False
+            if authorizer.enabled and not authorizer.is_signed_in(call.peer.login):
+                all_signed_in = False
             if count == CHUNK_CALLS_MAX or size >= CHUNK_BYTES_MAX:
                 break
         first = calls[:count]
         del calls[:count]
-        return first if all_ready else [each for each in first if not self._maybe_park(service, each)]
+        return first if all_signed_in else [each for each in first if not self._maybe_park(service, each)]
 
     def _maybe_park(self, service: int, call: GrpcCall) -> bool:
-        """Sets the call aside until its client's password is checked, if that is necessary. Returns whether it did."""
+        """Unless the call's client is signed in, sets the call aside until its password is checked, or refuses it.
+        Returns whether it did either.
+        """
         authorizer, login = self._gate.authorizer, call.peer.login
         if (service, login) in self._parked:
             self._parked[service, login].append(call)
-        elif authorizer.is_ready(login):
+        elif authorizer.is_signed_in(login):
             return False
         else:
             self._parked[service, login] = [call]

@@ -10,7 +10,11 @@ from typing import Final
 from google.protobuf.message import DecodeError
 from grpc_reflection.v1alpha import reflection, reflection_pb2
 
+from raftcache.auth.authorizer import Authorizer
+from raftcache.errors import RaftCacheError
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamService, StreamSink
+from raftcache.gateway.grpc.server.sign_in import RightsSubscription
+from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.net.http2.grpc_wire import INVALID_ARGUMENT
 
 SERVICES: Final = ("grpc.reflection.v1alpha.ServerReflection", "grpc.reflection.v1.ServerReflection")
@@ -25,7 +29,8 @@ class ReflectionService:
     `StreamService` of both v1 and v1alpha.
     """
 
-    def __init__(self, services: tuple[str, ...]) -> None:
+    def __init__(self, services: tuple[str, ...], authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
         self._servicer = reflection.ReflectionServicer((*services, SERVICES[0]))
 
     def stream_methods(self) -> dict[str, StreamService]:
@@ -34,7 +39,7 @@ class ReflectionService:
 
     def open(self, call: GrpcCall, sink: StreamSink) -> "_ReflectionStream":
         """Starts the handler of a new reflection stream."""
-        return _ReflectionStream(self, sink)
+        return _ReflectionStream(self, self._authorizer, call, sink)
 
     def respond(self, message: bytes) -> bytes:
         """Returns the serialised response to one serialised `ServerReflectionRequest`. Raises: `DecodeError` if it is
@@ -50,10 +55,20 @@ class ReflectionService:
 class _ReflectionStream:
     """The `StreamHandler` of one reflection stream, which sends one response for each request."""
 
-    def __init__(self, service: ReflectionService, sink: StreamSink) -> None:
+    def __init__(self, service: ReflectionService, authorizer: Authorizer, call: GrpcCall, sink: StreamSink) -> None:
         self._service = service
         self._sink = sink
         self._unsent = 0
+        self._authorizer = authorizer
+        self._call = call
+        self._subscription = RightsSubscription(authorizer, call.peer.login, self._check_caller)
+
+    def _check_caller(self) -> None:
+        """Ends the reflection stream if its client is no longer signed in."""
+        try:
+            self._authorizer.permissions(self._call.peer.login, self._call.method)
+        except RaftCacheError as error:
+            self._sink.finish(error_status_of(error))
 
     @property
     def reading(self) -> bool:
@@ -89,4 +104,5 @@ class _ReflectionStream:
         self._sink.finish(None)
 
     def cancel(self) -> None:
-        """Does nothing, because a reflection stream holds no resources."""
+        """Stops following the client's rights, because the reflection stream has ended."""
+        self._subscription.close()

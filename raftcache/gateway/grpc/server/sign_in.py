@@ -12,6 +12,7 @@ Rules of this file:
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import Final
 
 from raftcache.auth.authorizer import Authorizer
@@ -93,3 +94,39 @@ class SignInGate:
         if not self.authorizer.is_signed_in(login):
             error = type(error)("this node is at one of its limits: use another node, or retry later")
         return self._handlers.error_status(error)
+
+
+class RightsSubscription:
+    """Tells an open stream when its client's rights may have changed, so that it can ask the authorizer again. That
+    includes a token that expires, and a table of users that this node can no longer rely on.
+    """
+
+    def __init__(self, authorizer: Authorizer, login: Login, on_change: Callable[[], None]) -> None:
+        """Has `on_change` called after each change until `close`. If the change makes it necessary to check the
+        password of `login`, the call waits for that.
+        """
+        self.checking_password = False
+        """Whether `on_change` waits for a password check. Until then, nobody knows who the client is."""
+        self._authorizer = authorizer
+        self._login = login
+        self._on_change: Callable[[], None] | None = on_change
+        self._subscriber: Callable[[], None] = self._on_announced
+        authorizer.subscribe(self._subscriber)
+
+    def close(self) -> None:
+        """Stops the calls of `on_change`. It may be called repeatedly."""
+        self._on_change = None
+        self._authorizer.unsubscribe(self._subscriber)
+
+    def _on_announced(self) -> None:
+        """Handles the authorizer's announcement of a change: has the password checked if necessary, and then goes on."""
+        if not self.checking_password:
+            self.checking_password = True
+            self._authorizer.when_ready(self._login, self._on_ready)
+
+    def _on_ready(self) -> None:
+        """Calls `on_change`, unless the subscription was closed while it waited for a password check."""
+        self.checking_password = False
+        on_change = self._on_change
+        if on_change is not None:
+            on_change()

@@ -39,6 +39,10 @@ class Touch(TimedWrite):
         # A TTL adds at most 24 bytes, and setting one is a way to free space in a full shard.
         return False
 
+    def reads(self) -> bool:
+        """Returns whether the result holds the key's stored entry, because the request asks for it."""
+        return self.return_entry
+
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Checks that the request states a new TTL or its removal, validates that and the key, and returns the key's
         slot.

@@ -11,7 +11,7 @@ from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMES
 from raftcache.statemachine.model.limits import KvLimits, check_namespace
 from raftcache.statemachine.model.results import IncrementResult, Result, ScanResult, TransactionResult
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations.fields import EXTENDED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.fields import EXTENDED, KEY, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KeyAccess, Operation
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import NamespaceStats
@@ -159,22 +159,28 @@ class ListKeys(KeyspaceRead):
 
 @dataclass(slots=True)
 class PickKey(Operation):
-    """A read that picks a random stored key of a namespace, using the 64 random bits in `draw`.
+    """A read that picks a random stored key of a namespace in the range `[lo, hi)`, using the 64 random bits in
+    `draw`. A `hi` of None means no upper bound.
 
     The key may be expired, so the caller should only start a scan from it.
 
-    Result: a `ScanResult` without entries, whose `next_key` is the key and whose `count` is the number of stored keys.
+    Result: a `ScanResult` without entries, whose `next_key` is the key and whose `count` is the number of the
+    namespace's stored keys, or 0 if none is in the range.
     """
 
     draw: int
     namespace: int = DEFAULT_NAMESPACE
+    lo: bytes = b""
+    hi: bytes | None = None
 
     def read(self, table: KeyTable) -> ScanResult:
         """Picks the random key from `table`. Raises: `Corruption`."""
         used = table.usage.get(self.namespace)
-        if used is None:
+        prefix = data_prefix(self.namespace)
+        begin, end = prefix + self.lo, data_prefix(self.namespace + 1) if self.hi is None else prefix + self.hi
+        if used is None or not table.records.keys(begin, end, 1):
             return ScanResult(table.revision)
-        key = table.fingerprints.pick_random(data_prefix(self.namespace), data_prefix(self.namespace + 1), self.draw)
+        key = table.fingerprints.pick_random(begin, end, self.draw)
         return ScanResult(table.revision, [], used.keys, True, key[DATA_PREFIX_BYTES:])
 
     @staticmethod
@@ -196,15 +202,17 @@ class PickKey(Operation):
         return SHARD_WIDE
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one read range that covers all keys, because any of them may be picked."""
-        return (KeyAccess(b"", None, reads=True, writes=False, namespace=self.namespace),)
+        """Returns one read range that covers all keys that may be picked."""
+        return (KeyAccess(self.lo, self.hi, reads=True, writes=False, namespace=self.namespace),)
 
     def encode(self, writer: FieldWriter) -> None:
-        """Writes the namespace and the random number that selects a key to `writer`, for another node."""
-        writer.write(body=(_DRAW.pack(self.draw),), namespace=self.namespace)
+        """Writes the namespace, the key range and the random number that selects a key to `writer`, for another node."""
+        writer.write(self.lo, self.hi or b"", body=(_DRAW.pack(self.draw),), namespace=self.namespace)
 
     @staticmethod
     def decode(reader: FieldReader) -> "PickKey":
         """Reads an encoded request for a random key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        reader.allow(EXTENDED)
-        return PickKey(reader.unpack(_DRAW)[0], reader.namespace)
+        reader.allow(EXTENDED | KEY | VALUE)
+        (draw,) = reader.unpack(_DRAW)
+        lo, hi = reader.key_and_value()
+        return PickKey(draw, reader.namespace, lo, hi or None)
