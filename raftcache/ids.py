@@ -42,6 +42,8 @@ NO_USER = UserId(0)
 """The user id of a client that names no user while access control is off."""
 NODE_ADMIN = UserId(0xFFFF_FFFF)
 """The user id of a client that has signed in with a secret of the node itself, and so is no user of the cluster."""
+REDIS_SERVER = UserId(0xFFFF_FFFE)
+"""The owner of the sessions that the Redis servers of the nodes open for their writes. No client ever has this id."""
 
 CATALOG_SHARD = ShardId(0)
 """The shard that holds the cluster metadata instead of users' keys."""

@@ -8,6 +8,7 @@ from typing import Final
 
 from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.permissions import PrefixSet
+from raftcache.auth.roles import Privilege
 from raftcache.catalog.namespaces import NAME_BYTES_MAX
 from raftcache.clock import NS_PER_MS, Clock, SystemClock
 from raftcache.errors import (
@@ -25,7 +26,15 @@ from raftcache.gateway.caller import NO_DEADLINE, Peer
 from raftcache.gateway.routes import Routes
 from raftcache.shard.request import Consistency, Reply, Request, Submitter
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.operations import DEFAULT_NAMESPACE, Failure, KeyOperation, Operation, SessionStamp
+from raftcache.statemachine.operations import (
+    DEFAULT_NAMESPACE,
+    Failure,
+    KeyOperation,
+    LeaseScope,
+    Operation,
+    Requester,
+    SessionStamp,
+)
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
@@ -156,9 +165,24 @@ class Gateway:
         operation, stamp, consistency = decoded
         slot = operation.check(self.kv_limits)
         self.authorize(peer, method, operation)
+        if stamp is not None:
+            stamp.user = self.authorizer.permissions(peer.login, method).user_id
+        if operation.needs_requester():
+            operation.set_requester(self.requester(peer, method))
         return Request(
             None, operation, slot, deadline_ns, stamp=stamp, consistency=consistency, traceparent=self.traceparent(peer)
         )
+
+    def requester(self, peer: Peer, method: str) -> Requester:
+        """Returns the user of `peer` as the state machine needs it to check who owns a lease or a session. `method`
+        names the gRPC method for the audit log.
+
+        Raises: `Unauthenticated`, `Unavailable`.
+        """
+        permissions = self.authorizer.permissions(peer.login, method)
+        if permissions.has(Privilege.ADMIN):
+            return Requester(permissions.user_id, LeaseScope.ALL)
+        return Requester(permissions.user_id, LeaseScope.UNOWNED if permissions.all_keys else LeaseScope.OWN)
 
     def traceparent(self, peer: Peer) -> str:
         """Returns the W3C trace context from the caller's metadata without validating it, or "" if there is none or

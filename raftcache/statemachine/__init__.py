@@ -7,6 +7,7 @@ millisecond clock that advances only through the log; TTLs are measured in it.
 
 - `machine`: `StateMachine`, which applies entries, serves reads and flushes its state. Start here.
 - `codec`: the binary format of log entries and of forwarded operations.
+- `retries`: tells a true retry from another write under the same session stamp.
 - `scan`: reads one page of a range scan.
 - `scrub`: checks the records of a running replica, a few at a time.
 - `verification`: checks all records of a closed checkpoint.

@@ -45,7 +45,7 @@ __all__ = [
     "encode_result",
 ]
 
-BATCH_VERSION = 2
+BATCH_VERSION = 3
 OPERATION_VERSION = 1
 
 COMMANDS_PER_BATCH_MAX = 1 << 20
@@ -59,7 +59,7 @@ _COMMANDS_AT: Final = _BATCH.size + _TIME_OF_DAY.size
 _PUT: Final = TAG_BY_OPERATION[Put]
 _PUT_MANY: Final = TAG_BY_OPERATION[PutMany]
 
-_NO_STAMP: Final = (-1, 0, 0)
+_NO_STAMP: Final = (-1, 0, 0, 0)
 """A placeholder session stamp that differs from every stamp that can be decoded."""
 
 _head, _head_from = HEAD.pack, HEAD.unpack_from
@@ -94,7 +94,7 @@ class PutRun:
             Command(
                 Put(key, value, ttl_ms=self.ttl_ms, namespace=self.namespace),
                 slot,
-                SessionStamp(stamp.session, stamp.sequence + position, stamp.first_unacked),
+                SessionStamp(stamp.session, stamp.sequence + position, stamp.first_unacked, stamp.user),
             )
             for position, (key, value, slot) in enumerate(zip(self.keys, self.values, slots, strict=True))
         ]
@@ -149,7 +149,7 @@ def encode_batch(
                     parts.append(_head(_PUT, 0, command.slot, len(key), len(value)))
                 else:
                     parts.append(_head(_PUT, STAMPED, command.slot, len(key), len(value)))
-                    parts.append(_stamp(stamp.session, stamp.sequence, stamp.first_unacked))
+                    parts.append(_stamp(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user))
                 parts.append(key)
                 parts.append(value)
             else:
@@ -168,7 +168,7 @@ def _encode_run(parts: list[bytes], run: PutRun) -> None:
     session, sequence, first_unacked = run.stamp.session, run.stamp.sequence, run.stamp.first_unacked
     for key, value, slot in zip(run.keys, run.values, run.slots, strict=True):
         head = _head(_PUT, STAMPED, slot, len(key), len(value))
-        parts += (head, _stamp(session, sequence, first_unacked), key, value)
+        parts += (head, _stamp(session, sequence, first_unacked, run.stamp.user), key, value)
         sequence += 1
 
 
@@ -205,12 +205,12 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
                     at = end
                     continue
                 stamp = _stamp_from(data, at)
-                at += 24
-                value_at += 24
+                at += 28
+                value_at += 28
                 end = value_at + value_bytes
                 key, value = data[at:value_at], data[value_at:end]
                 at = end
-                if stamp[0] != last[0] or stamp[1] != last[1] + 1 or stamp[2] != last[2]:
+                if stamp[0] != last[0] or stamp[1] != last[1] + 1 or stamp[2] != last[2] or stamp[3] != last[3]:
                     run = None
                     before = Command(Put(key, value), slot, SessionStamp(*stamp))
                     commands.append(before)

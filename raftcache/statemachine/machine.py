@@ -42,7 +42,7 @@ from raftcache.errors import (
     Unavailable,
     WrongShard,
 )
-from raftcache.ids import Index, Revision, ShardId, Slot, Term
+from raftcache.ids import NO_USER, Index, Revision, ShardId, Slot, Term, UserId
 from raftcache.statemachine.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.memtable import Memtable
@@ -87,6 +87,7 @@ from raftcache.statemachine.operations import (
     Put,
     PutMany,
     PutManyResult,
+    Requester,
     Restore,
     Result,
     Scan,
@@ -97,6 +98,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
     value_bytes,
 )
+from raftcache.statemachine.retries import digest_of_operation, is_compared, is_retry
 from raftcache.statemachine.scan import scan
 from raftcache.statemachine.tables.changes import ChangeList, ChangeSubscriber
 from raftcache.statemachine.tables.keys import NO_PAUSE, RECORD_WORK_BYTES, KeyTable
@@ -110,7 +112,7 @@ from raftcache.statemachine.tables.meta import (
     count_usage,
 )
 from raftcache.statemachine.tables.namespaces import NamespaceTable
-from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession
+from raftcache.statemachine.tables.sessions import SessionStamp, SessionTable, ShardSession, is_plain
 from raftcache.statemachine.tables.state_hash import StateHash
 from raftcache.statemachine.tables.write_set import WriteSet
 
@@ -342,14 +344,15 @@ class StateMachine:
         )
         return b"".join([xxh3_64_digest(table) for table in tables])
 
-    def sessions_to_close(self, *, opening: int) -> list[int]:
-        """Returns the ids of the client sessions that the leader should close to stay within the shard's limits on
-        sessions and cached replies.
+    def sessions_to_close(self, *, opening: int, user: UserId = NO_USER) -> list[CloseSession]:
+        """Returns the operations with which the leader should close client sessions to stay within the shard's limits
+        on sessions and cached replies.
 
-        Pass `opening` = n before proposing the n-th new session of a batch, to make space for it. Pass 0 once per
-        batch, to check the bytes of cached replies.
+        Pass `opening` = n and the session's `user` before proposing the n-th new session of a batch, to make space for
+        it. Pass 0 once per batch, to check the bytes of cached replies.
         """
-        return self._sessions.to_close(opening=opening)
+        chosen = self._sessions.to_close(opening=opening, user=user)
+        return [CloseSession(session.id, Requester(session.owner)) for session in chosen]
 
     @property
     def configuration(self) -> bytes:
@@ -491,10 +494,12 @@ class StateMachine:
         admitted = self._sessions.admit(stamp, index, position)
         if not isinstance(admitted, ShardSession):
             self._keys.work_bytes += value_bytes(admitted)
-            return admitted
+            cached = self._sessions.cached_digest(stamp) if is_compared(stamp) else None
+            return admitted if cached is None or is_retry(command.operation, cached) else _STAMP_REUSED
         result = self._execute(command, index, position)
         if _is_final(result):
-            self._sessions.cache_reply(admitted, stamp.sequence, result)
+            digest = digest_of_operation(command.operation) if is_compared(stamp) and not is_plain(result) else b""
+            self._sessions.cache_reply(admitted, stamp.sequence, result, digest)
         return result
 
     def _commit_once(self, command: Command, commit: OptimisticCommit, index: Index, position: int) -> Result:
@@ -635,8 +640,8 @@ class StateMachine:
 
     @property
     def changed_locks(self) -> dict[bytes, None]:
-        """The names of the locks whose holder or waiters have changed since the caller last cleared this dict, so that
-        it can wake the requests that wait for them.
+        """The `lock_key` of each lock whose holder or waiters have changed since the caller last cleared this dict, so
+        that it can wake the requests that wait for them.
         """
         return self._keys.changed_locks
 
@@ -924,7 +929,7 @@ class StateMachine:
             if isinstance(operation, (KeyOperation, Transaction, OptimisticCommit)):
                 return self._evaluate(operation)
             if isinstance(operation, LeaseOperation):
-                return operation.execute(keys)
+                return self.namespaces.failure_if_missing(operation.key_namespace()) or operation.execute(keys)
         except (InvalidRequest, LeaseExpired, Fenced) as refusal:
             return Failure(refusal.reason, refusal.message)
         match operation:
@@ -943,10 +948,12 @@ class StateMachine:
                     operation.execute(keys)
                 return WriteResult(keys.revision, operation.term == self._term)
             case OpenSession():
-                session = self._sessions.open(index, position, session_number_min(keys.revision))
+                session = self._sessions.open(
+                    operation.requester.user, index, position, session_number_min(keys.revision)
+                )
                 return SessionResult(keys.revision, session)
             case CloseSession():
-                closed = self._sessions.close(operation.session)
+                closed = self._sessions.close(operation.session, operation.requester.user)
                 return WriteResult(keys.revision, deleted=closed)
             case SetNamespaces():
                 return WriteResult(keys.revision, operation.execute(keys.namespaces))
@@ -1023,6 +1030,10 @@ def _is_final(result: Result) -> bool:
 
 _STAMP_NOT_NEW = Failure(
     SessionWindow.reason, "a session has executed or refuses one transaction of the commit; nothing was changed"
+)
+_STAMP_REUSED = Failure(
+    InvalidRequest.reason,
+    "the session has used this sequence number for another operation, or for other keys; nothing was changed",
 )
 _KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another slot: a defect of the sender")
 

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from raftcache.v1 import types_pb2 as raftcache_dot_v1_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftcache/v1/lease.proto\x12\x0craftcache.v1\x1a\x18raftcache/v1/types.proto\"[\n\x11GrantLeaseRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12)\n\x05stamp\x18\r \x01(\x0b\x32\x1a.raftcache.v1.SessionStamp\"Q\n\x12GrantLeaseResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\r\n\x05lease\x18\x02 \x01(\x04\"L\n\x10KeepAliveRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\x12)\n\x05stamp\x18\r \x01(\x0b\x32\x1a.raftcache.v1.SessionStamp\"Q\n\x11KeepAliveResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\"N\n\x12RevokeLeaseRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\x12)\n\x05stamp\x18\r \x01(\x0b\x32\x1a.raftcache.v1.SessionStamp\"R\n\x13RevokeLeaseResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\r\n\x05\x66ound\x18\x02 \x01(\x08\" \n\x0fGetLeaseRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\"v\n\x10GetLeaseResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12\x16\n\x0egranted_ttl_ms\x18\x03 \x01(\x04\x12\x0c\n\x04keys\x18\x04 \x03(\x0c\"v\n\x0bLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07if_free\x18\x04 \x01(\x08\x12)\n\x05stamp\x18\r \x01(\x0b\x32\x1a.raftcache.v1.SessionStamp\"\x84\x01\n\x0cLockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\r\n\x05token\x18\x03 \x01(\x04\x12(\n\x06holder\x18\x04 \x01(\x0b\x32\x18.raftcache.v1.LockHolder\"W\n\x12ObserveLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\x0f\n\x07wait_ms\x18\x03 \x01(\r\x12\x13\n\x0bknown_token\x18\x04 \x01(\x04\"\x8b\x01\n\x13ObserveLockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\r\n\x05token\x18\x03 \x01(\x04\x12(\n\x06holder\x18\x04 \x01(\x0b\x32\x18.raftcache.v1.LockHolder\"J\n\nLockHolder\x12\r\n\x05token\x18\x01 \x01(\x04\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07waiting\x18\x04 \x01(\rB\x1aZ\x18raftcache/v1;raftcachev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18raftcache/v1/lease.proto\x12\x0craftcache.v1\x1a\x18raftcache/v1/types.proto\"n\n\x11GrantLeaseRequest\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12)\n\x05stamp\x18\r \x01(\x0b\x32\x1a.raftcache.v1.SessionStamp\x12\x11\n\tnamespace\x18# \x01(\t\"Q\n\x12GrantLeaseResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\r\n\x05lease\x18\x02 \x01(\x04\"L\n\x10KeepAliveRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\x12)\n\x05stamp\x18\r \x01(\x0b\x32\x1a.raftcache.v1.SessionStamp\"Q\n\x11KeepAliveResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\"N\n\x12RevokeLeaseRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\x12)\n\x05stamp\x18\r \x01(\x0b\x32\x1a.raftcache.v1.SessionStamp\"R\n\x13RevokeLeaseResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\r\n\x05\x66ound\x18\x02 \x01(\x08\" \n\x0fGetLeaseRequest\x12\r\n\x05lease\x18\x01 \x01(\x04\"v\n\x10GetLeaseResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12\x16\n\x0egranted_ttl_ms\x18\x03 \x01(\x04\x12\x0c\n\x04keys\x18\x04 \x03(\x0c\"\x89\x01\n\x0bLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x02 \x01(\x04\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07if_free\x18\x04 \x01(\x08\x12)\n\x05stamp\x18\r \x01(\x0b\x32\x1a.raftcache.v1.SessionStamp\x12\x11\n\tnamespace\x18# \x01(\t\"\x84\x01\n\x0cLockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\r\n\x05token\x18\x03 \x01(\x04\x12(\n\x06holder\x18\x04 \x01(\x0b\x32\x18.raftcache.v1.LockHolder\"j\n\x12ObserveLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\x0f\n\x07wait_ms\x18\x03 \x01(\r\x12\x13\n\x0bknown_token\x18\x04 \x01(\x04\x12\x11\n\tnamespace\x18# \x01(\t\"\x8b\x01\n\x13ObserveLockResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.raftcache.v1.ResponseHeader\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\r\n\x05token\x18\x03 \x01(\x04\x12(\n\x06holder\x18\x04 \x01(\x0b\x32\x18.raftcache.v1.LockHolder\"J\n\nLockHolder\x12\r\n\x05token\x18\x01 \x01(\x04\x12\r\n\x05lease\x18\x02 \x01(\x04\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0f\n\x07waiting\x18\x04 \x01(\rB\x1aZ\x18raftcache/v1;raftcachev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,29 +34,29 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\030raftcache/v1;raftcachev1'
   _globals['_GRANTLEASEREQUEST']._serialized_start=68
-  _globals['_GRANTLEASEREQUEST']._serialized_end=159
-  _globals['_GRANTLEASERESPONSE']._serialized_start=161
-  _globals['_GRANTLEASERESPONSE']._serialized_end=242
-  _globals['_KEEPALIVEREQUEST']._serialized_start=244
-  _globals['_KEEPALIVEREQUEST']._serialized_end=320
-  _globals['_KEEPALIVERESPONSE']._serialized_start=322
-  _globals['_KEEPALIVERESPONSE']._serialized_end=403
-  _globals['_REVOKELEASEREQUEST']._serialized_start=405
-  _globals['_REVOKELEASEREQUEST']._serialized_end=483
-  _globals['_REVOKELEASERESPONSE']._serialized_start=485
-  _globals['_REVOKELEASERESPONSE']._serialized_end=567
-  _globals['_GETLEASEREQUEST']._serialized_start=569
-  _globals['_GETLEASEREQUEST']._serialized_end=601
-  _globals['_GETLEASERESPONSE']._serialized_start=603
-  _globals['_GETLEASERESPONSE']._serialized_end=721
-  _globals['_LOCKREQUEST']._serialized_start=723
-  _globals['_LOCKREQUEST']._serialized_end=841
-  _globals['_LOCKRESPONSE']._serialized_start=844
-  _globals['_LOCKRESPONSE']._serialized_end=976
-  _globals['_OBSERVELOCKREQUEST']._serialized_start=978
-  _globals['_OBSERVELOCKREQUEST']._serialized_end=1065
-  _globals['_OBSERVELOCKRESPONSE']._serialized_start=1068
-  _globals['_OBSERVELOCKRESPONSE']._serialized_end=1207
-  _globals['_LOCKHOLDER']._serialized_start=1209
-  _globals['_LOCKHOLDER']._serialized_end=1283
+  _globals['_GRANTLEASEREQUEST']._serialized_end=178
+  _globals['_GRANTLEASERESPONSE']._serialized_start=180
+  _globals['_GRANTLEASERESPONSE']._serialized_end=261
+  _globals['_KEEPALIVEREQUEST']._serialized_start=263
+  _globals['_KEEPALIVEREQUEST']._serialized_end=339
+  _globals['_KEEPALIVERESPONSE']._serialized_start=341
+  _globals['_KEEPALIVERESPONSE']._serialized_end=422
+  _globals['_REVOKELEASEREQUEST']._serialized_start=424
+  _globals['_REVOKELEASEREQUEST']._serialized_end=502
+  _globals['_REVOKELEASERESPONSE']._serialized_start=504
+  _globals['_REVOKELEASERESPONSE']._serialized_end=586
+  _globals['_GETLEASEREQUEST']._serialized_start=588
+  _globals['_GETLEASEREQUEST']._serialized_end=620
+  _globals['_GETLEASERESPONSE']._serialized_start=622
+  _globals['_GETLEASERESPONSE']._serialized_end=740
+  _globals['_LOCKREQUEST']._serialized_start=743
+  _globals['_LOCKREQUEST']._serialized_end=880
+  _globals['_LOCKRESPONSE']._serialized_start=883
+  _globals['_LOCKRESPONSE']._serialized_end=1015
+  _globals['_OBSERVELOCKREQUEST']._serialized_start=1017
+  _globals['_OBSERVELOCKREQUEST']._serialized_end=1123
+  _globals['_OBSERVELOCKRESPONSE']._serialized_start=1126
+  _globals['_OBSERVELOCKRESPONSE']._serialized_end=1265
+  _globals['_LOCKHOLDER']._serialized_start=1267
+  _globals['_LOCKHOLDER']._serialized_end=1341
 # @@protoc_insertion_point(module_scope)

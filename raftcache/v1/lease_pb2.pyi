@@ -6,6 +6,9 @@ Leases, locks and elections.
 A lease lives while somebody calls KeepAlive in time. When it ends, all keys that were put with it are deleted at one revision.
 A lease and its keys are in one slot, which is the lease id modulo 16384.
 
+With access control, a lease belongs to the user who was granted it. For other users, except administrators, it does not exist.
+The name of a lock needs the same rights as a key of that name.
+
 To hold a lock: call Lock, then ObserveLock with the `lease` until the response has a `token`. Call KeepAlive every third of
 the TTL, also while you wait, and RevokeLease at the end. Stop working 90 % of the TTL after you *sent* the last KeepAlive
 that succeeded. An election is a lock whose `value` names the candidate.
@@ -36,10 +39,13 @@ class GrantLeaseRequest(_message.Message):
     KEY_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
-    """Any key of the lease's slot. It is not written."""
+    """Any key of the lease's slot. It is not written, but the caller needs the right to write it."""
     ttl_ms: _builtins.int
     """The lease ends this many milliseconds after its grant or last keep-alive (from 1 ms to 100 years)."""
+    namespace: _builtins.str
+    """The name of the namespace of the key. If empty, the default one applies."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
         """A session stamp, which makes retries safe: at most one lease is granted."""
@@ -50,10 +56,11 @@ class GrantLeaseRequest(_message.Message):
         key: _builtins.bytes = ...,
         ttl_ms: _builtins.int = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stamp", b"stamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "namespace", b"namespace", "stamp", b"stamp", "ttl_ms", b"ttl_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -241,7 +248,7 @@ class GetLeaseResponse(_message.Message):
 
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """The lease's keys, from all namespaces; at most 256 are returned."""
+        """The lease's keys that the caller may read, from all namespaces; at most 256 are returned."""
 
     def __init__(
         self,
@@ -270,14 +277,17 @@ class LockRequest(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     IF_FREE_FIELD_NUMBER: _builtins.int
     STAMP_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
-    """The name of the lock. Names have the same limits as keys, and never collide with a key of any namespace."""
+    """The name of the lock. Names have the same limits as keys, and never collide with a key. Each namespace has its own locks."""
     ttl_ms: _builtins.int
     """The TTL of the claim's lease, in milliseconds."""
     value: _builtins.bytes
     """A value that observers see while you hold the lock; at most 1024 bytes."""
     if_free: _builtins.bool
     """If set, the call does not join the queue when the lock is held."""
+    namespace: _builtins.str
+    """The name of the namespace of the lock. If empty, the default one applies."""
     @_builtins.property
     def stamp(self) -> _types_pb2.SessionStamp:
         """A session stamp, which makes retries safe. Without it, a claim whose response was lost stays in the queue for one TTL."""
@@ -290,10 +300,11 @@ class LockRequest(_message.Message):
         value: _builtins.bytes = ...,
         if_free: _builtins.bool = ...,
         stamp: _types_pb2.SessionStamp | None = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["stamp", b"stamp"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_free", b"if_free", "name", b"name", "stamp", b"stamp", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_free", b"if_free", "name", b"name", "namespace", b"namespace", "stamp", b"stamp", "ttl_ms", b"ttl_ms", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -347,6 +358,7 @@ class ObserveLockRequest(_message.Message):
     LEASE_FIELD_NUMBER: _builtins.int
     WAIT_MS_FIELD_NUMBER: _builtins.int
     KNOWN_TOKEN_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     """The name of the lock."""
     lease: _builtins.int
@@ -357,6 +369,8 @@ class ObserveLockRequest(_message.Message):
     """
     known_token: _builtins.int
     """The fencing token of the holder that you saw last; 0 if the lock was free."""
+    namespace: _builtins.str
+    """The name of the namespace of the lock. If empty, the default one applies."""
     def __init__(
         self,
         *,
@@ -364,10 +378,11 @@ class ObserveLockRequest(_message.Message):
         lease: _builtins.int = ...,
         wait_ms: _builtins.int = ...,
         known_token: _builtins.int = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_token", b"known_token", "lease", b"lease", "name", b"name", "wait_ms", b"wait_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["known_token", b"known_token", "lease", b"lease", "name", b"name", "namespace", b"namespace", "wait_ms", b"wait_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -144,7 +144,7 @@ class Guard(_message.Message):
     LOCK_FIELD_NUMBER: _builtins.int
     TOKEN_FIELD_NUMBER: _builtins.int
     lock: _builtins.bytes
-    """The name of the lock."""
+    """The name of the lock, in the namespace of the write. The caller needs the rights to read and write a key of this name."""
     token: _builtins.int
     """The holder's token."""
     def __init__(
@@ -165,6 +165,7 @@ Global___Guard: _TypeAlias = Guard  # noqa: Y015
 class SessionStamp(_message.Message):
     """Makes retries of a write safe: a shard applies each (session, sequence) once, and returns the first response for a
     repetition. A session belongs to one shard; open it with OpenSession. Other shards refuse it with SESSION_EXPIRED.
+    It also belongs to the user who opened it, and other users get SESSION_EXPIRED too.
     """
 
     DESCRIPTOR: _descriptor.Descriptor

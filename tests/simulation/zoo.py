@@ -746,15 +746,15 @@ def keep_alive_not_stored(patch: Patches) -> None:
 
 @_bug("the newest claim holds a lock", "a lock recipe that sorts its waiters the wrong way round")
 def newest_claim_holds(patch: Patches) -> None:
-    def queue(table: KeyTable, name: bytes) -> list[int]:
-        return [lease for lease in reversed(table.lock_claims(name)) if table.is_lease_alive(lease)]
+    def queue(table: KeyTable, lock: bytes) -> list[int]:
+        return [lease for lease in reversed(table.lock_claims(lock)) if table.is_lease_alive(lease)]
 
     patch.set(leases, "queue", queue)
 
 
 @_bug("a slot forgets the tokens that it has seen", "Jepsen on etcd 3.4.3: locks without fencing lose updates")
 def fence_not_raised(patch: Patches) -> None:
-    patch.set(leases, "raise_fence", lambda table, key, token: None)
+    patch.set(leases, "raise_fence", lambda table, key, value: None)
 
 
 # --- Eviction -----------------------------------------------------------------------------------------------------------

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from raftcache import errors
 from raftcache.errors import NotLeader, OutcomeUnknown, RaftCacheError, Unavailable, UnsupportedVersion
-from raftcache.ids import Revision, Slot
+from raftcache.ids import Revision, Slot, UserId
 from raftcache.statemachine.codec import (
     MalformedBytes,
     decode_batch,
@@ -33,9 +33,11 @@ from raftcache.statemachine.operations import (
     Increment,
     IncrementResult,
     KeyEntry,
+    LeaseScope,
     Operation,
     Put,
     PutMany,
+    Requester,
     Result,
     Scan,
     SessionStamp,
@@ -189,18 +191,18 @@ def test_every_cut_of_a_batch_is_refused() -> None:
 
 def test_newer_versions_are_refused_with_both_versions() -> None:
     """What a newer release wrote is UnsupportedVersion, which says what was found and what is known."""
-    batch = bytes([3]) + encode_batch([], proposed_ms=0)[1:]
+    batch = bytes([4]) + encode_batch([], proposed_ms=0)[1:]
     operation = bytes([3]) + encode_operation(Put(b"k", b""))[1:]
     result = bytes([4]) + encode_result(Failure("X", ""))[1:]
     for decode, data, found in (
-        (decode_batch, batch, 3),
+        (decode_batch, batch, 4),
         (decode_operation, operation, 3),
         (decode_result, result, 4),
         (decode_outcome, result, 4),
     ):
         with pytest.raises(
             UnsupportedVersion,
-            match=f"version {found}, and this release knows versions up to {2 if decode is decode_batch else 1}",
+            match=f"version {found}, and this release knows versions up to {3 if decode is decode_batch else 1}",
         ):
             decode(data)
 
@@ -223,15 +225,17 @@ def test_a_result_that_fits_no_field_cannot_be_encoded() -> None:
 def test_the_bytes_of_a_batch_stay_what_they_are() -> None:
     """Batches of this release are in logs; a change of these bytes needs a new version."""
     commands = [
-        Command(Put(b"k", b"v"), Slot(0x1234), SessionStamp(1, 2, 3)),
-        Command(Put(b"k", b"", namespace=1, ttl_ms=2, lease=3), Slot(-1)),
+        Command(Put(b"k", b"v"), Slot(0x1234), SessionStamp(1, 2, 3, UserId(4))),
+        Command(
+            Put(b"k", b"", namespace=1, ttl_ms=2, lease=3, requester=Requester(UserId(8), LeaseScope.ALL)), Slot(-1)
+        ),
     ]
     expected = (
-        "02" "0000000000000005" "00000002" "0000000000000006" "0000000000000007"
+        "03" "0000000000000005" "00000002" "0000000000000006" "0000000000000007"
         "01" "80" "1234" "0001" "00000001"
-        "0000000000000001" "0000000000000002" "0000000000000003" "6b" "76"
+        "0000000000000001" "0000000000000002" "0000000000000003" "00000004" "6b" "76"
         "01" "40" "ffff" "0001" "00000000"
-        "00000001" "0000000000000002" "0000000000000003" "6b"
+        "00000001" "0000000000000002" "0000000000000003" "00000008" "02" "6b"
     )  # fmt: skip
     assert expected == encode_batch(commands, proposed_ms=5, time_of_day=(6, 7)).hex()
     assert "01010100000000000000ff" == encode_result(WriteResult(255)).hex()  # type: ignore[arg-type]

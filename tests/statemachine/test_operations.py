@@ -63,7 +63,7 @@ def test_a_new_operation_needs_its_class_and_its_place_in_the_list(monkeypatch: 
     assert b"ab" == shard.value(b"k")
     assert "INVALID_REQUEST" == shard.refused(Append(b"", b"")).reason
     assert Append(b"k", b"c") == decode_operation(encode_operation(Append(b"k", b"c")))
-    assert [KeyAccess(b"k", b"k\0", reads=True, writes=True)] == list(Append(b"k", b"c").accesses())
+    assert [KeyAccess(b"k", b"k\0", reads=True, writes=True, namespace=0)] == list(Append(b"k", b"c").accesses())
     shard.assert_verified()
 
 

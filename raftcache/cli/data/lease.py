@@ -10,7 +10,7 @@ from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_uint64
-from raftcache.cli.toolkit.options import Target, duration, target_options
+from raftcache.cli.toolkit.options import Target, duration, keys_options, target_options
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
 
 lease_argument = click.argument("number", metavar="LEASE", type=parse_uint64)
@@ -40,7 +40,7 @@ def lease() -> None:
     show_default=True,
     help="How long the lease lasts without a renewal.",
 )
-@target_options
+@keys_options
 @output_option
 def grant(key: str, ttl: float, target: Target, output: str) -> None:
     """Grant a lease for keys in the slot of KEY, and print its id.

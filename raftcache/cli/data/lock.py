@@ -19,7 +19,7 @@ import click
 from raftcache.cli.toolkit.connect import require_cluster
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, TextCommand, duration, target_options
+from raftcache.cli.toolkit.options import Target, TextCommand, duration, keys_options
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, printable, write_json
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ without the lock.
 )
 @click.option("--wait", type=duration, metavar="DURATION", help="Give up after this long. Default: wait for ever.")
 @click.option("--no-wait", is_flag=True, help="Give up at once if the lock is held.")
-@target_options
+@keys_options
 @output_option
 def lock(
     name: str, command: tuple[str, ...], ttl: float, wait: float | None, no_wait: bool, target: Target, output: str
@@ -87,7 +87,7 @@ def lock(
             with client.lock(
                 name, ttl=ttl, wait=0 if no_wait else wait, value=f"{socket.gethostname()}:{os.getpid()}"
             ) as held:
-                code = _run_program(command, name, held, ttl)
+                code = _run_program(command, name, held, ttl, target.namespace)
         except LockHeld as error:
             hint = _describe_holder(error.holder) if error.holder else ""
             raise CliError(f"somebody else holds the lock {name}", code=ExitCode.PRECONDITION, hint=hint) from error
@@ -114,11 +114,14 @@ def _describe_holder(holder: "Holder") -> str:
     return f"held by {printable(holder.value) or 'a client'}: token {holder.token}, lease {holder.lease}, {holder.waiting} waiting"
 
 
-def _run_program(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float) -> int:
-    """Runs `command` while the lock is held, and returns its exit status. It forwards signals to the program, and kills
-    it if the lock is lost.
+def _run_program(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float, namespace: str) -> int:
+    """Runs `command` while the lock `name` of `namespace` is held, and returns its exit status. It forwards signals to
+    the program, and kills it if the lock is lost.
     """
     told = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
+    if namespace:
+        # A guard names a lock in the namespace of its write.
+        told["RAFTCACHE_NAMESPACE"] = namespace
     # In a process group of its own, signals reach its children too. But it could not read a terminal there.
     apart = not os.isatty(0)
     received: list[int] = []

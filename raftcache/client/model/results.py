@@ -127,7 +127,7 @@ class LeaseInfo:
     granted_ttl: float
     """The TTL in seconds that each renewal restores."""
     keys: tuple[bytes, ...]
-    """The keys that are attached to the lease, in all namespaces."""
+    """The keys that are attached to the lease and that the user may read, in all namespaces."""
 
 
 @dataclass(frozen=True, slots=True)

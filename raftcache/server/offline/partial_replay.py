@@ -231,7 +231,7 @@ def _written_keys(operation: Operation) -> list[bytes]:
     prefix = data_prefix(getattr(operation, "namespace"))  # noqa: B009 - only the subclasses declare it
     if isinstance(operation, Restore):
         return [prefix + saved.key for saved in operation.keys]
-    writes = [access for access in operation.accesses() if access.writes]
+    writes = [access for access in operation.accesses() if access.writes and not access.is_lock]
     assert all(access.hi == access.lo + b"\0" for access in writes), f"{type(operation).__name__} writes a range"
     return [prefix + access.lo for access in writes]
 

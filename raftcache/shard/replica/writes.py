@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from raftcache.errors import InvalidRequest, NotLeader, Overloaded, RaftCacheError, Unavailable
-from raftcache.ids import Index, ShardId, Term
+from raftcache.ids import NO_USER, Index, ShardId, Term, UserId
 from raftcache.raft.core import Raft
 from raftcache.raft.messages import LogEntry
 from raftcache.shard.env import Env
@@ -31,7 +31,6 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.result_codec import error_of
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
-    CloseSession,
     Command,
     Evict,
     Failure,
@@ -219,7 +218,7 @@ class PendingWrites:
                     self.add_gate(self._latches)
                 if type(operation) is OpenSession:
                     opened += 1
-                    _close_sessions(machine, batch, commands, opening=opened)
+                    _close_sessions(machine, batch, commands, opening=opened, user=operation.requester.user)
                 if request.stamp is not None and type(operation) is PutMany:
                     commands.append(put_run_of(operation, request.stamp))
                 else:
@@ -238,7 +237,7 @@ class PendingWrites:
             size += request.cost_bytes
             returned += request.reply_cost_bytes
         if batch:
-            _close_sessions(machine, batch, commands, opening=0)
+            _close_sessions(machine, batch, commands, opening=0, user=NO_USER)
         return batch, commands
 
     def _refuse_unencodable(self, batch: list[Request]) -> None:
@@ -356,12 +355,12 @@ class PendingWrites:
 
 
 def _close_sessions(
-    machine: StateMachine, batch: list[Request], commands: list[Command | PutRun], *, opening: int
+    machine: StateMachine, batch: list[Request], commands: list[Command | PutRun], *, opening: int, user: UserId
 ) -> None:
     """Appends commands to a log entry's batch that close old client sessions (which deduplicate retried writes), so
-    that there is space for `opening` new ones; see `Sessions.to_close`. Nobody waits for their results.
+    that there is space for `opening` new ones, the last of which is `user`'s; see `SessionTable.to_close`. Nobody
+    waits for their results.
     """
-    for session in machine.sessions_to_close(opening=opening):
-        close = CloseSession(session)
+    for close in machine.sessions_to_close(opening=opening, user=user):
         batch.append(Request(None, close, SHARD_WIDE, 0, replied=True))
         commands.append(Command(close, SHARD_WIDE))

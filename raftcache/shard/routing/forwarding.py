@@ -31,7 +31,7 @@ most half of it, but cannot know the size of the result that a session has kept 
 """
 _HEADER = struct.Struct("<BII")  # format, shard, count
 _REQUEST = struct.Struct("<BiII")  # flags, slot, milliseconds left, operation bytes
-_STAMP = struct.Struct("<QQQ")
+_STAMP = struct.Struct("<QQQI")
 _TRACEPARENT = struct.Struct("55s")
 _REPLY = struct.Struct("<QII")  # index, age in ms, outcome bytes
 
@@ -61,7 +61,7 @@ def encode_requests(shard: ShardId, requests: list[Request], now_ns: int) -> byt
         parts.append(body)
         if request.stamp is not None:
             stamp = request.stamp
-            parts.append(_STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked))
+            parts.append(_STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user))
         if traceparent:
             parts.append(_TRACEPARENT.pack(traceparent.encode()))
     return b"".join(parts)

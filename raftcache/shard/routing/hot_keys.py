@@ -78,7 +78,7 @@ class KeySampler:
         if isinstance(operation, PutMany):
             return operation.namespace, operation.keys[self._next_sample - self._operations - 1]
         if isinstance(operation, (Transaction, OptimisticCommit, CheckUnchanged)) and (
-            accesses := operation.accesses()
+            accesses := [access for access in operation.accesses() if not access.is_lock]
         ):
             return operation.namespace, self._random.choice(accesses).lo
         return None

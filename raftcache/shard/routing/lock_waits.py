@@ -16,7 +16,7 @@ from raftcache.shard.replica.replica import Replica
 from raftcache.shard.request import Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.lease_records import token_of
+from raftcache.statemachine.model.lease_records import lock_key, token_of
 from raftcache.statemachine.model.results import LockResult
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import ObserveLock
@@ -58,9 +58,9 @@ class LockWaits:
         self._registry = registry
         self._ready_queue = ready_queue
         self._waiters: dict[bytes, list[LockWaiter]] = {}
-        """The waiting requests, by the name of their lock."""
+        """The waiting requests, by the `lock_key` of their lock."""
         self.unchecked: dict[ShardId, dict[bytes, None]] = {}
-        """For each shard, the names of the locks that the next `check` must read, because they have changed or have a
+        """For each shard, the keys of the locks that the next `check` must read, because they have changed or have a
         new waiter.
         """
         self.finished: list[Request] = []
@@ -75,11 +75,12 @@ class LockWaits:
         left for the read. If this node has no replica of the shard, the wait ends at the next tick.
         """
         waiting = LockWaiter(request, observe, now_ns)
-        self._waiters.setdefault(observe.name, []).append(waiting)
+        lock = lock_key(observe.namespace, observe.name)
+        self._waiters.setdefault(lock, []).append(waiting)
         replica = self._registry.local(self._registry.owner(request.slot))
         if replica is not None and replica.machine is not None:
             waiting.until_ns += min(min(observe.wait_ms, WAIT_MS_MAX) * MS, (request.deadline_ns - now_ns) // 2)
-            self.unchecked.setdefault(replica.shard, {})[observe.name] = None
+            self.unchecked.setdefault(replica.shard, {})[lock] = None
             self._ready_queue.add(replica)
 
     def on_applied(self, replica: Replica) -> None:
@@ -90,7 +91,7 @@ class LockWaits:
         machine = replica.machine
         if machine is not None and machine.changed_locks:
             self.unchecked.setdefault(replica.shard, {}).update(
-                {name: None for name in machine.changed_locks if name in self._waiters}
+                {lock: None for lock in machine.changed_locks if lock in self._waiters}
             )
             machine.changed_locks.clear()
             self.check(machine)
@@ -105,28 +106,32 @@ class LockWaits:
 
         Raises: `Corruption` or `StateLost` if the state is damaged or gone.
         """
-        for name in self.unchecked.pop(machine.shard, {}):
-            found = machine.read(ObserveLock(name), slot_of(name))
+        for lock in self.unchecked.pop(machine.shard, {}):
+            waiters = self._waiters.get(lock)
+            if not waiters:
+                continue
+            name, namespace = waiters[0].observe.name, waiters[0].observe.namespace
+            found = machine.read(ObserveLock(name, namespace=namespace), slot_of(name))
             if isinstance(found, LockResult):
-                for waiting in self._waiters.get(name, []):
+                for waiting in waiters:
                     if waiting.is_over(found.holder, found.revision):
                         waiting.until_ns = 0
-                self._finish_due(name, 0)
+                self._finish_due(lock, 0)
 
     def tick(self, now_ns: int) -> None:
         """Ends the waits of the requests that have waited long enough for a distributed lock to change. The router then
         has them read the lock as it is.
         """
-        for name in list(self._waiters):
-            self._finish_due(name, now_ns)
+        for lock in list(self._waiters):
+            self._finish_due(lock, now_ns)
 
-    def _finish_due(self, name: bytes, through_ns: int) -> None:
-        """Ends the waits for the distributed lock `name` whose time limit is at most `through_ns`. Their requests go to
+    def _finish_due(self, lock: bytes, through_ns: int) -> None:
+        """Ends the waits for the lock with the key `lock` whose time limit is at most `through_ns`. Their requests go to
         `finished`, from where the router takes them to the leader.
         """
-        for waiting in self._waiters.pop(name, []):
+        for waiting in self._waiters.pop(lock, []):
             if waiting.until_ns > through_ns:
-                self._waiters.setdefault(name, []).append(waiting)
+                self._waiters.setdefault(lock, []).append(waiting)
             else:
                 self.finished.append(waiting.request)
                 self._ready_queue.schedule_turn()

@@ -9,6 +9,7 @@
 - `records`: the `Records` interface, which a storage engine implements.
 - `layout`: the format and checksum of stored records.
 - `lease_records`: the format of the records of leases, locks and fences.
+- `requester`: the user on whose behalf an operation uses a lease or a session.
 - `footprint`: how many bytes a key counts for in a quota.
 - `watch_position`: the token with which a client resumes a watch.
 - `restore_revisions`: the revision at which a restored cluster starts.

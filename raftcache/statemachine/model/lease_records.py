@@ -1,10 +1,10 @@
 """The records of leases, lock queues and fences. They are ordinary keys in namespaces that clients cannot name.
 
-    namespace   key                       value                                       expires
-    LEASES      slot tag, lease id        TTL, name of its lock, value                with the lease
-    MEMBERS     slot tag, lease id        the keys that are attached to the lease
-    LOCKS       the lock's name           lease ids, in order of arrival
-    FENCES      slot tag, hashed name     the highest token that the slot has seen    after `FENCE_TTL_MS`
+    namespace   key                                value                                       expires
+    LEASES      slot tag, lease id                 its `LeaseTerms`                            with the lease
+    MEMBERS     slot tag, lease id                 the keys that are attached to the lease
+    LOCKS       slot tag, namespace, hashed name   lease ids, in order of arrival
+    FENCES      slot tag, hashed names             the highest token that the slot has seen    after `FENCE_TTL_MS`
 
 Each of these keys hashes to the slot that it belongs to. So the state hash, checkpoints, snapshots and the expiry index
 need no code for leases.
@@ -14,11 +14,12 @@ A lease id consists of the revision that granted it and its slot. It is never re
 
 from dataclasses import dataclass
 from functools import cache
+from hashlib import blake2b
 from struct import Struct, pack, unpack
 from typing import Final
 
 from raftcache.errors import CrossSlot
-from raftcache.ids import Slot
+from raftcache.ids import Slot, UserId
 from raftcache.statemachine.model.limits import check_integer, describe_key
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 
@@ -41,9 +42,17 @@ FENCE_TTL_MS: Final = 30 * 86_400_000
 
 Otherwise old locks would take space for ever.
 """
+FENCE_TOKEN_BYTES: Final = 8
+"""The length of the token in the value of a fence's record. The number of the lock's namespace may follow it."""
 
-_LEASE: Final = Struct(">QH")
-"""The head of encoded `LeaseTerms`: the TTL in milliseconds, and the length of the lock's name."""
+_LEASE: Final = Struct(">QII?H")
+"""The head of encoded `LeaseTerms`: the TTL in milliseconds, the owner, the namespace, whether the lease claims a lock,
+and the length of the key.
+"""
+_NAME_HASH_BYTES: Final = 20
+"""The length of the hash of a lock's name in a record's key. The hash is cryptographic, or a user could choose a name
+that shares its records with somebody else's lock.
+"""
 _SEPARATOR: Final = b"\xff\0"
 _ESCAPED: Final = b"\xff\1"
 """The escape sequence for the byte 0xff in a lease's key list.
@@ -61,25 +70,31 @@ LeasedKey = tuple[int, bytes]
 
 @dataclass(slots=True)
 class LeaseTerms:
-    """The parameters that a lease was granted with: its TTL and, if the lease holds or waits for a lock, the lock's
-    name and value.
-    """
+    """The parameters that a lease was granted with: its TTL, its owner, and the key or lock that it was granted for."""
 
     ttl_ms: int
-    lock: bytes = b""
-    """The name of the lock that the lease claims, or empty for a plain lease."""
+    owner: UserId
+    """The user to whom the lease belongs, or `NO_USER` if it was granted to an anonymous client."""
+    namespace: int
+    """The namespace of `key`. The keys that are attached to the lease may lie in others."""
+    key: bytes
+    """The key that has decided the lease's slot, or the name of the lock that the lease claims."""
+    is_claim: bool = False
+    """Whether the lease holds or waits for a lock."""
     value: bytes = b""
     """The value that observers of the lock see while this lease holds it."""
 
     def encode(self) -> bytes:
-        """Returns the lease's TTL, lock name and lock value as the bytes that its stored record holds."""
-        return _LEASE.pack(self.ttl_ms, len(self.lock)) + self.lock + self.value
+        """Returns the lease's parameters as the bytes that its stored record holds."""
+        head = _LEASE.pack(self.ttl_ms, self.owner, self.namespace, self.is_claim, len(self.key))
+        return head + self.key + self.value
 
     @staticmethod
     def decode(data: bytes) -> "LeaseTerms":
-        """Parses a lease's TTL, lock name and lock value from the value of its stored record."""
-        ttl_ms, size = _LEASE.unpack_from(data)
-        return LeaseTerms(ttl_ms, data[_LEASE.size : _LEASE.size + size], data[_LEASE.size + size :])
+        """Parses a lease's parameters from the value of its stored record."""
+        ttl_ms, owner, namespace, is_claim, size = _LEASE.unpack_from(data)
+        value_at = _LEASE.size + size
+        return LeaseTerms(ttl_ms, UserId(owner), namespace, data[_LEASE.size : value_at], is_claim, data[value_at:])
 
 
 def slot_of_lease(lease: int) -> Slot:
@@ -125,11 +140,26 @@ def tag_of(slot: int) -> bytes:
 
 
 def key_of(lease: int) -> bytes:
-    """Returns the key under which a lease's parameters (TTL and lock) and the list of its attached keys are stored.
+    """Returns the key under which a lease's parameters and the list of its attached keys are stored.
 
     The key hashes to the lease's slot.
     """
     return tag_of(lease % SLOT_COUNT) + lease.to_bytes(8, "big")
+
+
+def lock_key(namespace: int, name: bytes) -> bytes:
+    """Returns the key under which the queue of the lock `name` in `namespace` is stored. It hashes to the slot of
+    `name`.
+    """
+    return tag_of(slot_of(name)) + namespace.to_bytes(4, "big") + blake2b(name, digest_size=_NAME_HASH_BYTES).digest()
+
+
+def fence_key(slot: Slot, namespace_name: str, name: bytes) -> bytes:
+    """Returns the key under which `slot` stores the highest fencing token of the lock `name` in the named namespace.
+
+    It depends on the namespace's name, because a restore gives the namespace another number.
+    """
+    return tag_of(slot) + blake2b(namespace_name.encode() + b"/" + name, digest_size=_NAME_HASH_BYTES).digest()
 
 
 def decode_members(listed: bytes) -> list[LeasedKey]:

@@ -92,12 +92,12 @@ class KvLimits:
     session_reply_bytes_total_max: int = 32 << 20
     """The most bytes of cached replies in all sessions of a shard.
 
-    Beyond it the least recently used sessions are closed.
+    Beyond it the user with the most such bytes loses the least recently used sessions.
     """
     sessions_max: int = 10_000
     """The most sessions of a shard, at about 1 KiB of memory each.
 
-    Beyond it the least recently used session is closed.
+    Beyond it the user with the most sessions loses the least recently used one.
     """
 
     def __post_init__(self) -> None:

@@ -185,7 +185,8 @@ def _encode(parts: list[bytes], result: Result, *, version: int) -> None:
             keys = result.keys
             parts.append(_RESULT.pack(version, _LEASE, 0, result.revision))
             parts.append(_LEASED.pack(result.lease, result.granted_ms, result.left_ms, len(keys)))
-            parts.append(encode_column(keys))
+            parts.append(encode_column([*keys, result.terms]))
+            parts += [_COUNT.pack(namespace) for namespace in result.namespaces]
         case LockResult():
             parts.append(_RESULT.pack(version, _LOCK, 0, result.revision))
             parts += (_LEASED.pack(result.claim, result.holder, result.waiting, len(result.value)), result.value)
@@ -325,12 +326,14 @@ def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:
 
 
 def _decode_lease(data: bytes, at: int, revision: Revision) -> tuple[Result, int]:
-    """Decodes a lease's id, TTLs and keys at offset `at`, and returns them as a `LeaseResult` of this `revision`, with
-    the offset of their end.
+    """Decodes a lease's id, TTLs, keys and terms at offset `at`, and returns them as a `LeaseResult` of this `revision`,
+    with the offset of their end.
     """
     lease, granted_ms, left_ms, count = _LEASED.unpack_from(data, at)
-    keys, at = read_column(data, at + _LEASED.size, count)
-    return LeaseResult(revision, lease, granted_ms, left_ms, keys), at
+    column, at = read_column(data, at + _LEASED.size, count + 1)
+    namespaces: list[int] = [_COUNT.unpack_from(data, at + _COUNT.size * place)[0] for place in range(count)]
+    result = LeaseResult(revision, lease, granted_ms, left_ms, column[:-1], namespaces, column[-1])
+    return result, at + _COUNT.size * count
 
 
 def _decode_text(data: bytes, at: int) -> tuple[str, int]:

@@ -119,7 +119,7 @@ class TransactionResult:
 class LeaseResult:
     """The state of a lease: its id, its granted TTL and its remaining time. The id is 0 if the lease no longer exists.
 
-    Only `GetLease` fills in `keys`.
+    Only `GetLease` fills in `keys`, `namespaces` and `terms`.
     """
 
     revision: Revision
@@ -127,6 +127,10 @@ class LeaseResult:
     granted_ms: int
     left_ms: int
     keys: list[bytes]
+    namespaces: list[int] = field(default_factory=list)
+    """The namespace of each of `keys`."""
+    terms: bytes = b""
+    """The encoded `LeaseTerms`, by which the client's node decides what the client may do with the lease."""
 
 
 @dataclass(slots=True)

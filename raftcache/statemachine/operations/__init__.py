@@ -15,6 +15,7 @@ and authorization call its methods and need no change.
 """
 
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE
+from raftcache.statemachine.model.requester import LeaseScope, Requester
 from raftcache.statemachine.model.results import (
     Failure,
     GetResult,
@@ -91,6 +92,7 @@ __all__ = [
     "KeyOperation",
     "KeyspaceRead",
     "LeaseOperation",
+    "LeaseScope",
     "ListKeys",
     "Lock",
     "MaintenanceOperation",
@@ -104,6 +106,7 @@ __all__ = [
     "PutMany",
     "PutManyResult",
     "Renew",
+    "Requester",
     "Restore",
     "Result",
     "RevokeLease",

@@ -1,6 +1,6 @@
 """The conditions on which a write or a transaction can depend: comparisons of a key's value, version or revisions."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from operator import eq, gt, lt, ne
@@ -18,7 +18,7 @@ from raftcache.statemachine.model.limits import (
     limit_metadata,
 )
 from raftcache.statemachine.operations.fields import CONDITIONED, FieldReader
-from raftcache.statemachine.operations.operation import KeyOperation
+from raftcache.statemachine.operations.operation import KeyAccess, KeyOperation, lock_access
 from raftcache.statemachine.tables.write_set import WriteSet
 
 CONDITION_OVERHEAD_BYTES: Final = 32
@@ -42,7 +42,8 @@ class ConditionKind(IntEnum):
     CREATE_REVISION = 5
     VALUE = 6
     GUARD = 7
-    """A fencing check: the key's slot has seen no token above `number` for the lock named `value`.
+    """A fencing check: the key's slot has seen no token above `number` for the lock named `value` in the key's
+    namespace.
 
     It must be the first condition, and its failure refuses the whole command.
     """
@@ -128,9 +129,12 @@ def all_hold(conditions: Conditions, state: WriteSet) -> bool:
     return all(condition.holds(state) for condition in conditions)
 
 
-def is_guarded(conditions: Conditions) -> bool:
-    """Returns whether the first of `conditions` is a check of a fencing token."""
-    return bool(conditions) and conditions[0].kind is ConditionKind.GUARD
+def guard_accesses(conditions: Conditions, namespace: int) -> list[KeyAccess]:
+    """Returns the access to the lock of each check of a fencing token among `conditions`.
+
+    Showing a token counts as changing the lock, because a high one makes the slot refuse the lock's holder.
+    """
+    return [lock_access(each.value, namespace, writes=True) for each in conditions if each.kind is ConditionKind.GUARD]
 
 
 def conditions_bytes(conditions: Conditions) -> int:
@@ -158,6 +162,11 @@ class ConditionalWrite(KeyOperation):
         """
         # A condition that does not hold returns the entry, too.
         return self.return_previous or bool(self.conditions)
+
+    def accesses(self) -> Sequence[KeyAccess]:
+        """Returns the access to the write's key, followed by that to the lock of its fencing token, if it has one."""
+        own = KeyOperation.accesses(self)
+        return [*own, *guard_accesses(self.conditions, self.namespace)] if self.conditions else own
 
     def check_conditions(self, limits: KvLimits) -> None:
         """Raises `InvalidRequest` if there are too many conditions, or if one is invalid or names another key."""

@@ -1,9 +1,10 @@
 """The binary layout of one operation: a head, the optional fields that its flags announce, a body, a key and a value.
 
     tag u8 | flags u8 | slot i16 | key bytes u16 | value bytes u32
-    [stamp: session u64, sequence u64, first unacked u64]         flag STAMPED, commands only
-    [namespace u32, ttl u64, lease u64]                           flag EXTENDED, if one of them is not 0
-    [conditions: count u16, each kind u8 ...]                     flag CONDITIONED
+    [stamp: session u64, sequence u64, first unacked u64, user u32]   flag STAMPED, commands only
+    [namespace u32, ttl u64, lease u64]                               flag EXTENDED, if one of them is not 0
+    [conditions: count u16, each kind u8 ...]                         flag CONDITIONED
+    [requester: user u32, lease scope u8]                             in operations on leases and sessions
     body of the tag | key | value
 
 Rules of this file:
@@ -20,14 +21,17 @@ from collections.abc import Iterable
 from struct import Struct
 from typing import Any, Final
 
-from raftcache.ids import Slot
+from raftcache.ids import Slot, UserId
 from raftcache.statemachine.model.layout import MalformedBytes
+from raftcache.statemachine.model.requester import LeaseScope, Requester
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.tables.sessions import SessionStamp
 
 HEAD = Struct(">BBhHI")
-STAMP = Struct(">QQQ")
+STAMP = Struct(">QQQI")
+_REQUESTER: Final = Struct(">IB")
+_LEASE_SCOPES: Final = list(LeaseScope)
 _EXTENSION: Final = Struct(">IQQ")
 _head, _head_from, HEAD_BYTES = HEAD.pack, HEAD.unpack_from, HEAD.size
 
@@ -49,6 +53,11 @@ _TTL_KINDS: Final = list(TtlKind)
 TTL: Final = TTL_MS | _TTL_KIND
 
 
+def encode_stamp(stamp: SessionStamp) -> bytes:
+    """Returns a write's session id, sequence numbers and user in the format `STAMP`. Raises: `struct.error`."""
+    return STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked, stamp.user)
+
+
 class FieldWriter:
     """Encodes operations for the log or for another node, by appending their bytes to the list `parts`.
 
@@ -62,7 +71,7 @@ class FieldWriter:
         self._slot = slot
         self._flags, self._stamp = 0, b""
         if stamp is not None:
-            self._flags, self._stamp = STAMPED, STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked)
+            self._flags, self._stamp = STAMPED, encode_stamp(stamp)
 
     def write(
         self,
@@ -76,6 +85,7 @@ class FieldWriter:
         ttl_ms: int = 0,
         ttl_kind: TtlKind = TtlKind.FIXED,
         lease: int = 0,
+        requester: Requester | None = None,
     ) -> None:
         """Appends the binary form of one operation to `parts`.
 
@@ -94,14 +104,16 @@ class FieldWriter:
         if conditions:
             flags |= CONDITIONED
             prefix += conditions
+        if requester is not None:
+            prefix += _REQUESTER.pack(requester.user, requester.scope)
         self.parts += (_head(self.tag, flags, self._slot, len(key), len(value)), prefix, *body, key, value)
 
 
 class FieldReader:
     """A cursor that decodes the fields of one operation from bytes.
 
-    The constructor reads the head. The caller must then read the conditions, the body, and the key and value, in this
-    order.
+    The constructor reads the head. The caller must then read the conditions, the requester, the body, and the key and
+    value, in this order.
     """
 
     stamp: SessionStamp | None = None
@@ -146,6 +158,13 @@ class FieldReader:
         if number >= len(_TTL_KINDS):
             raise MalformedBytes(f"operation before {self.at}: unknown kind of TTL {number}")
         return _TTL_KINDS[number]
+
+    def requester(self) -> Requester:
+        """Reads who has sent the operation, and advances past that. Raises: `MalformedBytes`, `struct.error`."""
+        user, scope = self.unpack(_REQUESTER)
+        if scope >= len(_LEASE_SCOPES):
+            raise MalformedBytes(f"operation before {self.at}: unknown scope of leases {scope}")
+        return Requester(UserId(user), _LEASE_SCOPES[scope])
 
     def unpack(self, form: Struct) -> tuple[Any, ...]:
         """Reads the next values in the format `form`, and advances past them."""

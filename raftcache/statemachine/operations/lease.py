@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftcache.errors import InvalidRequest, ValueTooLarge
-from raftcache.ids import Slot
+from raftcache.ids import NO_USER, Slot
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import (
     LEASES,
     LOCK_CLAIMS_MAX,
@@ -18,9 +19,11 @@ from raftcache.statemachine.model.lease_records import (
     check_lease,
     decode_members,
     key_of,
+    lock_key,
     slot_of_lease,
 )
-from raftcache.statemachine.model.limits import KvLimits, check_key
+from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace
+from raftcache.statemachine.model.requester import ANONYMOUS, LeaseScope, Requester
 from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, WriteResult
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, Lifetime
@@ -34,7 +37,7 @@ from raftcache.statemachine.operations.fields import (
     FieldReader,
     FieldWriter,
 )
-from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation, lock_access
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
@@ -47,6 +50,23 @@ class LeaseOperation(Operation):
 
     __slots__ = ()
 
+    requester: Requester
+    """The user who has sent the operation. A lease that this user may not use counts as gone."""
+
+    def needs_requester(self) -> bool:
+        """Returns True, because every lease belongs to a user."""
+        return True
+
+    def set_requester(self, requester: Requester) -> None:
+        """Records who has sent the operation, and so owns a lease that it grants."""
+        self.requester = requester  # type: ignore[misc] # the subclasses have the slot
+
+    def key_namespace(self) -> int:
+        """Returns the namespace that must exist for the operation: that of its key or lock, or the default one if it
+        names neither.
+        """
+        return DEFAULT_NAMESPACE
+
     def execute(self, table: KeyTable) -> Result:
         """Executes the operation on the shard's keys, and returns its result.
 
@@ -56,7 +76,10 @@ class LeaseOperation(Operation):
 
 
 class _LeaseIdOperation(LeaseOperation):
-    """The base class of lease operations whose only argument is a lease id."""
+    """The base class of lease operations whose only argument is a lease id.
+
+    They name no key, so their `accesses` are empty. `gateway/lease_access.py` checks the rights on the lease's keys.
+    """
 
     __slots__ = ()
 
@@ -73,16 +96,9 @@ class _LeaseIdOperation(LeaseOperation):
         """Validates the lease id, and returns the slot that is encoded in it. Raises: `InvalidRequest`."""
         return slot_of_lease(self.lease)
 
-    def accesses(self) -> Sequence[KeyAccess]:
-        """Returns one range that covers all keys, because any key of the slot may be attached to the lease."""
-        # Any key of the slot may have the lease.
-        return (KeyAccess(b"", None, not self.writes(), self.writes()),)
-
     def encode(self, writer: FieldWriter) -> None:
-        """Writes the lease id, which is the operation's only argument, to `writer`, for the Raft log or for another
-        node.
-        """
-        writer.write(lease=self.lease)
+        """Writes the lease id and the requester to `writer`, for the Raft log or for another node."""
+        writer.write(lease=self.lease, requester=self.requester)
 
 
 @dataclass(slots=True)
@@ -91,6 +107,8 @@ class GrantLease(LeaseOperation):
 
     key: bytes
     ttl_ms: int
+    namespace: int = DEFAULT_NAMESPACE
+    requester: Requester = ANONYMOUS
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Validates the new lease's TTL and the key that decides its slot, and returns that slot.
@@ -98,6 +116,7 @@ class GrantLease(LeaseOperation):
         Raises: `InvalidRequest`.
         """
         check_key(self.key, limits)
+        check_namespace(self.namespace, internal=False)
         if not 0 < self.ttl_ms <= TTL_MS_MAX:
             raise InvalidRequest(
                 f"the lease's TTL is {self.ttl_ms} ms; it must lie between 1 ms and 100 years",
@@ -107,7 +126,11 @@ class GrantLease(LeaseOperation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one written key range, that of the key which decides the new lease's slot."""
-        return (KeyAccess(self.key, self.key + b"\0", reads=False, writes=True),)
+        return (KeyAccess(self.key, self.key + b"\0", reads=False, writes=True, namespace=self.namespace),)
+
+    def key_namespace(self) -> int:
+        """Returns the namespace of the key that decides the new lease's slot."""
+        return self.namespace
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its key and a fixed overhead."""
@@ -116,42 +139,51 @@ class GrantLease(LeaseOperation):
     def execute(self, table: KeyTable) -> Result:
         """Creates the lease in the shard's `table` at a new revision, and returns its id and TTL in a `LeaseResult`."""
         table.next_revision()
-        lease = leases.grant(table, slot_of(self.key), LeaseTerms(self.ttl_ms))
+        lease = leases.grant(table, LeaseTerms(self.ttl_ms, self.requester.user, self.namespace, self.key))
         return LeaseResult(table.revision, lease, self.ttl_ms, self.ttl_ms, [])
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the new lease's TTL and the key that decides its slot to `writer`, for the Raft log or for another
         node.
         """
-        writer.write(self.key, ttl_ms=self.ttl_ms)
+        writer.write(self.key, namespace=self.namespace, ttl_ms=self.ttl_ms, requester=self.requester)
 
     @staticmethod
     def decode(reader: FieldReader) -> "GrantLease":
         """Reads an encoded request for a new lease from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        _allow(reader, STAMPED | TTL_MS | KEY)
-        return GrantLease(reader.key_and_value()[0], reader.ttl_ms)
+        reader.allow(STAMPED | EXTENDED | TTL_MS | KEY)
+        requester = reader.requester()
+        return GrantLease(reader.key_and_value()[0], reader.ttl_ms, reader.namespace, requester)
 
 
 @dataclass(slots=True)
 class KeepAlive(_LeaseIdOperation):
-    """An operation that restarts the TTL of a lease. It takes no revision. Result: a `LeaseResult`."""
+    """An operation that restarts the TTL of a lease. It takes no revision. Result: a `LeaseResult`.
+
+    A lease without an owner belongs to the requester from then on.
+    """
 
     lease: int
+    requester: Requester = ANONYMOUS
 
     def execute(self, table: KeyTable) -> Result:
         """Restarts the lease's TTL from the shard's current time, and returns a `LeaseResult`.
 
         Raises: `LeaseExpired` if the lease is no longer alive.
         """
-        terms, _ = leases.require_alive(table, self.lease)
-        table.set_lifetime(key_of(self.lease), LEASES, Lifetime(table.clock_ms + terms.ttl_ms))
+        terms = leases.require_usable(table, self.lease, self.requester)
+        if terms.owner == NO_USER and self.requester.user != NO_USER:
+            terms.owner = self.requester.user
+            leases.restart(table, self.lease, terms)
+        else:
+            table.set_lifetime(key_of(self.lease), LEASES, Lifetime(table.clock_ms + terms.ttl_ms))
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, terms.ttl_ms, [])
 
     @staticmethod
     def decode(reader: FieldReader) -> "KeepAlive":
         """Reads an encoded request to restart a lease's TTL from `reader`. Raises: `MalformedBytes`."""
         _allow(reader, STAMPED | LEASE)
-        return KeepAlive(reader.lease)
+        return KeepAlive(reader.lease, reader.requester())
 
 
 @dataclass(slots=True)
@@ -163,13 +195,14 @@ class RevokeLease(_LeaseIdOperation):
     """
 
     lease: int
+    requester: Requester = ANONYMOUS
 
     def execute(self, table: KeyTable) -> Result:
         """Ends the lease if it is alive, and returns a `WriteResult` whose `deleted` says whether it was.
 
         The removal of the lease and its keys is left in `table.pending_work`, which the state machine runs next.
         """
-        lived = table.is_lease_alive(self.lease)
+        lived = leases.find(table, self.lease, self.requester) is not None
         if lived:
             table.next_revision()
             table.pending_work = table.end_lease(self.lease, ChangeKind.DELETED)
@@ -179,7 +212,7 @@ class RevokeLease(_LeaseIdOperation):
     def decode(reader: FieldReader) -> "RevokeLease":
         """Reads an encoded request to revoke a lease from `reader`. Raises: `MalformedBytes`."""
         _allow(reader, STAMPED | LEASE)
-        return RevokeLease(reader.lease)
+        return RevokeLease(reader.lease, reader.requester())
 
 
 @dataclass(slots=True)
@@ -190,6 +223,7 @@ class GetLease(_LeaseIdOperation):
     """
 
     lease: int
+    requester: Requester = ANONYMOUS
 
     @staticmethod
     def writes() -> bool:
@@ -200,26 +234,28 @@ class GetLease(_LeaseIdOperation):
         """Returns the lease's granted and remaining TTL and its unexpired keys in a `LeaseResult`, whose id is 0 if the
         lease is gone.
         """
-        if not table.is_lease_alive(self.lease):
+        found = leases.find(table, self.lease, self.requester)
+        if found is None:
             return LeaseResult(table.revision, 0, 0, 0, [])
-        terms, left_ms = leases.require_alive(table, self.lease)
-        keys = [
-            key
+        terms, left_ms = found
+        members = [
+            (namespace, key)
             for namespace, key in decode_members(table.lease_members(self.lease))
             if namespace in table.namespaces.shares and not _is_expired(table, key, namespace)
         ]
-        return LeaseResult(table.revision, self.lease, terms.ttl_ms, left_ms, keys)
+        keys, namespaces = [member[1] for member in members], [member[0] for member in members]
+        return LeaseResult(table.revision, self.lease, terms.ttl_ms, left_ms, keys, namespaces, terms.encode())
 
     @staticmethod
     def decode(reader: FieldReader) -> "GetLease":
         """Reads an encoded request for a lease's remaining time and keys from `reader`. Raises: `MalformedBytes`."""
         _allow(reader, LEASE)
-        return GetLease(reader.lease)
+        return GetLease(reader.lease, reader.requester())
 
 
 @dataclass(slots=True)
 class Lock(LeaseOperation):
-    """An operation that acquires the lock `name` or queues for it.
+    """An operation that acquires the lock `name` of `namespace`, or queues for it.
 
     It grants a new lease, which holds the lock once all earlier leases in the queue have ended.
 
@@ -230,6 +266,8 @@ class Lock(LeaseOperation):
     ttl_ms: int
     value: bytes = b""
     if_free: bool = False
+    namespace: int = DEFAULT_NAMESPACE
+    requester: Requester = ANONYMOUS
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Validates the lock's name and the TTL and value of the caller's lease, and returns the slot of the name.
@@ -241,11 +279,15 @@ class Lock(LeaseOperation):
                 f"the value of a lock has at most {LOCK_VALUE_BYTES_MAX} bytes, and this one has {len(self.value)}",
                 metadata={"limit": str(LOCK_VALUE_BYTES_MAX), "actual": str(len(self.value))},
             )
-        return GrantLease(self.name, self.ttl_ms).check(limits)
+        return GrantLease(self.name, self.ttl_ms, self.namespace).check(limits)
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one key range that is read and written: that of the lock's name."""
-        return (KeyAccess(self.name, self.name + b"\0", reads=True, writes=True),)
+        return (lock_access(self.name, self.namespace, writes=True),)
+
+    def key_namespace(self) -> int:
+        """Returns the namespace of the lock."""
+        return self.namespace
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: the lock's name, its value and a fixed overhead."""
@@ -262,25 +304,33 @@ class Lock(LeaseOperation):
 
         It grants nothing if the queue is full, or if `if_free` is set and the lock is held.
         """
-        full = len(table.lock_claims(self.name)) >= LOCK_CLAIMS_MAX
-        if full or (self.if_free and leases.queue(table, self.name)):
-            return _lock_result(table, self.name, 0)
+        lock = lock_key(self.namespace, self.name)
+        if len(table.lock_claims(lock)) >= LOCK_CLAIMS_MAX or (self.if_free and leases.queue(table, lock)):
+            return _lock_result(table, lock, 0)
         table.next_revision()
-        lease = leases.grant(table, slot_of(self.name), LeaseTerms(self.ttl_ms, self.name, self.value))
-        return _lock_result(table, self.name, lease)
+        terms = LeaseTerms(self.ttl_ms, self.requester.user, self.namespace, self.name, True, self.value)
+        return _lock_result(table, lock, leases.grant(table, terms))
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the lock's name, the TTL and value of the caller's lease, and `if_free` to `writer`, for the Raft log
         or for another node.
         """
-        writer.write(self.name, self.value, flags=_IF_FREE if self.if_free else 0, ttl_ms=self.ttl_ms)
+        writer.write(
+            self.name,
+            self.value,
+            flags=_IF_FREE if self.if_free else 0,
+            namespace=self.namespace,
+            ttl_ms=self.ttl_ms,
+            requester=self.requester,
+        )
 
     @staticmethod
     def decode(reader: FieldReader) -> "Lock":
         """Reads an encoded request to acquire a lock from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        _allow(reader, STAMPED | TTL_MS | KEY | VALUE | _IF_FREE)
+        reader.allow(STAMPED | EXTENDED | TTL_MS | KEY | VALUE | _IF_FREE)
+        requester = reader.requester()
         name, value = reader.key_and_value()
-        return Lock(name, reader.ttl_ms, value, bool(reader.present & _IF_FREE))
+        return Lock(name, reader.ttl_ms, value, bool(reader.present & _IF_FREE), reader.namespace, requester)
 
 
 @dataclass(slots=True)
@@ -302,6 +352,8 @@ class ObserveLock(LeaseOperation):
 
     Without a lease, the request waits for another holder.
     """
+    namespace: int = DEFAULT_NAMESPACE
+    requester: Requester = ANONYMOUS
 
     @staticmethod
     def writes() -> bool:
@@ -319,12 +371,17 @@ class ObserveLock(LeaseOperation):
         Raises: `InvalidRequest`.
         """
         check_key(self.name, limits)
+        check_namespace(self.namespace, internal=False)
         check_lease(self.lease, self.name)
         return slot_of(self.name)
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one key range that is only read: that of the lock's name."""
-        return (KeyAccess(self.name, self.name + b"\0", reads=True, writes=False),)
+        return (lock_access(self.name, self.namespace, writes=False),)
+
+    def key_namespace(self) -> int:
+        """Returns the namespace of the lock."""
+        return self.namespace
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: the lock's name and a fixed overhead."""
@@ -336,20 +393,24 @@ class ObserveLock(LeaseOperation):
 
         It never waits.
         """
-        return _lock_result(table, self.name, self.lease)
+        # A claim without an owner is found too, so that its holder goes on waiting when access control is switched on.
+        requester = Requester(self.requester.user, max(self.requester.scope, LeaseScope.UNOWNED))
+        usable = self.lease != 0 and leases.find(table, self.lease, requester) is not None
+        return _lock_result(table, lock_key(self.namespace, self.name), self.lease if usable else 0)
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the lock's name and the caller's lease to `writer`, for another node.
 
         `wait_ms` and `known_token` are left out, because only the node that received the request waits.
         """
-        writer.write(self.name, lease=self.lease)
+        writer.write(self.name, namespace=self.namespace, lease=self.lease, requester=self.requester)
 
     @staticmethod
     def decode(reader: FieldReader) -> "ObserveLock":
         """Reads an encoded request for a lock's holder from `reader`. Raises: `MalformedBytes`, `struct.error`."""
-        _allow(reader, LEASE | KEY)
-        return ObserveLock(reader.key_and_value()[0], reader.lease)
+        reader.allow(EXTENDED | LEASE | KEY)
+        requester = reader.requester()
+        return ObserveLock(reader.key_and_value()[0], reader.lease, 0, 0, reader.namespace, requester)
 
 
 def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
@@ -363,17 +424,20 @@ def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
     return not table.expiries.complete and table.is_expired(key, namespace)
 
 
-def _lock_result(table: KeyTable, name: bytes, lease: int) -> LockResult:
-    """Returns the state of the lock `name`, as the caller with the lease id `lease` (0 for none) sees it."""
-    queue = leases.queue(table, name)
-    if not queue:
+def _lock_result(table: KeyTable, lock: bytes, lease: int) -> LockResult:
+    """Returns the state of the lock with the `lock_key` `lock`, as the caller with the live lease `lease` (0 for none)
+    sees it.
+    """
+    queue = leases.queue(table, lock)
+    holder = table.get(key_of(queue[0]), LEASES) if queue else None
+    if holder is None:
         return LockResult(table.revision, 0, 0, 0, b"")
-    claim = lease if lease in queue and table.is_lease_alive(lease) else 0
-    return LockResult(table.revision, claim, queue[0], len(queue) - 1, leases.require_alive(table, queue[0])[0].value)
+    claim = lease if lease in queue else 0
+    return LockResult(table.revision, claim, queue[0], len(queue) - 1, LeaseTerms.decode(holder.value).value)
 
 
 def _allow(reader: FieldReader, fields: int) -> None:
-    """Raises `MalformedBytes` if an encoded lease operation has a namespace, or a field outside the bit mask
+    """Raises `MalformedBytes` if an encoded operation on a lease id has a namespace, or a field outside the bit mask
     `fields`.
     """
     reader.allow(fields if reader.namespace else fields | EXTENDED)

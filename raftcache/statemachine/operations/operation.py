@@ -14,6 +14,7 @@ from raftcache.feature_level import BASE
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, MalformedBytes
 from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace
+from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import GetResult, IncrementResult, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations.fields import FieldReader, FieldWriter
@@ -40,7 +41,14 @@ class KeyAccess:
     hi: bytes | None
     reads: bool
     writes: bool
-    namespace: int = DEFAULT_NAMESPACE
+    namespace: int
+    is_lock: bool = False
+    """Whether `lo` is the name of a lock. That needs the same rights as a key of this name, but touches no key."""
+
+
+def lock_access(name: bytes, namespace: int, *, writes: bool) -> KeyAccess:
+    """Returns the access of an operation that reads the state of the lock `name`, and changes it if `writes`."""
+    return KeyAccess(name, name + b"\0", True, writes, namespace, True)
 
 
 class Operation:
@@ -88,6 +96,16 @@ class Operation:
         It is empty if the operation touches no key.
         """
         return ()
+
+    def needs_requester(self) -> bool:
+        """Returns whether the operation creates or uses a lease, or opens or closes a session, so that the node must
+        call `set_requester` before it submits the operation for a client.
+        """
+        return False
+
+    def set_requester(self, requester: Requester) -> None:
+        """Records who has sent the operation. It is called only if `needs_requester` returns True."""
+        raise NotImplementedError
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of the operation while it is in flight, in bytes.

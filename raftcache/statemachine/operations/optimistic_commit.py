@@ -21,7 +21,15 @@ from raftcache.statemachine.model.limits import KvLimits, check_key, check_names
 from raftcache.statemachine.model.results import KeyEntry, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
-from raftcache.statemachine.operations.fields import EXTENDED, KEY, STAMP, STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.fields import (
+    EXTENDED,
+    KEY,
+    STAMP,
+    STAMPED,
+    FieldReader,
+    FieldWriter,
+    encode_stamp,
+)
 from raftcache.statemachine.operations.operation import (
     KEY_OVERHEAD_BYTES,
     REQUEST_OVERHEAD_BYTES,
@@ -107,7 +115,7 @@ class OptimisticCommit(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns the key ranges of the keys that the transaction has read, followed by those of its changes."""
-        accesses = _reads_of(self.seen)
+        accesses = _reads_of(self.seen, self.namespace)
         for change in self.changes:
             accesses += change.accesses()
         return accesses
@@ -151,7 +159,7 @@ class OptimisticCommit(Operation):
         """
         body = [_HEAD.pack(self.slot, len(self.seen), len(self.changes), len(self.replies))]
         for stamp, reply in self.replies:
-            body += [STAMP.pack(stamp.session, stamp.sequence, stamp.first_unacked), _COUNT.pack(len(reply)), reply]
+            body += [encode_stamp(stamp), _COUNT.pack(len(reply)), reply]
         writer.write(body=body + _encode_seen(self.seen), namespace=self.namespace)
         inner = FieldWriter(writer.parts)
         for change in self.changes:
@@ -167,8 +175,8 @@ class OptimisticCommit(Operation):
         slot, seen_count, change_count, reply_count = reader.unpack(_HEAD)
         replies: list[tuple[SessionStamp, bytes]] = []
         for _ in range(reply_count):
-            session, sequence, first_unacked = reader.unpack(STAMP)
-            replies.append((SessionStamp(session, sequence, first_unacked), reader.take(reader.unpack(_COUNT)[0])))
+            stamp = SessionStamp(*reader.unpack(STAMP))
+            replies.append((stamp, reader.take(reader.unpack(_COUNT)[0])))
         commit = OptimisticCommit(Slot(slot), _read_seen(reader, seen_count), [], replies, reader.namespace)
         for _ in range(change_count):
             inner = FieldReader(reader.data, reader.at)
@@ -235,7 +243,7 @@ class CheckUnchanged(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one read key range for each key that is compared, or for `next_key` if there is one."""
-        return _reads_of([(self.next_key, b"")] if self.next_key else self.seen)
+        return _reads_of([(self.next_key, b"")] if self.next_key else self.seen, self.namespace)
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its keys with their tags, and a fixed overhead."""
@@ -263,9 +271,9 @@ class CheckUnchanged(Operation):
         return CheckUnchanged(seen, reader.namespace, reader.key_and_value()[0])
 
 
-def _reads_of(seen: list[tuple[bytes, bytes]]) -> list[KeyAccess]:
-    """Returns one read key range for each pair of a key and its version tag."""
-    return [KeyAccess(key, key + b"\0", reads=True, writes=False) for key, _ in seen]
+def _reads_of(seen: list[tuple[bytes, bytes]], namespace: int) -> list[KeyAccess]:
+    """Returns one read key range in `namespace` for each pair of a key and its version tag."""
+    return [KeyAccess(key, key + b"\0", reads=True, writes=False, namespace=namespace) for key, _ in seen]
 
 
 def _seen_bytes(seen: list[tuple[bytes, bytes]]) -> int:

@@ -15,6 +15,7 @@ from raftcache.statemachine.model.limits import (
     describe_key,
     limit_metadata,
 )
+from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import TransactionResult, value_bytes
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.operations.conditions import (
@@ -22,6 +23,7 @@ from raftcache.statemachine.operations.conditions import (
     all_hold,
     conditions_bytes,
     encode_conditions,
+    guard_accesses,
     read_conditions,
 )
 from raftcache.statemachine.operations.fields import CONDITIONED, EXTENDED, STAMPED, FieldReader, FieldWriter
@@ -138,7 +140,7 @@ class Transaction(Operation):
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns the key ranges that the conditions read, followed by those that the operations of both branches read
-        or write.
+        or write, and by the lock of the fencing token, if there is one.
         """
         accesses = [
             KeyAccess(each.key, each.key + b"\0", reads=True, writes=False, namespace=self.namespace)
@@ -146,7 +148,17 @@ class Transaction(Operation):
         ]
         for operation in self.then + self.otherwise:
             accesses += operation.accesses()
-        return accesses
+        return accesses + guard_accesses(self.conditions, self.namespace)
+
+    def needs_requester(self) -> bool:
+        """Returns whether an operation of either branch attaches its key to a lease."""
+        return any(operation.needs_requester() for operation in self.then + self.otherwise)
+
+    def set_requester(self, requester: Requester) -> None:
+        """Records who has sent the transaction in each of its operations that attaches a key to a lease."""
+        for operation in self.then + self.otherwise:
+            if operation.needs_requester():
+                operation.set_requester(requester)
 
     def request_bytes(self) -> int:
         """Returns the approximate memory of this request in bytes: its conditions and the operations of both

@@ -54,6 +54,7 @@ from raftcache.statemachine.model.lease_records import (
     decode_members,
     encode_claims,
     key_of,
+    lock_key,
     with_member,
     without_member,
 )
@@ -140,7 +141,7 @@ class KeyTable:
         log.
         """
         self.changed_locks: dict[bytes, None] = {}
-        """The names of the locks whose queues have changed. The state machine's owner clears it."""
+        """The `lock_key` of each lock whose queue has changed. The state machine's owner clears it."""
         self.owned = _ALL_SLOTS
         """One byte for each slot, which is 1 if the shard owns that slot."""
         self.has_foreign_keys = False
@@ -628,31 +629,33 @@ class KeyTable:
         if members:
             self.discard(key, MEMBERS, kind)
         self.discard(key, LEASES, kind)
-        if lock := LeaseTerms.decode(entry.value).lock:
+        terms = LeaseTerms.decode(entry.value)
+        if terms.is_claim:
+            lock = lock_key(terms.namespace, terms.key)
             self.set_lock_claims(lock, [claim for claim in self.lock_claims(lock) if claim != lease])
         for namespace, member in members:
             self.discard(member, namespace, kind)
             yield
 
-    def lock_claims(self, name: bytes) -> list[int]:
-        """Returns the ids of all stored leases that hold or wait for the lock `name`, oldest first.
+    def lock_claims(self, lock: bytes) -> list[int]:
+        """Returns the ids of all stored leases that hold or wait for the lock with the `lock_key` `lock`, oldest first.
 
         Some may have expired.
         """
-        entry = self.stored(name, LOCKS)
+        entry = self.stored(lock, LOCKS)
         return [] if entry is None else decode_claims(entry.value)
 
-    def set_lock_claims(self, name: bytes, leases: list[int]) -> None:
-        """Stores `leases` as the queue of the lock `name` (its holder and waiters, oldest first), or deletes the queue
-        if it is empty.
+    def set_lock_claims(self, lock: bytes, leases: list[int]) -> None:
+        """Stores `leases` as the queue of the lock with the `lock_key` `lock` (its holder and waiters, oldest first), or
+        deletes the queue if it is empty.
 
         It also notes the lock in `changed_locks`.
         """
         if leases:
-            self.put_record(name, LOCKS, encode_claims(leases))
+            self.put_record(lock, LOCKS, encode_claims(leases))
         else:
-            self.discard(name, LOCKS, ChangeKind.DELETED)
-        self.changed_locks[name] = None
+            self.discard(lock, LOCKS, ChangeKind.DELETED)
+        self.changed_locks[lock] = None
 
     def _move_leased_key(self, member: LeasedKey, *, old: int, new: int) -> None:
         """Moves a key from the key list of the lease `old` to that of the lease `new`. An id of 0 means no lease."""

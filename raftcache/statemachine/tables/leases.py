@@ -9,6 +9,8 @@ only the lease, not its keys.
 Rules of this file:
 - Each claim to a lock is a lease of its own, and the oldest live one holds the lock. Its fencing token is the revision
   in its id. A shard split must therefore carry the revision over.
+- A lease belongs to the user to whom it was granted. For a request that may not use it, it does not exist.
+- A lock belongs to a namespace, and ends when that is dropped.
 - A fence is kept for each slot and lock, because tokens from different shards are not comparable.
 - Only `expire` takes revisions. All other functions change records at the revision of the calling command.
 """
@@ -20,6 +22,7 @@ from xxhash import xxh3_128_digest
 from raftcache.errors import Fenced, InvalidRequest, LeaseExpired
 from raftcache.ids import Slot
 from raftcache.statemachine.model.lease_records import (
+    FENCE_TOKEN_BYTES,
     FENCE_TTL_MS,
     FENCES,
     LEASE_KEYS_MAX,
@@ -27,11 +30,14 @@ from raftcache.statemachine.model.lease_records import (
     LeasedKey,
     LeaseTerms,
     count_members,
+    fence_key,
     key_of,
+    lock_key,
     tag_of,
 )
 from raftcache.statemachine.model.limits import describe_key
-from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.model.requester import Requester
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
@@ -39,27 +45,48 @@ from raftcache.statemachine.tables.keys import KeyTable
 # --- Leases -----------------------------------------------------------------------------------------------------------
 
 
-def require_alive(table: KeyTable, lease: int) -> tuple[LeaseTerms, int]:
-    """Returns the parameters (TTL and lock) of a live lease and its remaining time in milliseconds.
-
-    Raises: `LeaseExpired` if it is not alive.
+def find(table: KeyTable, lease: int, requester: Requester) -> tuple[LeaseTerms, int] | None:
+    """Returns the parameters of a live lease and its remaining time in milliseconds, or None if the lease is gone,
+    `requester` may not use it, or it claims a lock whose namespace was dropped.
     """
     entry = table.get(key_of(lease), LEASES)
     if entry is None:
-        raise LeaseExpired(f"lease {lease} has expired, was revoked, or was never granted; nothing was changed")
-    return LeaseTerms.decode(entry.value), entry.ttl_ms
+        return None
+    terms = LeaseTerms.decode(entry.value)
+    if terms.is_claim and table.namespaces.is_dropped(terms.namespace):
+        return None
+    return (terms, entry.ttl_ms) if requester.may_use_lease_of(terms.owner) else None
 
 
-def grant(table: KeyTable, slot: Slot, terms: LeaseTerms) -> int:
-    """Creates a lease in `slot`, queues it for the lock that `terms` names if there is one, and returns its id.
+def require_usable(table: KeyTable, lease: int, requester: Requester) -> LeaseTerms:
+    """Returns the parameters of a live lease that `requester` may renew and attach keys to.
+
+    Raises: `LeaseExpired`, with one message for all cases, if `find` does not find the lease.
+    """
+    found = find(table, lease, requester)
+    if found is None:
+        raise LeaseExpired(
+            f"lease {lease} has expired, was revoked, or was never granted to this user; nothing was changed"
+        )
+    return found[0]
+
+
+def grant(table: KeyTable, terms: LeaseTerms) -> int:
+    """Creates a lease in the slot of the key in `terms`, queues it for that lock if it is a claim, and returns its id.
 
     The caller must have taken a new revision, which becomes part of the id.
     """
-    lease = table.revision * SLOT_COUNT + slot
-    table.put_record(key_of(lease), LEASES, terms.encode(), Lifetime(table.clock_ms + terms.ttl_ms))
-    if terms.lock:
-        table.set_lock_claims(terms.lock, [*table.lock_claims(terms.lock), lease])
+    lease = table.revision * SLOT_COUNT + slot_of(terms.key)
+    restart(table, lease, terms)
+    if terms.is_claim:
+        lock = lock_key(terms.namespace, terms.key)
+        table.set_lock_claims(lock, [*table.lock_claims(lock), lease])
     return lease
+
+
+def restart(table: KeyTable, lease: int, terms: LeaseTerms) -> None:
+    """Stores `terms` as the parameters of `lease`, and starts its TTL at the shard's current time."""
+    table.put_record(key_of(lease), LEASES, terms.encode(), Lifetime(table.clock_ms + terms.ttl_ms))
 
 
 def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
@@ -78,11 +105,10 @@ def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
 
 
 def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> None:
-    """Checks that `lease` is alive and can take the keys `joining`.
+    """Checks that `lease` can take the keys `joining`.
 
-    Raises: `LeaseExpired`; `InvalidRequest` if it would have more than `LEASE_KEYS_MAX` keys.
+    Raises: `InvalidRequest` if it would have more than `LEASE_KEYS_MAX` keys.
     """
-    require_alive(table, lease)
     if count_members(table.lease_members(lease), joining) > LEASE_KEYS_MAX:
         raise InvalidRequest(f"a lease has at most {LEASE_KEYS_MAX} keys, and lease {lease} is full: grant another one")
 
@@ -90,35 +116,41 @@ def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> Non
 # --- Locks and fences ------------------------------------------------------------------------------------------------
 
 
-def queue(table: KeyTable, name: bytes) -> list[int]:
-    """Returns the lease ids of the lock's holder and of everybody queued behind it, or an empty list if the lock is
-    free.
+def queue(table: KeyTable, lock: bytes) -> list[int]:
+    """Returns the lease ids of the holder of the lock with the `lock_key` `lock` and of everybody queued behind it, or
+    an empty list if the lock is free.
     """
-    found = table.lock_claims(name)
+    found = table.lock_claims(lock)
     for position, lease in enumerate(found):
         if table.is_lease_alive(lease):
             return found[position:]
     return []
 
 
-def check_fence(table: KeyTable, slot: Slot, name: bytes, token: int) -> bytes:
-    """Checks a fencing token against the highest one that `slot` has seen for the lock `name`.
+def check_fence(table: KeyTable, slot: Slot, namespace: int, name: bytes, token: int) -> tuple[bytes, bytes]:
+    """Checks a fencing token against the highest one that `slot` has seen for the lock `name` in `namespace`.
 
-    Returns the key of the fence record, for `raise_fence`.
+    Returns the key and the new value of the fence's record, for `raise_fence`.
 
     Raises: `Fenced` if `token` is lower.
     """
-    key = tag_of(slot) + xxh3_128_digest(name)
-    fence = table.get(key, FENCES)
-    if fence is not None and (highest := int.from_bytes(fence.value)) > token:
-        raise Fenced(
-            f"the lock {describe_key(name)} has a newer holder: slot {slot} has seen token {highest}, and refuses {token}; nothing was changed"
-        )
-    return key
+    share = table.namespaces.shares.get(namespace)
+    key = fence_key(slot, "" if share is None else share.namespace.name, name)
+    number = namespace.to_bytes(4, "big")
+    # A backup of release 0.3 has one fence for all namespaces, under the second key. Nothing but a restore writes it.
+    fence = table.get(key, FENCES) or table.get(tag_of(slot) + xxh3_128_digest(name), FENCES)
+    # Another number is that of a dropped namespace of the same name. A restored fence has none.
+    if fence is not None and fence.value[FENCE_TOKEN_BYTES:] in (number, b""):
+        highest = int.from_bytes(fence.value[:FENCE_TOKEN_BYTES])
+        if highest > token:
+            raise Fenced(
+                f"the lock {describe_key(name)} has a newer holder: slot {slot} has seen token {highest}, and refuses {token}; nothing was changed"
+            )
+    return key, token.to_bytes(FENCE_TOKEN_BYTES, "big") + number
 
 
-def raise_fence(table: KeyTable, key: bytes, token: int) -> None:
-    """Stores `token` in the record under `key` that holds a slot's highest fencing token for a lock, so that writes
-    with lower fencing tokens are refused from now on.
+def raise_fence(table: KeyTable, key: bytes, value: bytes) -> None:
+    """Stores the record that `check_fence` has returned as `key` and `value`, so that the slot refuses writes with
+    lower fencing tokens of that lock from now on.
     """
-    table.put_record(key, FENCES, token.to_bytes(8, "big"), Lifetime(table.clock_ms + FENCE_TTL_MS))
+    table.put_record(key, FENCES, value, Lifetime(table.clock_ms + FENCE_TTL_MS))

@@ -6,8 +6,10 @@ with a cached reply gets that reply again, with its old revision. A number below
 `window` or more above it, is refused. Numbers within the window may arrive in any order, because clients pipeline.
 
 Rules of this file:
+- A session belongs to the user who opened it. For everybody else, administrators included, it does not exist.
 - Ids, order and evictions depend only on the log, never on a clock. A session ends when the client closes it, or when
-  it is the least recently used one and the shard has too many sessions or too many bytes of replies.
+  the shard has too many sessions or too many bytes of replies. The user who has the most of them then loses the least
+  recently used session, so nobody can push out the sessions of a user who has less.
 - A session id names its shard, and is never reused. A stamp with another shard's id finds no session, and changes
   nothing.
 - The commands of an ended session get SESSION_EXPIRED, and are never applied as if they were new.
@@ -23,14 +25,16 @@ Caveat: only the reason of a cached failure is stored. Messages may change betwe
 not.
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from heapq import heapify, heappop, heappush
 from itertools import islice
 from struct import Struct
 from struct import error as struct_error
-from typing import TypeGuard
+from typing import Final, TypeGuard
 
 from raftcache.errors import InvalidRequest, SessionExpired, SessionWindow
-from raftcache.ids import Index, Revision, ShardId
+from raftcache.ids import NO_USER, Index, Revision, ShardId, UserId
 from raftcache.statemachine.model.layout import (
     TABLE_SESSIONS,
     MalformedBytes,
@@ -48,10 +52,10 @@ from raftcache.statemachine.model.results import Failure, Result, WriteResult
 from raftcache.statemachine.tables.meta import SessionLimits
 from raftcache.statemachine.tables.state_hash import HASH_MASK
 
-SESSION_VERSION = 1
-_HEAD = Struct(">BQQII")
-"""The head of a session record: version, first unacknowledged number, log index and position of the last use, and reply
-count.
+SESSION_VERSION = 2
+_HEAD = Struct(">BQQIII")
+"""The head of a session record: version, first unacknowledged number, log index and position of the last use, reply
+count, and owner.
 """
 _REPLY = Struct(">QI")
 
@@ -66,6 +70,11 @@ REPLY_OVERHEAD_BYTES = 128
 
 It counts towards the byte limits.
 """
+
+DIGEST_BYTES: Final = 16
+"""The length of the hash of an operation, which is cached with the operation's reply to recognize a true retry."""
+_DIGEST_FOLLOWS: Final = b"\0"
+"""The first byte of a cached reply that has its operation's digest before the result. No result begins with it."""
 
 _PLAIN = encode_result(WriteResult(Revision(0)))
 PLAIN_REPLY_BYTES = len(_PLAIN) + REPLY_OVERHEAD_BYTES
@@ -104,6 +113,8 @@ class SessionStamp:
     session: int
     sequence: int
     first_unacked: int
+    user: UserId = NO_USER
+    """The user who has sent the write, and who must own the session. The node sets it, never the client."""
 
     def check(self) -> None:
         """Raises `InvalidRequest` if a number is out of range, or if `first_unacked` is above `sequence`."""
@@ -137,11 +148,12 @@ class ShardSession:
     """
 
     id: int
+    owner: UserId
     first_unacked: int = 1
     """The lowest sequence number whose reply the client may not have received. It only rises."""
     replies: dict[int, bytes | int] = field(default_factory=dict)
-    """The cached reply for each sequence number: an encoded result, or just the revision for a plain successful
-    write.
+    """The cached reply for each sequence number: an encoded result, perhaps after the digest of its operation, or
+    just the revision for a plain successful write.
     """
     reply_bytes: int = 0
     """The bytes of the cached replies in `replies` and `runs`, including overhead."""
@@ -168,10 +180,7 @@ class ShardSession:
 
 
 class SessionTable:
-    """The client sessions of one shard, in least recently used order.
-
-    It detects retried writes and caches their replies.
-    """
+    """The client sessions of one shard. It detects retried writes and caches their replies."""
 
     def __init__(self, limits: SessionLimits, shard: ShardId, last_number: int) -> None:
         assert 0 <= shard < 1 << SHARD_BITS, f"shard {shard} does not fit into a session's id"
@@ -182,7 +191,11 @@ class SessionTable:
         self._shard = shard
         self._limits = limits
         self._sessions: dict[int, ShardSession] = {}
-        """The sessions by id, least recently used first. Each use removes a session and inserts it again."""
+        """The sessions by id, in ascending order."""
+        self._by_owner: dict[UserId, dict[int, ShardSession]] = {}
+        """The sessions of each user who has any, by id, least recently used first. Each use removes a session and
+        inserts it again.
+        """
         self._latest: ShardSession | None = None
         """The most recently used session, or None. It saves lookups, because a batch uses one session many times."""
         self._reply_bytes = 0
@@ -231,55 +244,61 @@ class SessionTable:
 
     # --- For a leader, before it proposes ---
 
-    def to_close(self, *, opening: int) -> list[int]:
-        """Returns the ids of the sessions that a leader should close before its next commands, to avoid plain LRU
-        eviction.
+    def to_close(self, *, opening: int, user: UserId) -> list[ShardSession]:
+        """Returns the sessions that a leader should close before its next commands, to avoid plain LRU eviction.
 
-        With `opening` = n, it makes space for the n-th new session of a batch. It picks the least recently used session
-        if that is idle, and otherwise the median one. With one active client too many, the least recently used session
-        writes next; closing it would make every write reopen a session and push out the next client.
+        With `opening` = n, it makes space for the n-th new session of a batch, which `user` opens, provided that no
+        other user has more sessions. It picks that user's least recently used session if that is idle, and otherwise
+        the median one. With one active client too many, the least recently used session writes next; closing it would
+        make every write reopen a session and push out the next client.
 
-        With `opening` = 0, it picks the sessions with the most reply bytes if the shard nears its limit. That looks at
-        all sessions, so call it once per batch.
+        With `opening` = 0, it picks the largest sessions of the users with the most reply bytes if the shard nears its
+        limit. That looks at all sessions, so call it once per batch.
         """
-        limits, chosen = self._limits, list[int]()
+        limits, chosen = self._limits, list[ShardSession]()
         if opening:
-            if len(self._sessions) + opening > limits.sessions_max:
-                older = list(islice(self._sessions.values(), len(self._sessions) // 2 + 1))
-                newest = next(reversed(self._sessions.values())).used_index
+            own = self._by_owner.get(user)
+            if (
+                own
+                and len(self._sessions) + opening > limits.sessions_max
+                and len(own) == self._sessions_per_user_max()
+            ):
+                older = list(islice(own.values(), len(own) // 2 + 1))
+                newest = next(reversed(own.values())).used_index
                 idle = newest - older[0].used_index > IDLE_ROUNDS * (newest - older[-1].used_index)
-                chosen.append(older[(opening - 1 if idle else -opening) % len(older)].id)
+                chosen.append(older[(opening - 1 if idle else -opening) % len(older)])
         elif self._reply_bytes * 4 > limits.reply_bytes_total_max * 3:
             excess = self._reply_bytes - limits.reply_bytes_total_max // 2
-            heaviest = sorted(self._sessions.values(), key=lambda session: -session.reply_bytes)
-            for session in heaviest[:CLOSE_AT_ONCE_MAX]:
-                if excess <= 0:
+            for session in self._eviction_order(largest_first=True):
+                if excess <= 0 or len(chosen) == CLOSE_AT_ONCE_MAX:
                     break
-                chosen.append(session.id)
+                chosen.append(session)
                 excess -= session.reply_bytes
         return chosen
 
     # --- For the machine, while it applies ---
 
-    def open(self, index: Index, position: int, number_min: int) -> int:
-        """Opens a session for the command at this log position, and returns its id.
+    def open(self, owner: UserId, index: Index, position: int, number_min: int) -> int:
+        """Opens a session of the user `owner` for the command at this log position, and returns its id.
 
-        The number in the id is at least `number_min`. If there are too many sessions, the least recently used one is
-        removed.
+        The number in the id is at least `number_min`. If there are too many sessions, the user who has the most loses
+        the least recently used one.
         """
         self.last_number = max(self.last_number + 1, number_min)
         assert self.last_number < 1 << (63 - SHARD_BITS), f"session number {self.last_number} does not fit into an id"
         if len(self._sessions) >= self._limits.sessions_max:
-            self._remove(next(iter(self._sessions)))
-        session = ShardSession(self.last_number << SHARD_BITS | self._shard, used_index=index, used_position=position)
-        self._sessions[session.id] = session
+            self._evict_for_session(owner)
+        session_id = self.last_number << SHARD_BITS | self._shard
+        session = ShardSession(session_id, owner, used_index=index, used_position=position)
+        self._sessions[session_id] = session
+        self._by_owner.setdefault(owner, {})[session_id] = session
         self._latest = session
-        self._touched[session.id] = None
-        return session.id
+        self._touched[session_id] = None
+        return session_id
 
-    def close(self, session_id: int) -> bool:
-        """Removes a session with its cached replies, and returns whether it existed."""
-        if session_id not in self._sessions:
+    def close(self, session_id: int, user: UserId) -> bool:
+        """Removes a session of `user` with its cached replies, and returns whether that user had it."""
+        if self._find(session_id, user) is None:
             return False
         self._remove(session_id)
         return True
@@ -294,10 +313,11 @@ class SessionTable:
         """
         session_id = stamp.session
         session = self._latest
-        if session is None or session.id != session_id:
-            session = self._use(session_id)
-        if session is None:
-            return self._unknown(session_id)
+        if session is None or session.id != session_id or session.owner != stamp.user:
+            session = self._find(session_id, stamp.user)
+            if session is None:
+                return self._unknown(session_id)
+            self._use(session)
         session.used_index = index
         session.used_position = position
         sequence = stamp.sequence
@@ -315,18 +335,31 @@ class SessionTable:
             return session
         return self._refuse(session, sequence)
 
-    def cache_reply(self, session: ShardSession, sequence: int, result: Result) -> None:
-        """Caches the result of a command that `admit` accepted, so that a retry gets the same reply."""
+    def cached_digest(self, stamp: SessionStamp) -> bytes | None:
+        """Returns the operation digest that `cache_reply` was given with the reply for `stamp`, which is empty if there
+        was none. Returns None if no such reply is cached. Call it after `admit`.
+        """
+        session = self._find(stamp.session, stamp.user)
+        reply = None if session is None else session.replies.get(stamp.sequence)
+        if reply is None:
+            return None
+        return reply[1 : 1 + DIGEST_BYTES] if isinstance(reply, bytes) and reply.startswith(_DIGEST_FOLLOWS) else b""
+
+    def cache_reply(self, session: ShardSession, sequence: int, result: Result, digest: bytes = b"") -> None:
+        """Caches the result of a command that `admit` accepted, so that a retry gets the same reply.
+
+        `digest` is empty, or a hash of the command's operation. It is kept unless the result `is_plain`.
+        """
         if session is not self._latest and session.id not in self._sessions:
-            # The command itself ended its session: by closing it, or by opening one too many.
+            # The command itself ended its session: by closing it, by opening one too many, or by an earlier reply.
             return
-        if _is_plain(result):
+        if is_plain(result):
             reply: bytes | int = result.revision
             size = PLAIN_REPLY_BYTES
         else:
             if type(result) is Failure:
                 result = Failure(result.reason, "")
-            reply = encode_result(result)
+            reply = _DIGEST_FOLLOWS + digest + encode_result(result) if digest else encode_result(result)
             size = len(reply) + REPLY_OVERHEAD_BYTES
         assert sequence not in session.replies, f"session {session.id} cached two replies for {sequence}"
         session.replies[sequence] = reply
@@ -341,7 +374,7 @@ class SessionTable:
 
         It returns None if any of them is a retry or would be refused. The caller must then admit them one by one.
         """
-        session = self._sessions.get(stamp.session)
+        session = self._find(stamp.session, stamp.user)
         if session is None:
             return None
         first, sequence, size = stamp.first_unacked, stamp.sequence, count * PLAIN_REPLY_BYTES
@@ -358,7 +391,7 @@ class SessionTable:
         ):
             return None
         if session is not self._latest:
-            self._use(stamp.session)
+            self._use(session)
         session.used_index = index
         session.used_position = position + count - 1
         if first > session.first_unacked:
@@ -375,10 +408,10 @@ class SessionTable:
 
     def _unknown(self, session_id: int) -> Failure:
         """Returns the `SESSION_EXPIRED` failure for a write whose session this shard does not have, because it has
-        ended or belongs to another shard.
+        ended or belongs to another shard or user. The message does not tell a foreign session from a missing one.
         """
         if shard_of_session(session_id) == self._shard:
-            why = f"it was closed, pushed out by newer ones (at most {self._limits.sessions_max} in a shard), or never opened here"
+            why = f"it was closed, pushed out by newer ones (at most {self._limits.sessions_max} in a shard), or never opened here by this user"
         else:
             why = f"its id names shard {shard_of_session(session_id)}, and a write needs a session in the shard of its keys"
         return Failure(
@@ -430,29 +463,70 @@ class SessionTable:
         session.reply_bytes -= freed
         self._reply_bytes -= freed
 
+    def _sessions_per_user_max(self) -> int:
+        """Returns the number of sessions of the user who has the most. There must be a session."""
+        return max(map(len, self._by_owner.values()))
+
+    def _evict_for_session(self, opener: UserId) -> None:
+        """Closes the least recently used session of the users who have the most, to make space for a new session of
+        `opener`. If `opener` is among those users, the others keep theirs.
+        """
+        most = self._sessions_per_user_max()
+        own = self._by_owner.get(opener)
+        largest = [own] if own and len(own) == most else [of for of in self._by_owner.values() if len(of) == most]
+        self._remove(min([next(iter(of.values())) for of in largest], key=_last_use).id)
+
     def _evict_for_bytes(self, current: ShardSession) -> None:
-        """Closes the least recently used sessions with cached replies, except `current`, until a tenth of the byte
-        limit is free.
+        """Closes sessions of the users with the most reply bytes, least recently used first, until a tenth of the byte
+        limit is free. The session in use, `current`, stays if no other has replies.
 
         Freeing a tenth makes this pass over all sessions rare.
         """
         target = self._limits.reply_bytes_total_max - self._limits.reply_bytes_total_max // 10
-        for session in list(self._sessions.values()):
-            if self._reply_bytes <= target:
+        for session in self._eviction_order(largest_first=False):
+            if self._reply_bytes <= max(target, current.reply_bytes if current is self._latest else 0):
                 break
-            if session.reply_bytes and session is not current:
-                self._remove(session.id)
+            self._remove(session.id)
 
-    def _use(self, session_id: int) -> ShardSession | None:
-        """Marks a session as the most recently used one, and returns it, or None if it does not exist."""
+    def _eviction_order(self, *, largest_first: bool) -> Iterator[ShardSession]:
+        """Yields the sessions that have cached replies. Each belongs to the user who has the most reply bytes in the
+        sessions that are not yielded yet.
+
+        One user's sessions come least recently used first, or with `largest_first` by their reply bytes. The caller
+        may remove each session that it gets.
+        """
+        remaining: dict[UserId, list[ShardSession]] = {}
+        heap: list[tuple[int, UserId]] = []
+        for owner, sessions in self._by_owner.items():
+            found = [session for session in sessions.values() if session.reply_bytes]
+            if found:
+                if largest_first:
+                    found.sort(key=lambda session: -session.reply_bytes)
+                remaining[owner] = found[::-1]
+                heap.append((-sum([session.reply_bytes for session in found]), owner))
+        heapify(heap)
+        while heap:
+            negated_bytes, owner = heappop(heap)
+            chosen = remaining[owner].pop()
+            if remaining[owner]:
+                heappush(heap, (negated_bytes + chosen.reply_bytes, owner))
+            yield chosen
+
+    def _find(self, session_id: int, user: UserId) -> ShardSession | None:
+        """Returns the session with this id, or None if it does not exist or does not belong to `user`."""
+        session = self._sessions.get(session_id)
+        return session if session is not None and session.owner == user else None
+
+    def _use(self, session: ShardSession) -> None:
+        """Marks a session as the most recently used one, and as changed since the last flush."""
+        session_id = session.id
         if session_id in self._unwritten:
             self._write(session_id)
-        session = self._sessions.pop(session_id, None)
-        if session is not None:
-            self._sessions[session_id] = session
-            self._latest = session
-            self._touched[session_id] = None
-        return session
+        own = self._by_owner[session.owner]
+        del own[session_id]
+        own[session_id] = session
+        self._latest = session
+        self._touched[session_id] = None
 
     def _remove(self, session_id: int) -> None:
         """Removes a session with its cached replies from memory, and has the next flush delete its stored record.
@@ -462,6 +536,10 @@ class SessionTable:
         if session_id in self._unwritten:
             self._write(session_id)
         session = self._sessions.pop(session_id)
+        own = self._by_owner[session.owner]
+        del own[session_id]
+        if not own:
+            del self._by_owner[session.owner]
         self._reply_bytes -= session.reply_bytes
         if session is self._latest:
             self._latest = None
@@ -526,8 +604,9 @@ class SessionTable:
             sessions._flushed[session.id] = hash_of(record)
             sessions._hash += sessions._flushed[session.id]
             sessions._reply_bytes += session.reply_bytes
-        found.sort(key=lambda session: (session.used_index, session.used_position))
         sessions._sessions = {session.id: session for session in found}
+        for session in sorted(found, key=_last_use):
+            sessions._by_owner.setdefault(session.owner, {})[session.id] = session
         return sessions
 
 
@@ -536,17 +615,22 @@ def shard_of_session(session_id: int) -> ShardId:
     return ShardId(session_id & ((1 << SHARD_BITS) - 1))
 
 
+def _last_use(session: ShardSession) -> tuple[int, int, int]:
+    """Returns the log index and the position in that entry of the session's last command, and its id to break ties."""
+    return session.used_index, session.used_position, session.id
+
+
 def _cached_result(reply: bytes | int) -> Result:
     """Returns the result to send for a retried write, from the `reply` that its session has cached: an encoded result,
     or just the revision of a plain successful write.
     """
     if isinstance(reply, int):
         return WriteResult(Revision(reply))
-    result = decode_result(reply)
+    result = decode_result(reply[1 + DIGEST_BYTES :] if reply.startswith(_DIGEST_FOLLOWS) else reply)
     return Failure(result.reason, RETRIED_FAILURE) if isinstance(result, Failure) else result
 
 
-def _is_plain(result: Result) -> TypeGuard[WriteResult]:
+def is_plain(result: Result) -> TypeGuard[WriteResult]:
     """Returns whether `result` is that of a successful write and carries nothing but its revision."""
     return (
         type(result) is WriteResult
@@ -579,13 +663,18 @@ def session_key(session_id: int) -> bytes:
 
 
 def _encode(session: ShardSession) -> bytes:
-    """Returns the body of a client session's stored record: its first unacknowledged sequence number, its last use, and
-    its cached replies.
+    """Returns the body of a client session's stored record: its first unacknowledged sequence number, its last use, its
+    owner, and its cached replies.
     """
     # Replies are stored in log order, and loading keeps that order.
     parts = [
         _HEAD.pack(
-            SESSION_VERSION, session.first_unacked, session.used_index, session.used_position, len(session.replies)
+            SESSION_VERSION,
+            session.first_unacked,
+            session.used_index,
+            session.used_position,
+            len(session.replies),
+            session.owner,
         )
     ]
     for sequence, reply in session.replies.items():
@@ -606,9 +695,13 @@ def _decode(key: bytes, record: bytes) -> ShardSession:
     if body[0] > SESSION_VERSION:
         raise newer_version_error(f"the session record {key!r}", found=body[0], known=SESSION_VERSION)
     try:
-        version, first_unacked, used_index, used_position, count = _HEAD.unpack_from(body)
+        version, first_unacked, used_index, used_position, count, owner = _HEAD.unpack_from(body)
         session = ShardSession(
-            int.from_bytes(key[1:], "big"), first_unacked, used_index=Index(used_index), used_position=used_position
+            int.from_bytes(key[1:], "big"),
+            UserId(owner),
+            first_unacked,
+            used_index=Index(used_index),
+            used_position=used_position,
         )
         at = _HEAD.size
         for _ in range(count):
@@ -621,7 +714,7 @@ def _decode(key: bytes, record: bytes) -> ShardSession:
             sequence, size = _REPLY.unpack_from(body, at)
             at += _REPLY.size + size
             reply = body[at - size : at]
-            decode_result(reply)
+            _cached_result(reply)
             session.replies[sequence] = reply
             session.reply_bytes += size + REPLY_OVERHEAD_BYTES
     except (struct_error, MalformedBytes) as error:

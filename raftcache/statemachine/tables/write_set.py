@@ -12,6 +12,7 @@ from raftcache.errors import BatchTooLarge
 from raftcache.ids import Revision
 from raftcache.statemachine.model.lease_records import LeasedKey
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
+from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, lifetime_after_use
@@ -38,8 +39,8 @@ class WriteSet:
         """The stored entry of each key that the command has read; None if the key is absent or expired."""
         self._value_bytes = 0
         """Bytes of the values that were read, and of those that are to be written."""
-        self._fence: tuple[bytes, int] | None = None
-        """The record key of the fence that the command has passed, and the fencing token to store there at commit."""
+        self._fence: tuple[bytes, bytes] | None = None
+        """The record key of the fence that the command has passed, and the value to store there at commit."""
 
     @property
     def revision_after(self) -> Revision:
@@ -102,6 +103,14 @@ class WriteSet:
             return own
         return Lifetime(own.expiry_ms, own.sliding_ms, lease) if ttl_ms or kind else Lifetime(0, 0, lease)
 
+    def require_lease(self, lease: int, requester: Requester) -> None:
+        """Checks that `requester` may attach keys to `lease`, unless that is 0.
+
+        Raises: `LeaseExpired` if the lease is gone, or belongs to another user.
+        """
+        if lease:
+            leases.require_usable(self._keys, lease, requester)
+
     def check_fence(self, key: bytes, name: bytes, token: int) -> None:
         """Checks the fencing `token` of the lock `name` against the highest one that the slot of `key` has seen.
 
@@ -109,7 +118,7 @@ class WriteSet:
 
         Raises: `Fenced` if the slot has seen a higher token.
         """
-        self._fence = leases.check_fence(self._keys, slot_of(key), name, token), token
+        self._fence = leases.check_fence(self._keys, slot_of(key), self._namespace, name, token)
 
     def put(self, key: bytes, value: bytes | None, lifetime: Lifetime = FOREVER) -> None:
         """Records a write of `key` for the commit. A `value` of None deletes the key, which must exist.
@@ -143,7 +152,7 @@ class WriteSet:
     def commit(self) -> None:
         """Applies the buffered writes to the shard's keys, at one revision.
 
-        Raises: `LeaseExpired` or `InvalidRequest` if a key cannot join its lease. Nothing was changed then.
+        Raises: `InvalidRequest` if a key's lease is full. Nothing was changed then.
         """
         self._check_leases()
         writes, lifetimes = self.writes, self._lifetimes
@@ -161,10 +170,7 @@ class WriteSet:
             leases.raise_fence(self._keys, *self._fence)
 
     def _check_leases(self) -> None:
-        """Checks that each lease that gains keys is alive and can hold them.
-
-        Raises: `LeaseExpired`, `InvalidRequest`.
-        """
+        """Checks that each lease that gains keys can hold them. Raises: `InvalidRequest`."""
         joining: dict[int, list[LeasedKey]] = {}
         for key, lifetime in self._lifetimes.items():
             if lifetime.lease and ((entry := self._stored.get(key)) is None or entry.lease != lifetime.lease):

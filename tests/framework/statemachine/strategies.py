@@ -1,8 +1,10 @@
 """Hypothesis strategies for operations, commands and results; few keys and small numbers, so that they meet."""
 
+from dataclasses import replace
+
 from hypothesis import strategies as st
 
-from raftcache.ids import Revision, Slot
+from raftcache.ids import Revision, Slot, UserId
 from raftcache.statemachine.operations import (
     Append,
     CheckUnchanged,
@@ -19,11 +21,17 @@ from raftcache.statemachine.operations import (
     Expire,
     Failure,
     Get,
+    GetLease,
     GetResult,
+    GrantLease,
     Increment,
     IncrementResult,
+    KeepAlive,
     KeyEntry,
+    LeaseScope,
     ListKeys,
+    Lock,
+    ObserveLock,
     OpenSession,
     Operation,
     OptimisticCommit,
@@ -32,7 +40,9 @@ from raftcache.statemachine.operations import (
     PutMany,
     PutManyResult,
     Renew,
+    Requester,
     Result,
+    RevokeLease,
     Scan,
     ScanResult,
     SessionResult,
@@ -55,6 +65,14 @@ KEYS = st.binary(max_size=12)
 VALUES = st.binary(max_size=40)
 REVISIONS = U64.map(Revision)
 SLOTS = st.integers(-1, 16383).map(Slot)
+USERS = st.sampled_from([0, 1, 2**32 - 1]).map(UserId)
+REQUESTERS = st.builds(Requester, USERS, st.sampled_from(LeaseScope))
+
+
+def sent_by_someone(writes: st.SearchStrategy) -> st.SearchStrategy:
+    """Returns a strategy for the given writes in which those with a lease have a random requester."""
+    return st.builds(lambda write, by: replace(write, requester=by) if write.lease else write, writes, REQUESTERS)
+
 
 CONDITIONS = st.builds(Condition, KEYS, st.sampled_from(ConditionKind), st.sampled_from(Comparison), U64, VALUES)
 OWN_CONDITIONS = st.lists(CONDITIONS, max_size=3).map(tuple)
@@ -62,12 +80,16 @@ OWN_CONDITIONS = st.lists(CONDITIONS, max_size=3).map(tuple)
 TTL_KINDS = st.just(TtlKind.FIXED) | st.sampled_from(TtlKind)
 
 GETS = st.builds(Get, KEYS, NAMESPACES, RESERVED) | st.builds(TimeToLive, KEYS, NAMESPACES)
-PUTS = st.builds(Put, KEYS, VALUES, OWN_CONDITIONS, st.booleans(), RESERVED, RESERVED, NAMESPACES, TTL_KINDS)
+PUTS = sent_by_someone(
+    st.builds(Put, KEYS, VALUES, OWN_CONDITIONS, st.booleans(), RESERVED, RESERVED, NAMESPACES, TTL_KINDS)
+)
 MANY_PUTS = st.lists(st.tuples(KEYS, VALUES), min_size=1, max_size=5).map(
     lambda puts: PutMany([key for key, _ in puts], [value for _, value in puts])
 )
 DELETES = st.builds(Delete, KEYS, OWN_CONDITIONS, st.booleans(), NAMESPACES)
-SWAPS = st.builds(CompareAndSwap, KEYS, st.none() | VALUES, VALUES, RESERVED, RESERVED, NAMESPACES, TTL_KINDS)
+SWAPS = sent_by_someone(
+    st.builds(CompareAndSwap, KEYS, st.none() | VALUES, VALUES, RESERVED, RESERVED, NAMESPACES, TTL_KINDS)
+)
 INCREMENTS = st.builds(Increment, KEYS, I64, I64, NAMESPACES, RESERVED, TTL_KINDS, st.just(-(2**63)) | I64)
 APPENDS = st.builds(Append, KEYS, VALUES, RESERVED, TTL_KINDS, NAMESPACES, st.integers(0, 2**24))
 TOUCHES = st.builds(Touch, KEYS, RESERVED, TTL_KINDS, st.booleans(), NAMESPACES)
@@ -82,12 +104,23 @@ SCANS = st.builds(Scan, KEYS, st.none() | KEYS, U64, U64, st.booleans(), st.bool
 BRANCHES = st.lists(GETS | PUTS | DELETES | SWAPS | INCREMENTS | APPENDS | TOUCHES, max_size=4).map(tuple)
 TRANSACTIONS = st.builds(Transaction, OWN_CONDITIONS, BRANCHES, BRANCHES, NAMESPACES)
 RANGES = st.lists(st.tuples(st.integers(0, 65535), st.integers(0, 65535)), max_size=4).map(tuple)
-SYSTEM = st.builds(OpenSession) | st.builds(CloseSession, U64) | st.builds(SetOwnership, RANGES, U64)
+LEASE_WRITES = (
+    st.builds(GrantLease, KEYS, RESERVED, NAMESPACES, REQUESTERS)
+    | st.builds(KeepAlive, U64, REQUESTERS)
+    | st.builds(RevokeLease, U64, REQUESTERS)
+    | st.builds(Lock, KEYS, RESERVED, VALUES, st.booleans(), NAMESPACES, REQUESTERS)
+)
+LEASE_READS = st.builds(GetLease, U64, REQUESTERS) | st.builds(
+    ObserveLock, KEYS, RESERVED, namespace=NAMESPACES, requester=REQUESTERS
+)
+SYSTEM = (
+    st.builds(OpenSession, REQUESTERS) | st.builds(CloseSession, U64, REQUESTERS) | st.builds(SetOwnership, RANGES, U64)
+)
 SAVED_KEYS = st.builds(SavedKey, KEYS, VALUES, U64, RESERVED, RESERVED)
 SYSTEM |= st.builds(Restore, U64, st.lists(SAVED_KEYS, max_size=3), NAMESPACES)
 SEEN = st.lists(st.tuples(KEYS, st.binary(min_size=16, max_size=16)), max_size=3)
 CHANGES = st.lists(PUTS | DELETES | TOUCHES, max_size=3)
-STAMPS = st.builds(SessionStamp, U64, U64, U64)
+STAMPS = st.builds(SessionStamp, U64, U64, U64, USERS)
 REPLIES = st.lists(st.tuples(STAMPS, VALUES), max_size=3)
 TRANSACTIONS |= st.one_of(
     st.builds(kind, st.integers(0, 65535), SEEN, CHANGES, REPLIES, NAMESPACES)
@@ -106,9 +139,10 @@ WRITES = (
     | TRANSACTIONS
     | SYSTEM
     | MAINTENANCE
+    | LEASE_WRITES
 )
 OPERATIONS: st.SearchStrategy[Operation] = (
-    WRITES | GETS | SCANS | PICKS | st.builds(CheckUnchanged, SEEN, NAMESPACES, KEYS)
+    WRITES | GETS | SCANS | PICKS | LEASE_READS | st.builds(CheckUnchanged, SEEN, NAMESPACES, KEYS)
 )
 COMMANDS = st.builds(Command, WRITES, SLOTS, st.none() | STAMPS)
 

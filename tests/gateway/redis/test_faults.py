@@ -8,9 +8,10 @@ from types import SimpleNamespace
 import pytest
 
 from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.ids import REDIS_SERVER
 from raftcache.shard.request import CallbackSink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
-from raftcache.statemachine.operations import CloseSession, Put
+from raftcache.statemachine.operations import CloseSession, Put, Requester
 from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire, Words, packed
 from tests.framework.nodes.cluster import SHARD
 from tests.fuzz.on_resp import parsed
@@ -87,7 +88,7 @@ def test_a_write_in_doubt_is_not_repeated_in_a_new_session() -> None:
     servers.nodes.run()
     servers.nodes.lose_answers = lambda call: False
     server = servers.by_node[next(each for each in servers.nodes if not each.leads())]
-    close = CloseSession(server.dispatcher._write_queues[SHARD, True].session.id)
+    close = CloseSession(server.dispatcher._write_queues[SHARD, True].session.id, Requester(REDIS_SERVER))
     deadline_ns = server.env.gateway.clock.monotonic_ns() + 10**9
     server.env.gateway.node.submit([Request(None, close, SHARD_WIDE, deadline_ns, SHARD)], CallbackSink(lambda _: None))
     assert wire.replies(1)[0].startswith("UNCERTAIN")

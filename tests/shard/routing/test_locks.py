@@ -4,7 +4,8 @@ from typing import Any
 
 import pytest
 
-from raftcache.errors import Fenced, LeaseExpired, StorageFull
+from raftcache.errors import Fenced, LeaseExpired, SessionExpired, StorageFull
+from raftcache.ids import UserId
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.lease_records import LEASES, token_of
 from raftcache.statemachine.operations import (
@@ -12,11 +13,16 @@ from raftcache.statemachine.operations import (
     KeepAlive,
     Lock,
     ObserveLock,
+    OpenSession,
     Operation,
     Put,
     PutMany,
+    Requester,
     RevokeLease,
+    SessionStamp,
+    SetNamespaces,
 )
+from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation, QuotaShare
 from tests.framework.nodes.cluster import SHARD, InProcessCluster, InProcessNode
 from tests.framework.statemachine.leases import guard
 
@@ -131,3 +137,21 @@ def test_keep_alives_take_no_space_in_the_history(nodes: InProcessCluster) -> No
     held_bytes = histories.held_bytes
     result_of(nodes, nodes[1], KeepAlive(lease))
     assert 0 < held_bytes == histories.held_bytes
+
+
+def test_owners_and_namespaces_reach_the_leader_from_a_follower(nodes: InProcessCluster) -> None:
+    """Requests that a follower forwards keep their user, and a waiter there is woken by its own namespace's lock."""
+    follower, ada = nodes[2], Requester(UserId(1))
+    shares = (QuotaShare(Namespace()), QuotaShare(Namespace(16, "other")))
+    nodes.ask(nodes[1], SetNamespaces(QuotaAllocation((1, 1), 1, 17, shares)), shard=SHARD)
+    session = nodes.ask(follower, OpenSession(ada), shard=SHARD).result.session
+    lock = Lock(b"l", HOUR_MS, namespace=16, requester=ada)
+    assert isinstance(nodes.ask(follower, lock, stamp=SessionStamp(session, 1, 1, UserId(2))).result, SessionExpired)
+    first, second = (
+        nodes.ask(follower, lock, stamp=SessionStamp(session, n, 1, ada.user)).result.claim for n in (1, 2)
+    )
+    assert isinstance(result_of(nodes, follower, KeepAlive(first, Requester(UserId(2)))), LeaseExpired)
+    waiting = nodes.ask(follower, ObserveLock(b"l", second, HOUR_MS, namespace=16, requester=ada))
+    assert not waiting.replies
+    result_of(nodes, follower, RevokeLease(first, ada))
+    assert (second, second) == (waiting.result.claim, waiting.result.holder)

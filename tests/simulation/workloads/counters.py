@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from raftcache.errors import RaftCacheError, SessionExpired
-from raftcache.ids import ShardId, Slot
+from raftcache.ids import ShardId, Slot, UserId
 from raftcache.shard.request import Reply, Request
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
@@ -21,6 +21,7 @@ from raftcache.statemachine.operations import (
     IncrementResult,
     OpenSession,
     Operation,
+    Requester,
     Result,
     SessionResult,
     SessionStamp,
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 
 TIMEOUT_NS = 700 * MS
 """The timeout of one attempt. It is shorter than an outage, so that there are retries."""
+
+USER = UserId(7)
+"""The owner of the sessions, so that the checks for a user's sessions run under faults too."""
 
 
 @dataclass(slots=True)
@@ -88,14 +92,14 @@ class Counter:
                 self.session, self.sequence = result.session, 0
             self.world.after(self.random.randrange(1, 50) * MS, self._next, kind=EventKind.CLIENT)
 
-        self._submit(node, OpenSession(), Slot(-1), None, opened)
+        self._submit(node, OpenSession(Requester(USER)), Slot(-1), None, opened)
 
     def _increment(self) -> None:
         node = self._node()
         if node is None:
             self.world.after(100 * MS, self._increment, kind=EventKind.CLIENT)
             return
-        stamp = SessionStamp(self.session, self.sequence, self.sequence)
+        stamp = SessionStamp(self.session, self.sequence, self.sequence, USER)
         self._submit(node, Increment(self.key), slot_of(self.key), stamp, self._answered)
 
     def _answered(self, result: Result | RaftCacheError | None) -> None:

@@ -7,16 +7,20 @@ import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
+from xxhash import xxh3_128_digest
 
 from raftcache.statemachine.model.layout import decode_record
 from raftcache.statemachine.model.lease_records import (
     FENCE_TTL_MS,
+    FENCES,
     LEASE_KEYS_MAX,
     LEASES,
     LOCK_CLAIMS_MAX,
+    LOCKS,
     tag_of,
     token_of,
 )
+from raftcache.statemachine.model.restore_revisions import RESTORED_MIN
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
 from raftcache.statemachine.operations import (
     CompareAndSwap,
@@ -36,6 +40,7 @@ from raftcache.statemachine.operations import (
     Transaction,
     TtlKind,
 )
+from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 from raftcache.statemachine.tables.namespaces import Eviction, Namespace, QuotaShare
 from tests.framework.statemachine.leases import KEYS, LeasingShard, guard, reason_of
@@ -312,3 +317,42 @@ def test_a_fence_stands_for_30_days() -> None:
     shard.ask(Delete(b"t", guard(b"t", b"lock", 2)))
     shard.pass_time(30 * 86_400_000 - 1)
     assert ["FENCED", ""] == [reason_of(shard.ask(Delete(b"t", guard(b"t", b"lock", token)))) for token in (1, 2)]
+
+
+def test_dropping_a_namespace_ends_its_locks_and_fences() -> None:
+    """A lock of a dropped namespace cannot be renewed, and a new namespace of that name starts without locks or fences."""
+    shard = LeasingShard()
+    shard.allot(QuotaShare(Namespace(16, "app")))
+    claim = shard.ask(Lock(b"t", 10, namespace=16)).claim
+    shard.ask(Delete(b"t", guard(b"t", b"t", 2**62), namespace=16))
+    shard.allot(QuotaShare(Namespace(17, "app")))
+    assert "LEASE_EXPIRED" == reason_of(shard.ask(KeepAlive(claim)))
+    assert "NAMESPACE_NOT_FOUND" == reason_of(shard.ask(Lock(b"t", 10, namespace=16)))
+    assert 0 == shard.ask(Lock(b"t", 10, namespace=17)).waiting
+    assert "" == reason_of(shard.ask(Delete(b"t", guard(b"t", b"t", 1), namespace=17)))
+    shard.pass_time(10)
+    shard.sweep()
+    assert (0, 0) == (shard.machine.keys_in(LEASES), shard.machine.keys_in(LOCKS))
+
+
+def test_a_restored_fence_follows_the_name_of_its_namespace() -> None:
+    """A fence holds after a restore that gives its namespace another number, and not in the one with the old number."""
+    old, new = LeasingShard(), LeasingShard()
+    old.allot(QuotaShare(Namespace(17, "app")))
+    old.ask(Delete(b"t", guard(b"t", b"lock", 2), namespace=17))
+    (key,) = old.machine.first_keys(FENCES, 2)
+    new.allot(QuotaShare(Namespace(16, "app")), QuotaShare(Namespace(17, "other")))
+    new.ask(Restore(RESTORED_MIN, [SavedKey(key, old.machine.table.get(key, FENCES).value)], FENCES))
+    late = [Delete(b"t", guard(b"t", b"lock", 1), namespace=number) for number in (16, 17)]
+    assert ["FENCED", ""] == [reason_of(new.ask(delete)) for delete in late]
+
+
+def test_a_fence_of_release_0_3_holds_in_every_namespace() -> None:
+    """A fence from a backup of release 0.3, whose locks had no namespace, refuses older tokens everywhere."""
+    shard = LeasingShard()
+    shard.allot(QuotaShare(Namespace(16, "app")))
+    saved = SavedKey(tag_of(slot_of(b"t")) + xxh3_128_digest(b"lock"), (2).to_bytes(8, "big"))
+    shard.ask(Restore(RESTORED_MIN, [saved], FENCES))
+    for namespace in (0, 16):
+        deletes = [Delete(b"t", guard(b"t", b"lock", token), namespace=namespace) for token in (1, 2)]
+        assert ["FENCED", ""] == [reason_of(shard.ask(delete)) for delete in deletes]

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.ids import Revision, Slot
+from raftcache.ids import NO_USER, Revision, Slot, UserId
 from raftcache.statemachine import machine as machine_module
 from raftcache.statemachine.codec import encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
@@ -25,6 +25,7 @@ from raftcache.statemachine.operations import (
     Put,
     PutMany,
     PutManyResult,
+    Requester,
     Restore,
     Result,
     SessionResult,
@@ -319,7 +320,7 @@ def test_damaged_or_missing_sessions_stop_the_start(shard: Shard) -> None:
     shard.machine.flush()
     key = session_key(session)
     good = shard.records.get(key) or b""
-    older = seal(key, good[:1] + good[1:9] + bytes(12) + bytes(4))
+    older = seal(key, good[:1] + good[1:9] + bytes(12) + bytes(8))
     for bad in (None, older, good[:-5], seal(key, good[:-4] + b"\0"), seal(key, good[:-5])):
         records = shard.records.copy()
         if bad is None:
@@ -383,6 +384,10 @@ def test_sessions_between_two_flushes_leave_nothing_to_do(shard: Shard) -> None:
     assert [session_key(kept)] == [key for key in deleted if key != STATE_KEY]
 
 
+def to_close(shard: Shard, *, opening: int, user: UserId = NO_USER) -> list[int]:
+    return [close.session for close in shard.machine.sessions_to_close(opening=opening, user=user)]
+
+
 def use(shard: Shard, session: int, sequence: int, operation: Operation | None = None) -> object:
     return shard.one(operation or Put(b"k", b""), SessionStamp(session, sequence, sequence))
 
@@ -391,16 +396,16 @@ def test_session_to_close_for_a_new_one_is_an_idle_one_or_else_in_the_middle() -
     """To make space, an idle session is closed, or if all are busy, one from the middle of the LRU order."""
     shard = Shard(limits=KvLimits(sessions_max=9))
     sessions = [shard.open() for _ in range(8)]
-    assert [] == shard.machine.sessions_to_close(opening=1)
+    assert [] == to_close(shard, opening=1)
     sessions.append(shard.open())
     for session in sessions:
         use(shard, session, 1)
-    assert [sessions[4]] == shard.machine.sessions_to_close(opening=1)
-    assert [sessions[3]] == shard.machine.sessions_to_close(opening=2)
+    assert [sessions[4]] == to_close(shard, opening=1)
+    assert [sessions[3]] == to_close(shard, opening=2)
     for sequence in range(2, 9):
         for session in sessions[1:]:
             use(shard, session, sequence)
-    assert [sessions[0]] == shard.machine.sessions_to_close(opening=1)
+    assert [sessions[0]] == to_close(shard, opening=1)
 
 
 def test_sessions_to_close_for_bytes_are_those_that_keep_them() -> None:
@@ -411,13 +416,13 @@ def test_sessions_to_close_for_bytes_are_those_that_keep_them() -> None:
     for session in small:
         use(shard, session, 1, Put(b"other", b""))
     for number, session in enumerate(large):
-        assert not shard.machine.sessions_to_close(opening=0), number
+        assert not to_close(shard, opening=0), number
         use(shard, session, 1, CompareAndSwap(b"k", b"no", b""))
-    closed = shard.machine.sessions_to_close(opening=0)
+    closed = to_close(shard, opening=0)
     assert 0 < len(closed) < len(large)
     assert set(closed) < set(large)
     # Looked for once in a batch, however many sessions it opens: among 10,000 that takes 2 ms.
-    assert not shard.machine.sessions_to_close(opening=1)
+    assert not to_close(shard, opening=1)
 
 
 @pytest.mark.slow
@@ -544,3 +549,51 @@ def test_acknowledging_several_runs_frees_each_reply_once(shard: Shard) -> None:
     counted = shard.machine._sessions.reply_bytes
     shard.reload()
     assert counted == shard.machine._sessions.reply_bytes
+
+
+ADA, MAL = UserId(1), UserId(2)
+
+
+def open_as(shard: Shard, user: UserId) -> int:
+    result = shard.one(OpenSession(Requester(user)))
+    assert isinstance(result, SessionResult)
+    return result.session
+
+
+@pytest.mark.parametrize("reloaded", [False, True])
+def test_opening_many_sessions_pushes_out_only_ones_own(reloaded: bool) -> None:
+    """A user who opens sessions without end leaves the older sessions of a user who has fewer, and their replies."""
+    shard = Shard(limits=KvLimits(sessions_max=4))
+    stamps = [SessionStamp(open_as(shard, ADA), 1, 1, ADA) for _ in range(2)]
+    first = [shard.one(Increment(b"n"), stamp) for stamp in stamps]
+    for _ in range(10):
+        assert not {stamp.session for stamp in stamps} & set(to_close(shard, opening=3, user=MAL))
+        open_as(shard, MAL)
+        if reloaded:
+            shard.reload()
+    assert first == [shard.one(Increment(b"n"), stamp) for stamp in stamps]
+    (close,) = shard.machine.sessions_to_close(opening=1, user=MAL)
+    assert WriteResult(Revision(2), deleted=True) == shard.one(close)
+
+
+@pytest.mark.parametrize(("sessions", "value_bytes"), [(40, 300), (1, 9_800)])
+def test_large_replies_push_out_only_ones_own_sessions(sessions: int, value_bytes: int) -> None:
+    """Neither many small replies nor one huge reply of one user close the session of a user with fewer bytes."""
+    shard = Shard(limits=KvLimits(session_reply_bytes_max=2_000, session_reply_bytes_total_max=10_000))
+    shard.run(Put(b"a", bytes(1_000)), Put(b"m", bytes(value_bytes)))
+    stamp = SessionStamp(open_as(shard, ADA), 1, 1, ADA)
+    first = shard.one(Put(b"a", b"", return_previous=True), stamp)
+    for _ in range(sessions):
+        shard.one(CompareAndSwap(b"m", b"no", b""), SessionStamp(open_as(shard, MAL), 1, 1, MAL))
+        assert stamp.session not in to_close(shard, opening=0)
+    assert shard.machine.session_count <= sessions
+    assert first == shard.one(Put(b"a", b"", return_previous=True), stamp)
+
+
+def test_adjacent_puts_of_two_users_are_not_one_run() -> None:
+    """A foreign put that continues the owner's sequence numbers in the same log entry is refused."""
+    shard = Shard()
+    session = open_as(shard, ADA)
+    stamps = [SessionStamp(session, 1, 1, ADA), SessionStamp(session, 2, 1, MAL)]
+    own, foreign = shard.run(Put(b"a", b""), Put(b"m", b""), stamps=stamps)
+    assert (WriteResult, Failure) == (type(own), type(foreign))

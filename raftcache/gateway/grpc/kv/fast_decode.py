@@ -11,6 +11,7 @@ Source: https://protobuf.dev/programming-guides/encoding, proto/raftcache/v1/kv.
 from typing import Final, NamedTuple
 
 from raftcache.catalog.namespaces import NAME_BYTES_MAX
+from raftcache.ids import UserId
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import SessionStamp
 
@@ -39,13 +40,13 @@ class PutColumns(NamedTuple):
     ttl_ms: int
     """The TTL in milliseconds that all puts share, or 0 for none."""
 
-    def stamp(self, position: int) -> SessionStamp | None:
+    def stamp(self, position: int, user: UserId) -> SessionStamp | None:
         """Returns the session id and sequence number by which a shard deduplicates retries of the put at `position`, or
-        None if the batch's puts have none.
+        None if the batch's puts have none. `user` has sent the batch.
         """
         if not self.sessions:
             return None
-        return SessionStamp(self.sessions[position], self.sequences[position], self.first_unacked[position])
+        return SessionStamp(self.sessions[position], self.sequences[position], self.first_unacked[position], user)
 
 
 def split_namespace(data: bytes) -> tuple[bytes, str]:

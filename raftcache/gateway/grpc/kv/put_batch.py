@@ -122,6 +122,7 @@ class PutBatch:
     ) -> None:
         self.call = call
         self._traceparent = gateway.traceparent(call.peer)
+        self._user = gateway.authorizer.permissions(call.peer.login, PUT.method).user_id
         self._namespace = namespace
         self._gateway = gateway
         self._puts = puts
@@ -153,7 +154,7 @@ class PutBatch:
 
     def _request(self, shard: ShardId, positions: Sequence[int], puts: PutMany) -> Request:
         """Returns the one request that sends `puts`, the batch's puts at `positions`, to `shard`."""
-        stamp = self._puts.stamp(positions[0])
+        stamp = self._puts.stamp(positions[0], self._user)
         # `local_only` keeps stamped puts on this node: they are forwarded one by one, each under its own stamp.
         return Request(
             PutBatchToken(self, positions),
@@ -234,7 +235,7 @@ class PutBatch:
             Put(key, puts.values[position], ttl_ms=puts.ttl_ms, namespace=self._namespace),
             slot_of(key),
             self._deadline_ns,
-            stamp=puts.stamp(position),
+            stamp=puts.stamp(position, self._user),
             traceparent=self._traceparent,
         )
 

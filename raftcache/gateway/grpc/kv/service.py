@@ -28,6 +28,7 @@ from raftcache.gateway.grpc.kv.scan import ScanCall, client_shard
 from raftcache.gateway.grpc.server.handlers import CallResponse, CallSink, ErrorStatus, GrpcCall, StreamSink
 from raftcache.gateway.grpc.server.parsing import parse, parse_batch
 from raftcache.gateway.grpc.server.status import error_status_of
+from raftcache.gateway.lease_access import CheckedLeaseRequest, needs_lease_check
 from raftcache.gateway.routes import RoutingTable
 from raftcache.ids import NodeId, ShardId, Slot
 from raftcache.shard.request import Consistency, Reply, Request
@@ -211,7 +212,10 @@ class _UnaryHandler:
         request = gateway.build_request(call.peer, converter.method, decoded, deadline_ns)
         token: _Token = (call, request.operation)
         request.token = token
-        self._requests.append(request)
+        if not converter.field and needs_lease_check(request.operation):
+            CheckedLeaseRequest(gateway, call.peer, converter.method, request, self).start()
+        else:
+            self._requests.append(request)
 
     def _decode(self, call: GrpcCall, converter: Converter) -> Decoded:
         """Decodes the request message of one operation, including its namespace. It uses the protobuf library only if
@@ -301,6 +305,7 @@ class _UnaryHandler:
         """
         operation.check(self._gateway.kv_limits)
         self._gateway.authorize(call.peer, call.method, operation)
+        operation.set_requester(self._gateway.requester(call.peer, call.method))
         token: _Token = (call, operation)
         traceparent = self._gateway.traceparent(call.peer)
         self._requests.append(Request(token, operation, slot, deadline_ns, shard=shard, traceparent=traceparent))

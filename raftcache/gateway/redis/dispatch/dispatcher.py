@@ -44,7 +44,7 @@ from raftcache.gateway.redis.execution.leader_call import (
 from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
 from raftcache.gateway.redis.state.services import RedisServices
-from raftcache.ids import ShardId
+from raftcache.ids import REDIS_SERVER, ShardId
 from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE
@@ -54,6 +54,7 @@ from raftcache.statemachine.operations import (
     Put,
     PutMany,
     PutManyResult,
+    Requester,
     SessionResult,
     SessionStamp,
     result_bytes,
@@ -127,7 +128,8 @@ class Dispatcher:
             elif queue.waiting and not queue.opening:
                 queue.opening = True
                 deadline_ns = queue.waiting[0].begun_ns + self._timeout_ns
-                self._submit(Request(queue, OpenSession(), SHARD_WIDE, deadline_ns, queue.shard), queue.shard)
+                opening = OpenSession(Requester(REDIS_SERVER))
+                self._submit(Request(queue, opening, SHARD_WIDE, deadline_ns, queue.shard), queue.shard)
             del self._nonempty_queues[queue]
             if queue.waiting:
                 self._nonempty_queues[queue] = None
@@ -504,7 +506,9 @@ def _session_stamp(slot_request: SlotRequest) -> SessionStamp | None:
     session.
     """
     session = slot_request.session
-    return None if session is None else SessionStamp(session.id, slot_request.sequence, session.first_unacked)
+    if session is None:
+        return None
+    return SessionStamp(session.id, slot_request.sequence, session.first_unacked, REDIS_SERVER)
 
 
 def _release_sequence(slot_request: SlotRequest) -> None:

@@ -12,7 +12,7 @@ from typing import Final
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.limits import check_call_size
 from raftcache.gateway.redis.protocol.packing import pack, unpack
-from raftcache.ids import ShardId, Slot
+from raftcache.ids import REDIS_SERVER, ShardId, Slot
 from raftcache.statemachine.operations import SessionStamp
 
 TOPIC: Final = b"redis.leader_call"
@@ -128,7 +128,7 @@ def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
     parts = unpack(data)
     head, expected, counts = parts[:3]
     shard, slot, namespace, protocol, left_ns, repeated, session, sequence, first_unacked, sender = _HEAD.unpack(head)
-    stamp = SessionStamp(session, sequence, first_unacked) if session else None
+    stamp = SessionStamp(session, sequence, first_unacked, REDIS_SERVER) if session else None
     commands, at = [], 3
     for count in struct.unpack(f"<{len(counts) // 4}I", counts):
         commands.append(parts[at : at + count])

@@ -6,7 +6,7 @@ from struct import Struct
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Revision, Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.lease_records import FENCES
+from raftcache.statemachine.model.lease_records import FENCE_TOKEN_BYTES, FENCES
 from raftcache.statemachine.model.limits import KvLimits, check_integer, check_key, check_namespace, check_value
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RESTORED_MAX
 from raftcache.statemachine.model.results import WriteResult
@@ -67,7 +67,9 @@ class Restore(Operation):
             lifetime = FOREVER
             if saved.expire_at_ms:
                 lifetime = Lifetime(table.clock_ms + saved.expire_at_ms - table.time_of_day_ms, saved.sliding_ms)
-            table.put_record(saved.key, self.namespace, saved.value, lifetime, saved.version)
+            # A fence loses the number of its namespace, which is another one in the restored cluster.
+            value = saved.value[:FENCE_TOKEN_BYTES] if self.namespace == FENCES else saved.value
+            table.put_record(saved.key, self.namespace, value, lifetime, saved.version)
         return WriteResult(table.revision)
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:

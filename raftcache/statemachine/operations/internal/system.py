@@ -10,6 +10,7 @@ from typing import Final
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import KvLimits, check_integer, check_ranges
+from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Operation
@@ -42,25 +43,48 @@ class SystemOperation(Operation):
         return SHARD_WIDE
 
 
+class _SessionOperation(SystemOperation):
+    """The base class of the operations that open and close a session of the user `requester`."""
+
+    __slots__ = ()
+
+    requester: Requester
+
+    def needs_requester(self) -> bool:
+        """Returns True, because every session belongs to a user."""
+        return True
+
+    def set_requester(self, requester: Requester) -> None:
+        """Records who has sent the operation, and so whose session it opens or closes."""
+        self.requester = requester  # type: ignore[misc] # the subclasses have the slot
+
+
 @dataclass(slots=True)
-class OpenSession(SystemOperation):
-    """An operation that opens a client session in this shard.
+class OpenSession(_SessionOperation):
+    """An operation that opens a client session in this shard, which only the user `requester` can use.
 
     Result: a `SessionResult` with its id, which is never 0.
     """
 
+    requester: Requester = ANONYMOUS
+
+    def encode(self, writer: FieldWriter) -> None:
+        """Writes the new session's owner to `writer`, for the Raft log or for another node."""
+        writer.write(requester=self.requester)
+
     @staticmethod
     def decode(reader: FieldReader) -> "OpenSession":
-        """Reads an encoded request to open a client session, which has no arguments. Raises: `MalformedBytes`."""
+        """Reads an encoded request to open a client session. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED)
-        return OpenSession()
+        return OpenSession(reader.requester())
 
 
 @dataclass(slots=True)
-class CloseSession(SystemOperation):
-    """An operation that closes a client session and drops its cached replies."""
+class CloseSession(_SessionOperation):
+    """An operation that closes a client session and drops its cached replies, if the user `requester` owns it."""
 
     session: int
+    requester: Requester = ANONYMOUS
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Validates the id of the session to close, and returns `SHARD_WIDE` (no single slot).
@@ -71,8 +95,8 @@ class CloseSession(SystemOperation):
         return SHARD_WIDE
 
     def encode(self, writer: FieldWriter) -> None:
-        """Writes the id of the session to close to `writer`, for the Raft log or for another node."""
-        writer.write(body=(_SESSION.pack(self.session),))
+        """Writes the session's id and the requester to `writer`, for the Raft log or for another node."""
+        writer.write(body=(_SESSION.pack(self.session),), requester=self.requester)
 
     @staticmethod
     def decode(reader: FieldReader) -> "CloseSession":
@@ -81,7 +105,8 @@ class CloseSession(SystemOperation):
         Raises: `MalformedBytes`, `struct.error`.
         """
         reader.allow(STAMPED)
-        return CloseSession(*reader.unpack(_SESSION))
+        requester = reader.requester()
+        return CloseSession(reader.unpack(_SESSION)[0], requester)
 
 
 @dataclass(slots=True)

@@ -7,6 +7,7 @@ from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import check_lease
 from raftcache.statemachine.model.limits import KvLimits, check_value
+from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, LEASE, STAMPED, TTL, VALUE, FieldReader, FieldWriter
@@ -33,6 +34,8 @@ class CompareAndSwap(TimedWrite):
     lease: int = 0
     namespace: int = DEFAULT_NAMESPACE
     ttl_kind: TtlKind = TtlKind.FIXED
+    requester: Requester = ANONYMOUS
+    """The user who has sent the write. It matters, and is encoded, only if there is a `lease`."""
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Validates the key, the new and the expected value, the TTL and the lease, and returns the key's slot.
@@ -49,6 +52,14 @@ class CompareAndSwap(TimedWrite):
         """Returns the approximate memory of this request in bytes: its key, both values and a fixed overhead."""
         return REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value) + len(self.expected or b"")
 
+    def needs_requester(self) -> bool:
+        """Returns whether the write attaches its key to a lease, which only some users may do."""
+        return self.lease != 0
+
+    def set_requester(self, requester: Requester) -> None:
+        """Records who has sent the write, to be compared with the owner of its lease."""
+        self.requester = requester
+
     def evaluate(self, state: WriteSet) -> WriteResult:
         """Writes the new value to `state`, which buffers the writes of one command, if the key's current value is the
         expected one.
@@ -58,6 +69,7 @@ class CompareAndSwap(TimedWrite):
         entry = state.get(self.key)
         if (None if entry is None else entry.value) != self.expected:
             return WriteResult(state.revision, False, None, entry)
+        state.require_lease(self.lease, self.requester)
         state.put(self.key, self.value, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, self.lease))
         return WriteResult(state.revision)
 
@@ -75,15 +87,19 @@ class CompareAndSwap(TimedWrite):
             ttl_ms=self.ttl_ms,
             ttl_kind=self.ttl_kind,
             lease=self.lease,
+            requester=self.requester if self.lease else None,
         )
 
     @staticmethod
     def decode(reader: FieldReader) -> "CompareAndSwap":
         """Reads an encoded compare-and-swap from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED | EXTENDED | TTL | LEASE | KEY | VALUE | _EXPECTED)
+        requester = reader.requester() if reader.lease else ANONYMOUS
         expected = None
         if reader.present & _EXPECTED:
             (size,) = reader.unpack(_LENGTH)
             expected = reader.take(size)
         key, value = reader.key_and_value()
-        return CompareAndSwap(key, expected, value, reader.ttl_ms, reader.lease, reader.namespace, reader.ttl_kind())
+        return CompareAndSwap(
+            key, expected, value, reader.ttl_ms, reader.lease, reader.namespace, reader.ttl_kind(), requester
+        )

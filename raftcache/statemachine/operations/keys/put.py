@@ -18,6 +18,7 @@ from raftcache.statemachine.model.limits import (
     check_namespace,
     check_value,
 )
+from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, TtlKind, check_ttl
@@ -69,6 +70,8 @@ class Put(ConditionalWrite):
     lease: int = 0
     namespace: int = DEFAULT_NAMESPACE
     ttl_kind: TtlKind = TtlKind.FIXED
+    requester: Requester = ANONYMOUS
+    """The user who has sent the write. It matters, and is encoded, only if there is a `lease`."""
 
     def is_plain(self) -> bool:
         """Returns whether this put can take the fast path: it has only a valid key, value and fixed TTL, and no other
@@ -104,6 +107,14 @@ class Put(ConditionalWrite):
         size = REQUEST_OVERHEAD_BYTES + len(self.key) + len(self.value)
         return size + conditions_bytes(self.conditions) if self.conditions else size
 
+    def needs_requester(self) -> bool:
+        """Returns whether the write attaches its key to a lease, which only some users may do."""
+        return self.lease != 0
+
+    def set_requester(self, requester: Requester) -> None:
+        """Records who has sent the write, to be compared with the owner of its lease."""
+        self.requester = requester
+
     def evaluate(self, state: WriteSet) -> WriteResult:
         """Writes the value to `state`, which buffers the writes of one command, and returns the result.
 
@@ -112,6 +123,7 @@ class Put(ConditionalWrite):
         entry = state.get(self.key)
         if not all_hold(self.conditions, state):
             return WriteResult(state.revision, False, None, entry)
+        state.require_lease(self.lease, self.requester)
         state.put(self.key, self.value, state.leased_lifetime(self.ttl_ms, self.ttl_kind, entry, self.lease))
         return WriteResult(state.revision, True, entry if self.return_previous else None)
 
@@ -126,6 +138,7 @@ class Put(ConditionalWrite):
             ttl_ms=self.ttl_ms,
             ttl_kind=self.ttl_kind,
             lease=self.lease,
+            requester=self.requester if self.lease else None,
         )
 
     @staticmethod
@@ -133,9 +146,20 @@ class Put(ConditionalWrite):
         """Reads an encoded put of one key from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(STAMPED | EXTENDED | TTL | LEASE | CONDITIONED | KEY | VALUE | RETURN_PREVIOUS)
         conditions = read_conditions(reader)
+        requester = reader.requester() if reader.lease else ANONYMOUS
         key, value = reader.key_and_value()
         previous = bool(reader.present & RETURN_PREVIOUS)
-        return Put(key, value, conditions, previous, reader.ttl_ms, reader.lease, reader.namespace, reader.ttl_kind())
+        return Put(
+            key,
+            value,
+            conditions,
+            previous,
+            reader.ttl_ms,
+            reader.lease,
+            reader.namespace,
+            reader.ttl_kind(),
+            requester,
+        )
 
 
 @dataclass(slots=True)

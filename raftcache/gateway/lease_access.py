@@ -1,0 +1,139 @@
+"""Checks a user's rights on the keys and the lock of a lease, which a request that gives only the lease's id does not name.
+
+    KeepAlive, RevokeLease ──► read the lease ──► check the rights on what it holds ──► propose
+    GetLease ────────────────► read the lease ──► leave out the keys that the user may not read
+    ObserveLock ─────────────► wait, then read ─► check the right on the lock again
+
+The state machine checks who owns a lease. That is not enough once rights are revoked: the owner could still hold a lock
+for ever, or delete keys at a time of its choice. A lease that can no longer be renewed simply expires.
+
+A lease without an owner was granted while access control was off. A user may use it who could have made it, by having
+the rights on its key or lock and on all attached keys. For everybody else it does not exist.
+"""
+
+from functools import partial
+
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.caller import Peer
+from raftcache.gateway.gateway import Gateway
+from raftcache.ids import NO_USER
+from raftcache.shard.request import CallbackSink, Reply, ReplySink, Request
+from raftcache.statemachine.model.lease_records import LeaseTerms
+from raftcache.statemachine.model.results import LeaseResult
+from raftcache.statemachine.operations import (
+    GetLease,
+    KeepAlive,
+    LeaseOperation,
+    LeaseScope,
+    ObserveLock,
+    Operation,
+    Requester,
+    RevokeLease,
+)
+
+
+def needs_lease_check(operation: Operation) -> bool:
+    """Returns whether an operation that `Gateway.build_request` has accepted must be submitted through a
+    `CheckedLeaseRequest`: if it may wait for a lock, or uses a lease id for a user who may not use all keys.
+    """
+    if isinstance(operation, ObserveLock):
+        return operation.wait_ms > 0
+    return isinstance(operation, (KeepAlive, RevokeLease, GetLease)) and operation.requester.scope is LeaseScope.OWN
+
+
+class CheckedLeaseRequest:
+    """One client's request on a lease or lock, whose rights can be checked only after a read. Its reply, which may be a
+    refusal, goes to `sink`. `method` names the request for the audit log.
+    """
+
+    def __init__(self, gateway: Gateway, peer: Peer, method: str, request: Request, sink: ReplySink) -> None:
+        self._gateway = gateway
+        self._peer = peer
+        self._method = method
+        self._request = request
+        self._sink = sink
+
+    def start(self) -> None:
+        """Submits the read on which the decision depends."""
+        read = request = self._request
+        operation = request.operation
+        if isinstance(operation, (KeepAlive, RevokeLease, GetLease)):
+            get = GetLease(operation.lease, Requester(operation.requester.user, LeaseScope.UNOWNED))
+            read = Request(request.token, get, request.slot, request.deadline_ns, traceparent=request.traceparent)
+        self._gateway.node.submit([read], CallbackSink(self._on_read))
+
+    def _on_read(self, reply: Reply) -> None:
+        """Goes on with the `reply` to the read once the client's password is checked. That takes a while only if access
+        control was switched on meanwhile.
+        """
+        self._gateway.authorizer.when_ready(self._peer.login, partial(self._decide, reply))
+
+    def _decide(self, reply: Reply) -> None:
+        """Decides the request by the `reply` to the read, and then submits it if it is a write, or replies to it."""
+        operation, found = self._request.operation, reply.result
+        assert isinstance(operation, LeaseOperation), type(operation)
+        try:
+            self._gateway.authorize(self._peer, self._method, operation)
+            if isinstance(found, LeaseResult) and operation.writes():
+                self._check_write(operation, found)
+                self._gateway.node.submit([self._request], self._sink)
+                return
+            if isinstance(found, LeaseResult):
+                reply.result = self._visible_part(found)
+        except RaftCacheError as refusal:
+            reply = Reply(reply.token, refusal)
+        self._sink.deliver([reply])
+
+    def _check_write(self, operation: LeaseOperation, found: LeaseResult) -> None:
+        """Checks that the user may renew or revoke the lease `found`, and lets `operation` use it if it has no owner.
+
+        Raises: `PermissionDenied` if the lease is the user's own, and the user has lost the right on one of its keys.
+        Renewing also needs the rights on its lock.
+        """
+        if not found.lease:
+            return
+        terms = LeaseTerms.decode(found.terms)
+        if terms.owner == NO_USER:
+            if self._could_have_made(found, terms):
+                operation.set_requester(Requester(operation.requester.user, LeaseScope.UNOWNED))
+            return
+        if terms.is_claim and isinstance(operation, KeepAlive):
+            self._require(terms.namespace, terms.key, reads=True)
+        for position, key in enumerate(found.keys):
+            self._require(found.namespaces[position], key, reads=False)
+
+    def _visible_part(self, found: LeaseResult) -> LeaseResult:
+        """Returns what the user may see of the lease `found`: nothing if the user may not use it, and otherwise all but
+        the keys that the user may not read.
+        """
+        if not found.lease:
+            return found
+        terms = LeaseTerms.decode(found.terms)
+        if terms.owner == NO_USER and not self._could_have_made(found, terms):
+            return LeaseResult(found.revision, 0, 0, 0, [])
+        visible = LeaseResult(found.revision, found.lease, found.granted_ms, found.left_ms, [])
+        for position, key in enumerate(found.keys):
+            if self._may(found.namespaces[position], key, reads=True, writes=False):
+                visible.keys.append(key)
+                visible.namespaces.append(found.namespaces[position])
+        return visible
+
+    def _could_have_made(self, found: LeaseResult, terms: LeaseTerms) -> bool:
+        """Returns whether the user has the rights to be granted a lease with these `terms`, and to attach the keys of
+        the lease `found` to it.
+        """
+        for position, key in enumerate(found.keys):
+            if not self._may(found.namespaces[position], key, reads=False, writes=True):
+                return False
+        return self._may(terms.namespace, terms.key, reads=terms.is_claim, writes=True)
+
+    def _may(self, namespace: int, key: bytes, *, reads: bool, writes: bool) -> bool:
+        """Returns whether the user may read (if `reads`) and write (if `writes`) `key` in `namespace`."""
+        permissions = self._gateway.authorizer.permissions(self._peer.login, self._method)
+        allowed = permissions.in_namespace(self._gateway.namespace_name(namespace))
+        return (not reads or allowed.readable.contains(key)) and (not writes or allowed.writable.contains(key))
+
+    def _require(self, namespace: int, key: bytes, *, reads: bool) -> None:
+        """Raises `PermissionDenied` unless the user may write `key` in `namespace`, and read it if `reads`."""
+        name = self._gateway.namespace_name(namespace)
+        self._gateway.authorizer.require_key(self._peer.login, self._method, name, key, reads=reads, writes=True)
