@@ -400,6 +400,13 @@ class Authorizer:
         if not (permissions or self.permissions(login, action)).has(privilege):
             raise self.deny(login, action, f"do this without the privilege {privilege.value}")
 
+    def may_monitor(self, login: Login) -> bool:
+        """Returns whether the client is signed in and has `Privilege.MONITOR`, even by a table that has expired. It
+        records no refusal.
+        """
+        permissions = login.permissions if self.is_ready(login) else None
+        return permissions is not None and permissions.has(Privilege.MONITOR)
+
     def deny(self, login: Login, action: str, forbidden: str) -> PermissionDenied:
         """Records a refusal of the request `action` in the audit log, and returns its error for the caller to raise.
 
