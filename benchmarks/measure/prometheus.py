@@ -1,9 +1,8 @@
 """A node's /metrics, as numbers."""
 
-import urllib.request
 from collections.abc import Mapping
 
-FETCH_SECONDS_MAX = 10.0
+from tests.framework.processes.cluster import Node
 
 
 def parse(text: str) -> dict[str, float]:
@@ -16,10 +15,12 @@ def parse(text: str) -> dict[str, float]:
     return found
 
 
-def fetch(admin_address: str) -> dict[str, float]:
-    """Scrapes a node's `/metrics`, and returns the value of each series. Raises: `OSError`."""
-    with urllib.request.urlopen(f"http://{admin_address}/metrics", timeout=FETCH_SECONDS_MAX) as response:
-        return parse(response.read().decode())
+def fetch(node: Node) -> dict[str, float]:
+    """Scrapes a node's `/metrics` with its admin token, and returns the value of each series. Raises: `OSError`."""
+    status, text = node.http("/metrics")
+    if status != 200:
+        raise OSError(f"{node.name} refuses a scrape with status {status}: {text}")
+    return parse(text)
 
 
 def mean_between(before: Mapping[str, float], after: Mapping[str, float], histogram: str) -> float:

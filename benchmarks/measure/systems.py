@@ -122,7 +122,7 @@ class Raftcache:
 
     def metrics(self) -> dict[str, float]:
         """Returns the metrics of the node that leads shard 1."""
-        return prometheus.fetch(self.leader_node().admin_address)
+        return prometheus.fetch(self.leader_node())
 
     def settle(self) -> None:
         """Transfers each shard's leadership to its preferred replica, so that the cluster does not move it during a

@@ -43,7 +43,7 @@ def under_load(system: Raftcache, plan: Plan) -> tuple[dict[str, NodeLag], dict[
 
 def scrape(system: Raftcache) -> dict[str, dict[str, float]]:
     """The metrics of each node, by its name."""
-    return {node.name: prometheus.fetch(node.admin_address) for node in system.cluster.nodes}
+    return {node.name: prometheus.fetch(node) for node in system.cluster.nodes}
 
 
 def lag_between(before: Mapping[str, float], after: Mapping[str, float]) -> NodeLag:

@@ -190,8 +190,8 @@ class ListenSection:
     peer: str = _address("127.0.0.1:7401", description="The address for the other nodes.")
     admin: str = _address(
         "127.0.0.1:7402",
-        description="The address for /metrics, /livez, /readyz, /version and the console. It is plain HTTP, read "
-        "only, and shows no values.",
+        description="The address for /metrics, /livez, /readyz, /version and the console. It changes nothing and shows no "
+        "values. It speaks HTTPS if tls.admin_cert is set.",
     )
     redis: str = _address(
         "",
@@ -800,7 +800,7 @@ class TelemetrySection:
 
 @dataclass(frozen=True, slots=True)
 class ConsoleSection:
-    """The settings of the web console and its JSON API. Anybody who can reach `listen.admin` can read both."""
+    """The settings of the web console and its JSON API. With access control, both need the privilege `monitor`."""
 
     enabled: bool = _flag(
         True,
@@ -819,8 +819,8 @@ class ConsoleSection:
         "local",
         "always",
         description="Who may see the names of the cluster's hot keys in this console. `local` means callers on this "
-        "machine, including SSH tunnels. `auto` is `never` if the client port has TLS, and otherwise "
-        "`local`.",
+        "machine, including SSH tunnels. With access control, a user never sees a key that it may not read, "
+        "and `auto` is `always`. Without it, `auto` is `never` if the client port has TLS, and otherwise `local`.",
     )
 
 

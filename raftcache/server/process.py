@@ -38,11 +38,10 @@ from raftcache.node.admin.model import EXAMINE_NODE
 from raftcache.node.node import Node
 from raftcache.node.status import ProcessFindings
 from raftcache.server.access_control import AccessControl
-from raftcache.server.http import server
-from raftcache.server.http.console import WebConsole
-from raftcache.server.http.console_access import ConsoleAccess
 from raftcache.server.http.console_load import WINDOW_SECONDS, LoadRecorder
 from raftcache.server.http.readiness import readiness_checks
+from raftcache.server.http.server import AdminHttpServer, HttpApplication
+from raftcache.server.http.supervisor_socket import inherited_socket
 from raftcache.server.listeners import ListenerGroup, build_listeners
 from raftcache.server.loop import LoopScheduler, Ticker
 from raftcache.server.metric_samples import sample_node
@@ -382,9 +381,7 @@ class NodeProcess:
         )
         sampler = KeySampler(node, random.Random(secrets.randbits(64)))
         windows = Ticker(clock, WINDOW_SECONDS * NS_PER_SECOND, LoadRecorder(node, metrics, sampler).end_window)
-        console = WebConsole(node, ConsoleAccess(config))
-        admin = server.AdminHttpServer(self._pages(node, telemetry, console))
-        admin_address = await bind_listener("listen.admin", config.listen.admin, admin.start)
+        admin, admin_address = await self._open_admin_port(node, telemetry)
         ticker = Ticker(clock, config.raft.tick_ms * NS_PER_MS, node.tick)
         sweeper = Ticker(clock, SWEEP_NS, self._open_states.sweep)
         lag = LoopLagMonitor(
@@ -438,19 +435,31 @@ class NodeProcess:
             sweeper.stop()
             lag.stop()
             windows.stop()
-            console.close()
             if node.engine is not None:
                 node.engine.close()
             await admin.stop()
 
-    def _pages(self, node: Node, telemetry: NodeTelemetry, console: WebConsole) -> server.NodePages:
-        """Returns the HTTP handler of this node's admin port."""
-        return server.NodePages(
-            metrics=lambda accept: render(telemetry.metrics.registry, accept),
-            ready=lambda: readiness_checks(node, draining=self._draining),
-            version={"version": VERSION, "build": BUILD, "python": sys.version.split()[0]},
-            fallback=console if self._config.console.enabled else server.not_found,
-        )
+    async def _open_admin_port(self, node: Node, telemetry: NodeTelemetry) -> tuple[AdminHttpServer, tuple[str, int]]:
+        """Starts to listen on the admin port, and for the supervisor if there is one. Returns the server and its bound
+        address. Raises: `ConfigError`.
+        """
+
+        def load() -> HttpApplication:
+            from raftcache.server.http.node_pages import node_application  # Imported late: it imports aiohttp.
+
+            return node_application(
+                self._config,
+                node,
+                self._access.authorizer,
+                metrics=lambda accept: render(telemetry.metrics.registry, accept),
+                readiness=lambda: readiness_checks(node, draining=self._draining),
+            )
+
+        admin = AdminHttpServer(load, self._certificates, on_refused=telemetry.client_refused)
+        address = await bind_listener("listen.admin", self._config.listen.admin, admin.start)
+        if self._hosted is not None:
+            await admin.serve_supervisor(inherited_socket())
+        return admin, address
 
     def _sample(self, node: Node, network: PeerNetwork, log: EventLogger) -> NodeSample:
         """Returns the node's current metrics for a Prometheus scrape, including memory, lost log lines and certificate

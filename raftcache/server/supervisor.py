@@ -4,6 +4,7 @@
              standard input     a pipe that closes when the supervisor exits; the node then stops cleanly
              standard output    one line, when the node listens
              standard error     the supervisor's, so that there is one log
+             descriptor 3       a listening socket, on which the supervisor asks for /readyz and /metrics
 
 Rules of this file:
 - A node that cannot start does not hold the others back. The supervisor gives up only if none has started.
@@ -16,7 +17,7 @@ import asyncio
 import os
 import signal
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, closing, suppress
 from dataclasses import dataclass, field
 
@@ -25,15 +26,17 @@ from raftcache.config.load import as_environment
 from raftcache.config.processes import hosted_nodes
 from raftcache.config.settings import Config
 from raftcache.net.addresses import parse_address
-from raftcache.server.http.server import AdminHttpServer
-from raftcache.server.http.supervisor_pages import SupervisorPages
+from raftcache.server.http.server import AdminHttpServer, HttpApplication
+from raftcache.server.http.supervisor_socket import NODE_DESCRIPTOR, new_node_socket
 from raftcache.server.system import systemd
 from raftcache.server.system.bind import bind_listener
 from raftcache.server.system.node_secrets import DIGEST_VARIABLE, write_admin_token
+from raftcache.server.system.tls_reload import CertificateReloader
 from raftcache.storage.data_directory import lock_host
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.telemetry.line_writer import StandardError
 from raftcache.telemetry.logging import EventLogger
+from raftcache.transport.local_node import ignore_report
 
 BACKOFF_SECONDS_MIN = 0.25
 BACKOFF_SECONDS_MAX = 30.0
@@ -88,6 +91,8 @@ class _SupervisedNode:
     another process.
     """
     listening_since_ns: int | None = None
+    socket_address: bytes = b""
+    """The address of the Unix socket on which the node's process serves its supervisor."""
     status: int = 0
     """The exit status of the node's last process; negative if a signal ended it."""
     ended: asyncio.Event = field(default_factory=asyncio.Event)
@@ -113,6 +118,7 @@ class Supervisor:
         self._nodes = [_SupervisedNode(hosted.number, hosted.config().node.name) for hosted in hosted_nodes(config)]
         self._stopping = asyncio.Event()
         self._clock = SystemClock()
+        self._certificates = CertificateReloader(config.tls, self._clock)
         inherited = {name: value for name, value in os.environ.items() if name not in SYSTEMD_VARIABLES}
         self._environment = inherited | as_environment(config) | {"PYTHONPATH": os.pathsep.join(sys.path)}
         self._log = EventLogger(
@@ -131,7 +137,7 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGTERM, self._stop)
         loop.add_signal_handler(signal.SIGINT, self._stop)
-        loop.add_signal_handler(signal.SIGHUP, self._signal_all, signal.SIGHUP)
+        loop.add_signal_handler(signal.SIGHUP, self._reload_certificates)
         loop.add_signal_handler(signal.SIGCHLD, self._reap_children)
         async with AsyncExitStack() as stack:
             stack.callback(self._log.close)
@@ -140,9 +146,12 @@ class Supervisor:
             lifeline, held = os.pipe()
             stack.callback(os.close, lifeline)
             stack.callback(os.close, held)
-            admin = AdminHttpServer(SupervisorPages(self._config, self._listening_nodes))
+            admin = AdminHttpServer(self._load_admin_pages, self._certificates, on_refused=self._on_client_refused)
             await bind_listener("listen.admin", self._config.listen.admin, admin.start)
             stack.push_async_callback(admin.stop)
+            # The nodes read the same files, and report on them.
+            self._certificates.watch(lambda: None, ignore_report)
+            stack.callback(self._certificates.stop)
             async with asyncio.TaskGroup() as tasks:
                 for node in self._nodes:
                     tasks.create_task(self._keep_running(node, lifeline), name=node.name)
@@ -160,9 +169,26 @@ class Supervisor:
             self._log.event("node_secret_unusable", reason=f"admin.token cannot be written: {error.strerror}")
             return ""
 
-    def _listening_nodes(self) -> list[str]:
-        """Returns the names of the child nodes that have started and are listening on their ports."""
-        return [node.name for node in self._nodes if node.listening_since_ns is not None]
+    def _load_admin_pages(self) -> HttpApplication:
+        """Imports and builds the application that serves the host's admin port."""
+        from raftcache.server.http.supervisor_pages import supervisor_application  # Imported late: it imports aiohttp.
+
+        return supervisor_application(self._config, self._listening_nodes)
+
+    def _on_client_refused(self, address: str, certificate: str, reason: str) -> None:
+        """Logs that a TLS handshake on the host's admin port has failed."""
+        self._log.event("client_refused", address=address, certificate=certificate, reason=reason)
+
+    def _reload_certificates(self) -> None:
+        """Makes the host's admin port and all nodes read their certificates again."""
+        self._certificates.reload()
+        self._signal_all(signal.SIGHUP)
+
+    def _listening_nodes(self) -> dict[str, bytes]:
+        """Returns the child nodes that have started and are listening on their ports: the address of the socket on which
+        each serves its supervisor, by its name.
+        """
+        return {node.name: node.socket_address for node in self._nodes if node.listening_since_ns is not None}
 
     async def _wait_for_starts(self) -> None:
         """Waits until every node has started or failed once. If some node listens it gives up after a timeout, because
@@ -231,7 +257,9 @@ class Supervisor:
 
         try:
             node.ended.clear()
-            node.pid = self._spawn(node.number, stdin=lifeline, stdout=theirs)
+            with new_node_socket() as private:
+                node.socket_address = private.getsockname()
+                node.pid = self._spawn(node.number, {0: lifeline, 1: theirs, NODE_DESCRIPTOR: private.fileno()})
             loop.add_reader(ours, on_output)
             await node.ended.wait()
         finally:
@@ -239,11 +267,11 @@ class Supervisor:
             os.close(ours)
             os.close(theirs)
 
-    def _spawn(self, number: int, *, stdin: int, stdout: int) -> int:
-        """Starts the child process of node `number` with these descriptors as its standard input and output, and
-        returns its pid.
+    def _spawn(self, number: int, descriptors: Mapping[int, int]) -> int:
+        """Starts the child process of node `number`, and returns its pid. `descriptors` maps each file descriptor that
+        the child gets to the supervisor's descriptor of that file.
         """
-        streams = [(os.POSIX_SPAWN_DUP2, stdin, 0), (os.POSIX_SPAWN_DUP2, stdout, 1)]
+        streams = [(os.POSIX_SPAWN_DUP2, ours, theirs) for theirs, ours in descriptors.items()]
         command = [*self._command, str(number)]
         # SIGHUP would end a node that has no handler yet.
         return os.posix_spawn(command[0], command, self._environment, file_actions=streams, setsigmask=[signal.SIGHUP])

@@ -73,7 +73,7 @@ def test_help_imports_neither_grpc_nor_the_server() -> None:
         "from raftcache.cli import main\n"
         "main(['--help'], standalone_mode=False)\n"
         "print([name for name in sys.modules if name.split('.')[0] in\n"
-        "       ('grpc', 'google', 'asyncio', 'rich', 'structlog', 'lmdb', 'cryptography')\n"
+        "       ('aiohttp', 'grpc', 'google', 'asyncio', 'rich', 'structlog', 'lmdb', 'cryptography')\n"
         "       or name.startswith(('raftcache.server', 'raftcache.config', 'raftcache.client'))], file=sys.stderr)\n"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)

@@ -4,18 +4,17 @@ Work is counted in function calls and in bytes of records. The node's time budge
 it do less in a turn. The compiled build shows few of its calls, so there the other two bounds are what counts.
 """
 
-import ast
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import pytest
 
-from raftcache import server
 from tests.framework.costs import rpcs
 from tests.framework.costs.measuring import MEMORY_BYTES, bugs_of, cost_of, metered_cluster
 from tests.framework.costs.rpcs import Caller, Load, Sizes
 from tests.framework.gateway.grpc_server import ServerHarness
+from tests.framework.network.admin_port import node_pages
 from tests.framework.processes.cluster import Cluster
 
 SIZES = Sizes(calls=40, message_bytes=512 << 10, large_keys=34, depth=1, watchers=500)
@@ -74,10 +73,8 @@ def test_every_rpc_has_loads() -> None:
 
 
 def test_every_admin_path_has_loads() -> None:
-    """Every bytes literal in the server's code that looks like a path is in the list of those that get loads."""
-    trees = [ast.parse(path.read_text()) for path in Path(server.__file__).parent.rglob("*.py")]
-    literals = {node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant)}
-    assert set(rpcs.ADMIN_PATHS) == {each.decode() for each in literals if isinstance(each, bytes) and each[:1] == b"/"}
+    """Every route of the admin port is in the list of those that get loads."""
+    assert set(rpcs.ADMIN_PATHS) == {each.canonical for each in node_pages().app.router.resources()}
 
 
 @pytest.mark.slow

@@ -26,7 +26,7 @@ from tests.framework.processes.cluster import running, wait_until
 pytestmark = pytest.mark.long
 
 TOP = Path(__file__).parents[2]
-CONSOLE = TOP / "raftcache" / "server" / "console"
+CONSOLE = TOP / "raftcache" / "server" / "http"
 HOSTILE = '"><img src=x onerror=attack()>'
 FITS = "return document.documentElement.scrollWidth <= innerWidth"
 
@@ -71,7 +71,7 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
             for host, name in (("cache.test", "hidden"), ("127.0.0.1", HOSTILE)):
                 browser.open(f"http://{host}:{first.admin_port}/")
                 wait_until(partial(shows, name), "the hot key, and a number in each chart")
-        documents += [json.loads(first.http(f"/api/v1/{name}")[1]) for name in ("jobs", "events")]
+        documents += [json.loads(first.http(f"/api/v1/{name}")[1]) for name in ("jobs", "events", "session")]
         browser.wait_for("#summary", "Healthy")
         browser.wait_for("#jobs", HOSTILE)
         browser.wait_for("#events", "job_submitted")
@@ -94,6 +94,47 @@ def test_the_console_follows_a_cluster_from_health_to_its_end(browser: Browser, 
         r"\w+", " ".join(re.findall(r"\*\*(.+?)\*\*", (TOP / "docs/operating/console.md").read_text()))
     )
     assert set(documented) == field_names(documents)
+
+
+def test_people_sign_in_to_the_console_and_out_of_it(browser: Browser, tmp_path: Path) -> None:
+    """An open console asks for credentials once access control is on, and forgets what it has shown when a session ends."""
+    password = "pässword: «long»"
+
+    def sign_in(user: str, secret: str) -> None:
+        browser.wait_for("#login:not([hidden])", "Sign in")
+        script = (
+            "const form = document.forms.login; [form.user.value, form.secret.value] = arguments; form.requestSubmit()"
+        )
+        browser.run(script, user, secret)
+
+    with running(tmp_path, nodes=2, shards=1) as cluster:
+        first, second = (f"http://127.0.0.1:{node.admin_port}/" for node in cluster.nodes)
+        browser.open(first)
+        browser.wait_for("#nodes", "n2")
+        assert [""] == browser.texts("#account")
+        cluster.enable_access_control(password.encode())
+        sign_in("root", "a wrong guess")
+        browser.wait_for("#refusal", "the user name or the password is wrong")
+        assert [""] == browser.texts("#nodes")
+        browser.photograph("login")
+        sign_in("root", password)
+        browser.wait_for("#account", "rootSign out")
+        browser.wait_for("#nodes", "n2")
+        assert "" == browser.run("return document.cookie + document.forms.login.secret.value")
+        browser.photograph("signed-in")
+
+        browser.open(second, width=400, scheme="dark")
+        browser.wait_for("#login:not([hidden])", "Sign in")
+        browser.photograph("login-narrow")
+        sign_in("", (cluster.nodes[1].data / "admin.token").read_text().strip())
+        browser.wait_for("#account", "(node admin)")
+        assert browser.run(FITS)
+        browser.open(first)
+        browser.wait_for("#account", "root")
+        assert [] == browser.errors()
+        browser.click("#logout")
+        browser.wait_for("#login:not([hidden])", "Sign in")
+        assert [""] == browser.texts("#nodes")
 
 
 def large_cluster() -> dict[str, object]:
@@ -126,7 +167,7 @@ def served(directory: Path, documents: dict[str, object]) -> Iterator[str]:
     """The page over fixed documents, below a path as behind a proxy, and without the policy that would hide a careless script."""
     api = shutil.copytree(CONSOLE, directory / "cache") / "api" / "v1"
     api.mkdir(parents=True)
-    for name, document in documents.items():
+    for name, document in ({"session": {"user": None, "session": False}} | documents).items():
         (api / name).write_text(json.dumps(document))
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=directory)) as server:
         threading.Thread(target=server.serve_forever).start()

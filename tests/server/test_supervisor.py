@@ -1,6 +1,5 @@
-"""What a supervisor decides and shows; `integration/test_hosts.py` runs it."""
+"""What a supervisor decides; `integration/test_hosts.py` runs it."""
 
-import asyncio
 import signal
 import subprocess
 import sys
@@ -8,15 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from raftcache.config.settings import Config, ListenSection, NodeSection
-from raftcache.server.http.server import HttpRequest
-from raftcache.server.http.supervisor_pages import SupervisorPages, host_checks, merge_metrics
 from raftcache.server.supervisor import next_backoff
 from tests.framework.processes.ports import free_port
-
-READY = "ready\n"
-OUTSIDE = "[-] cluster: this node does not belong to a cluster yet\nnot ready\n"
-LEADERLESS = "[-] leaders: no leader known: 3\nnot ready\n"
 
 STALLS = """
 import asyncio, signal
@@ -60,61 +52,6 @@ def test_a_stalled_node_is_ended() -> None:
     """A stalled node is killed, because it would keep its share of the host's connections waiting."""
     with subprocess.Popen([sys.executable, "-c", STALLS], stdin=subprocess.PIPE) as node:
         assert -signal.SIGALRM == node.wait()
-
-
-@pytest.mark.parametrize(
-    ("first", "second", "ready"),
-    [
-        (READY, READY, True),
-        (READY, OUTSIDE, True),
-        (OUTSIDE, OUTSIDE, False),
-        (READY, LEADERLESS, False),
-        (READY, "", False),
-    ],
-)
-def test_a_host_is_ready_when_its_members_are(first: str, second: str, ready: bool) -> None:
-    """A node that has yet to join does not hold a rolling update up."""
-    assert ready == all(check.ok for check in host_checks({"h.1": first, "h.2": second}))
-
-
-def test_metrics_are_merged_by_family() -> None:
-    """A node that does not respond is down, as if Prometheus had scraped it."""
-    text = '# HELP x Some x.\n# TYPE x gauge\nx{why="a b"} 2.0\n'
-    assert [
-        "# TYPE up gauge",
-        'up{instance="h:1"} 1',
-        'up{instance="h:2"} 0',
-        'up{instance="h:3"} 1',
-        "# HELP x Some x.",
-        "# TYPE x gauge",
-        'x{why="a b",instance="h:1"} 2.0',
-        'x{why="a b",instance="h:3"} 2.0',
-    ] == merge_metrics({"h:1": text, "h:2": "", "h:3": text}).splitlines()
-
-
-def pages_of(node_port: int) -> SupervisorPages:
-    listen = ListenSection(admin=f"127.0.0.1:{node_port - ListenSection().port_step}")
-    return SupervisorPages(Config(node=NodeSection(name="h"), listen=listen), lambda: ["h.1"])
-
-
-def test_a_redirect_keeps_the_callers_name_for_the_host() -> None:
-    """A redirect keeps the host name that the caller used, since the advertised one may not resolve there."""
-    response = pages_of(7412)(HttpRequest(b"GET", b"/", b"", "", keep_alive=False, host="db:7402"))
-    assert (("Location", "http://db:7412/"),) == response.headers
-
-
-async def test_a_node_that_dies_in_a_scrape_is_down() -> None:
-    """Half a line would make Prometheus refuse the series of all nodes."""
-
-    async def die(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        await reader.readuntil(b"\r\n\r\n")
-        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 99\r\nConnection: close\r\n\r\nraftca")
-        writer.close()
-
-    async with await asyncio.start_server(die, "127.0.0.1", 0) as node:
-        port = node.sockets[0].getsockname()[1]
-        response = await pages_of(port)(HttpRequest(b"GET", b"/metrics", b"", "", keep_alive=False))
-    assert [f'up{{instance="127.0.0.1:{port}"}} 0'] == response.body.decode().splitlines()[1:]
 
 
 def test_a_node_that_hangs_at_its_start_does_not_hold_the_host_back(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-// The console: fetches four JSON documents and draws them. Each view is a function from documents to elements.
+// The console: fetches five JSON documents and draws them. Each view is a function from documents to elements.
 //
 // Names of keys, nodes and reasons are other people's text. They enter the page as text nodes and attributes, never as markup.
 
@@ -11,7 +11,7 @@ const LARGE_NODES_MAX = 15;
 const CATALOG = 0;
 
 const NO_LOAD = { nodes: [], shards: [], history: {} };
-const documents = { cluster: null, load: null, jobs: null, events: null };
+const documents = { session: null, cluster: null, load: null, jobs: null, events: null };
 const errors = new Map(); // by document; it keeps its last content, greyed out
 const selected = { node: null, shard: null };
 
@@ -203,7 +203,8 @@ function keys({ hot_keys: hot }) {
     key === null ? small("hidden") : html("code", { title: key }, key),
     namespace ?? "–", shard, number(rate), bar(rate / hot[0].operations_per_second),
   ]);
-  const hint = hot[0].key === null ? small(prose("The setting `console.key_names` says who sees the names.")) : "";
+  const rule = "A name is shown to those who may read the key, as far as the setting `console.key_names` allows.";
+  const hint = hot.some((each) => each.key === null) ? small(prose(rule)) : "";
   return [table(["Key", "Namespace", "Shard", "Ops/s", "Load"], rows), hint];
 }
 
@@ -230,8 +231,13 @@ function events({ events: all }) {
 
 const identity = (cluster) => html("span", {}, joined(`cluster ${cluster.cluster}`, `feature level ${cluster.feature_level}`));
 
+const account = ({ user, session }) =>
+  user ? [html("b", {}, user), session && html("button", { id: "logout" }, "Sign out")] : [];
+
 // By the document that they show, then by the id of their place in the page.
-const VIEWS = { cluster: { identity, summary, findings, nodes, map, shards }, load: { charts, keys }, jobs: { jobs }, events: { events } };
+const VIEWS = {
+  session: { account }, cluster: { identity, summary, findings, nodes, map, shards }, load: { charts, keys }, jobs: { jobs }, events: { events },
+};
 
 // --- The page ---
 
@@ -261,10 +267,17 @@ function draw() {
   if (focused) byId(focused)?.focus({ preventScroll: true });
 }
 
+// The node refuses a POST without this header, which the pages of other sites cannot set.
+const call = (name, method = "GET", headers = {}) =>
+  fetch(`api/v1/${name}`, { method, headers: { "X-Requested-With": "console", ...headers }, signal: AbortSignal.timeout(TIMEOUT_MS) });
+
+// Returns what to tell the user above the login form if the node wants other credentials, and otherwise null.
 async function fetchDocument(name) {
   try {
-    const response = await fetch(`api/v1/${name}`, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+    const response = await call(name);
     const body = await response.json();
+    if (response.status === 401) return documents.session ? "Your session has ended." : "";
+    if (response.status === 403) return body.error;
     if (response.ok) {
       documents[name] = body;
       errors.delete(name);
@@ -274,6 +287,7 @@ async function fetchDocument(name) {
   } catch {
     errors.set(name, "This node does not respond. Grey parts are out of date. Any other node serves the same console.");
   }
+  return null;
 }
 
 let timer = null;
@@ -281,17 +295,64 @@ let refreshing = false;
 
 async function refresh() {
   clearTimeout(timer);
-  if (refreshing || document.hidden || !byId("live").checked) return;
+  if (refreshing || document.hidden || !byId("live").checked || !byId("login").hidden) return;
   refreshing = true;
-  await Promise.all(Object.keys(documents).map(fetchDocument));
+  const refusal = (await Promise.all(Object.keys(documents).map(fetchDocument))).find((each) => each !== null);
   refreshing = false;
+  if (refusal !== undefined) return askForCredentials(refusal);
+  document.querySelector("main").hidden = false;
   timer = setTimeout(refresh, REFRESH_MS);
   draw();
   if (!errors.has("cluster")) byId("updated").textContent = `updated ${moment(Date.now())}`;
 }
 
+// --- Signing in and out ---
+
+// Removes all that the last user has seen from the page, and shows the login form.
+function askForCredentials(refusal) {
+  for (const name of Object.keys(documents)) documents[name] = null;
+  errors.clear();
+  for (const id of ["errors", "updated", ...Object.values(VIEWS).flatMap(Object.keys)]) show(id, []);
+  show("refusal", refusal);
+  document.title = "Sign in · raftcache";
+  document.querySelector("main").hidden = true;
+  byId("login").hidden = false;
+  byId("login").elements.user.focus();
+}
+
+async function signIn(event) {
+  event.preventDefault();
+  const form = byId("login");
+  const { user, secret } = form.elements;
+  // Basic takes any characters, and a token in place of the password.
+  const credentials = btoa(String.fromCharCode(...new TextEncoder().encode(`${user.value.trim()}:${secret.value}`)));
+  form.querySelector("button").disabled = true;
+  try {
+    const response = await call("login", "POST", { Authorization: `Basic ${credentials}` });
+    if (response.ok) {
+      form.hidden = true;
+      byId("live").checked = true;
+      refresh();
+    } else {
+      show("refusal", prose((await response.json()).error));
+    }
+  } catch {
+    show("refusal", "This node does not respond.");
+  }
+  secret.value = "";
+  form.querySelector("button").disabled = false;
+}
+
+async function signOut() {
+  const response = await call("logout", "POST").catch(() => null);
+  if (response?.ok) location.reload();
+  else show("errors", html("p", {}, "This node does not respond, so you are still signed in."));
+}
+
+byId("login").addEventListener("submit", signIn);
 document.addEventListener("click", ({ target }) => {
-  const button = target.closest("button");
+  if (target.id === "logout") return signOut();
+  const button = target.closest("main button");
   if (!button) return;
   selected[button.name] = selected[button.name] === button.value ? null : button.value;
   draw();

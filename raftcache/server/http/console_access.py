@@ -1,4 +1,4 @@
-"""Decides who may use the web console, and who may see key names in it. The admin port has neither TLS nor users.
+"""Decides under which host names the web console is served, and who may see key names in it.
 
 - A hostile web page can point its own DNS name at a node, and read responses through an operator's browser (DNS
   rebinding; etcd was open to it until 3.4). The browser sends that name as Host, so only IP addresses and known names
@@ -10,43 +10,59 @@ import ipaddress
 import re
 import socket
 
+from aiohttp import hdrs, web
+
+from raftcache.auth.authorizer import Authorizer
 from raftcache.config.settings import Config
 from raftcache.config.validation import is_loopback
-from raftcache.server.http.server import HttpRequest
+from raftcache.server.http.request_access import RequestAccess
 
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+?)\.?)(?::\d+)?", re.ASCII)
+_PROXY_HEADERS = ("Forwarded", "Via", "X-Forwarded-For", "X-Forwarded-Proto", "X-Real-IP")
 
 
 class ConsoleAccess:
     """The access rules of the web console: which Host headers it accepts, and which callers may see key names."""
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, authorizer: Authorizer, access: RequestAccess) -> None:
+        self._authorizer = authorizer
+        self._access = access
         listen, console = config.listen, config.console
         own = (listen.admin, listen.advertised_admin, listen.advertised_client, listen.advertise_peer)
         names = ("localhost", socket.gethostname(), *own, *console.hosts.split(","))
         self._names = {_host_name(each) for each in names} - {""}
         self._key_names = console.key_names
-        if console.key_names == "auto":
-            self._key_names = "never" if config.tls.client_cert else "local"
+        self._client_port_has_tls = bool(config.tls.client_cert)
 
-    def allows_host(self, request: HttpRequest) -> bool:
+    def allows_host(self, request: web.Request) -> bool:
         """Returns whether the request's Host header is an IP address or a known name of this node, which prevents DNS
         rebinding. The port is ignored, because tunnels change it.
         """
-        name = _host_name(request.host)
+        name = _host_name(request.headers.get(hdrs.HOST, ""))
         try:
             ipaddress.ip_address(name)
         except ValueError:
             return name in self._names
         return True
 
-    def shows_key_names(self, request: HttpRequest) -> bool:
-        """Returns whether this caller may see the names of hot keys. By the setting `console.key_names` that is
-        everybody, nobody, or only callers on loopback.
+    def shows_key_name(self, request: web.Request, namespace: str, key: bytes) -> bool:
+        """Returns whether the caller may see the name of a hot key in the named namespace. It must have the right to
+        read the key, and the setting `console.key_names` must allow it: for everybody, nobody, or callers on loopback.
         """
-        if self._key_names == "local":
-            return is_loopback(request.caller) and is_loopback(_host_name(request.host))
-        return self._key_names == "always"
+        permissions = self._access.permissions(request)
+        if permissions is None or not permissions.in_namespace(namespace).readable.contains(key):
+            return False
+        policy = self._key_names
+        if policy == "auto":
+            policy = "always" if self._authorizer.enabled else "never" if self._client_port_has_tls else "local"
+        return policy == "always" or (policy == "local" and _is_local(request))
+
+
+def _is_local(request: web.Request) -> bool:
+    """Returns whether a request comes from this machine and names a loopback address, and no header reveals a proxy."""
+    if any(name in request.headers for name in _PROXY_HEADERS):
+        return False
+    return is_loopback(request.remote or "") and is_loopback(_host_name(request.headers.get(hdrs.HOST, "")))
 
 
 def _host_name(host: str) -> str:

@@ -1,6 +1,6 @@
 """The console's JSON documents for the cluster, its jobs and its events. docs/operating/console.md explains each field.
 
-Fields are listed one by one: the port has no authentication, so nothing must become public just by being added to a
+Fields are listed one by one: the port may be open to all, so nothing must become public just by being added to a
 class. Ids of nodes and clusters are strings, because JavaScript rounds numbers beyond 53 bits. Each `fetch_` function
 raises `Unavailable` if the node belongs to no cluster.
 """

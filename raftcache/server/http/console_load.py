@@ -9,7 +9,7 @@ Rules of this file:
 
 from bisect import bisect_left
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, zip_longest
 from typing import TypeVar
 
@@ -136,9 +136,9 @@ def percentile_ms(bounds: Sequence[float], counts: Sequence[int], percent: int) 
     return round(1000 * (hi - (hi - lo) * (totals[at] - rank) / counts[at]), 3)
 
 
-async def fetch_cluster_load(node: Node, *, key_names: bool) -> Document:
-    """Returns the document of /api/v1/load: hot keys, rates and latencies of all nodes that respond. Keys are named
-    only if `key_names` is set.
+async def fetch_cluster_load(node: Node) -> Document:
+    """Returns the document of /api/v1/load: hot keys, rates and latencies of all nodes that respond. Its keys are
+    bytes, which JSON cannot encode, so it must pass `with_key_names` before anybody sees it.
 
     Raises: `Unavailable` if the node belongs to no cluster; `UnsupportedVersion`.
     """
@@ -156,7 +156,7 @@ async def fetch_cluster_load(node: Node, *, key_names: bool) -> Document:
         "window_seconds": WINDOW_SECONDS,
         "hot_keys": [
             {
-                "key": printable(key) if key_names else None,
+                "key": key,
                 "namespace": namespaces.get(namespace),
                 "shard": engine.owner(slot_of(key)),
                 _RATE: rate,
@@ -167,6 +167,19 @@ async def fetch_cluster_load(node: Node, *, key_names: bool) -> Document:
         "nodes": [{"node": str(node_id), **report.node} for node_id, report in sorted(reports.items()) if report.node],
         "history": merge_histories([report.history for report in reports.values()]),
     }
+
+
+def with_key_names(document: Document, is_visible: Callable[[str, bytes], bool]) -> Document:
+    """Returns a console document with its hot keys, if it has any, as one viewer may see them: as text if
+    `is_visible(namespace, key)`, and otherwise as None. The name of a namespace that was dropped is "".
+    """
+    if "hot_keys" not in document:
+        return document
+    hot_keys = [
+        each | {"key": printable(each["key"]) if is_visible(each["namespace"] or "", each["key"]) else None}
+        for each in document["hot_keys"]
+    ]
+    return document | {"hot_keys": hot_keys}
 
 
 def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:

@@ -1,9 +1,35 @@
 """The conditions under which a node is ready. /readyz lists them, and the gRPC health service reports their result."""
 
+from dataclasses import dataclass
+
 from raftcache.catalog.changes.node_replacement import is_replacing_in_place
 from raftcache.node.node import Node
-from raftcache.server.http.server import ReadinessCheck
 from raftcache.telemetry.events import redact_keys
+
+
+@dataclass(frozen=True, slots=True)
+class ReadinessCheck:
+    """One condition of a node's readiness, and whether it holds. `detail` says what is missing, or gives the current
+    state.
+    """
+
+    name: str
+    ok: bool
+    detail: str = ""
+
+
+def readiness_report(checks: list[ReadinessCheck], *, reasons: bool, verbose: bool) -> tuple[int, str]:
+    """Returns the status and body of /readyz: 200 if all checks pass, otherwise 503. With `reasons` it lists the failed
+    checks, or all if `verbose` is set too, in the format of the Kubernetes API server.
+    """
+    ok = all(check.ok for check in checks)
+    lines = [
+        f"[{'+' if check.ok else '-'}] {check.name}{': ' if check.detail else ''}{check.detail}"
+        for check in checks
+        if reasons and (verbose or not check.ok)
+    ]
+    lines.append("ready" if ok else "not ready")
+    return 200 if ok else 503, "\n".join(lines) + "\n"
 
 
 def readiness_checks(node: Node, *, draining: bool) -> list[ReadinessCheck]:

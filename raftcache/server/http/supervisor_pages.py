@@ -5,19 +5,26 @@
     /metrics    the series of all nodes, and their `up`, each with its node's address as `instance`
     the rest    is redirected to a node. Through a proxy every caller would seem to be on loopback, and see key names
 
-Concurrent requests for a page share one response, so many callers put no more load on the nodes than one.
+The supervisor knows no users. It passes each caller's credentials to the nodes (`supervisor_socket`), and shows metrics
+and the reasons of /readyz only if they agree. So while no node responds, it shows them to nobody.
 """
 
 import asyncio
+import json
+import os
 import re
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from dataclasses import dataclass
+
+import aiohttp
+from aiohttp import hdrs, web
 
 from raftcache.config.processes import hosted_nodes
 from raftcache.config.settings import Config
 from raftcache.net.addresses import parse_address
-from raftcache.net.dial import require_open
-from raftcache.server.http.server import HandlerResult, HttpRequest, HttpResponse, ReadinessCheck, readiness_response
+from raftcache.server.http.application import AdminApplication, caller_of, live
+from raftcache.server.http.readiness import ReadinessCheck, readiness_report
+from raftcache.server.http.supervisor_socket import ACCESS_HEADER, CALLER_HEADER
 
 RESPONSE_SECONDS_MAX = 4.0
 """Timeout for fetching a page from one node. It is below the timeouts of probes (5 s in deploy/) and scrapes (10 s)."""
@@ -27,76 +34,109 @@ PagesByNode = Mapping[str, str]
 """The body of one page from each node; empty if the node did not respond."""
 
 
-class SupervisorPages:
-    """The HTTP handler of the supervisor, the parent process of a machine's several nodes. It combines /readyz and
-    /metrics of all those nodes, and redirects other paths to one of them.
-    """
+@dataclass(frozen=True, slots=True)
+class _NodeResponse:
+    """A node's response to its supervisor."""
 
-    def __init__(self, host: Config, listening: Callable[[], list[str]]) -> None:
-        """Creates the HTTP handler that combines the admin pages of all nodes on one machine. `host` holds that
-        machine's settings, which give the nodes' addresses. `listening` returns the names of the nodes that are
-        listening now.
-        """
+    status: int
+    text: str
+    headers: Mapping[str, str]
+
+
+def supervisor_application(host: Config, listening: Callable[[], Mapping[str, bytes]]) -> AdminApplication:
+    """Returns the application that serves the admin port of a machine with several nodes. `host` holds that machine's
+    settings. `listening` returns the nodes that are listening now: the address of each one's private socket, by name.
+    """
+    pages, application = _SupervisorPages(host, listening), AdminApplication()
+    router = application.app.router
+    router.add_get("/livez", live)
+    router.add_get("/readyz", pages.show_readiness)
+    router.add_get("/metrics", pages.show_metrics)
+    router.add_get("/{path:.*}", pages.redirect)
+    return application
+
+
+class _SupervisorPages:
+    """The HTTP handlers of the supervisor, the parent process of a machine's several nodes."""
+
+    def __init__(self, host: Config, listening: Callable[[], Mapping[str, bytes]]) -> None:
         self._nodes = {config.node.name: config.listen for config in (hosted.config() for hosted in hosted_nodes(host))}
         self._listening = listening
-        self._pending: dict[bytes, asyncio.Task[HttpResponse]] = {}
 
-    def __call__(self, request: HttpRequest) -> HandlerResult:
-        """Answers /livez itself, /readyz and /metrics with the combined pages of all nodes on this machine, and any
-        other path with a redirect to one node. Concurrent requests for a page share one fetch.
-        """
-        path = request.path
-        if path == b"/livez":
-            return HttpResponse(200, b"ok\n")
-        if path not in (b"/readyz", b"/metrics"):
-            return self._redirect(request)
-        if path not in self._pending or self._pending[path].done():
-            # In no group: a bug in a page must not end the supervisor, and with it all nodes.
-            self._pending[path] = asyncio.get_running_loop().create_task(self._build_page(path), name=path.decode())
-        return self._pending[path]
+    async def show_readiness(self, request: web.Request) -> web.Response:
+        """Responds with the readiness of the host, and with that of each node if the caller may monitor the cluster."""
+        responses = await self._ask_nodes(request, "/readyz")
+        checks = host_checks({name: responses[name].text if name in responses else "" for name in self._nodes})
+        status, text = readiness_report(checks, reasons=_may_monitor(responses), verbose=True)
+        return web.Response(status=status, text=text)
 
-    async def _build_page(self, path: bytes) -> HttpResponse:
-        """Fetches `path` from all listening nodes in parallel, and returns the combined response."""
-        async with asyncio.TaskGroup() as tasks:
-            asked = {
-                name: tasks.create_task(_http_get(self._nodes[name].admin, path), name=name)
-                for name in self._listening()
-            }
-        texts = {name: asked[name].result() if name in asked else "" for name in self._nodes}
-        if path == b"/readyz":
-            return readiness_response(host_checks(texts), verbose=True)
-        merged = merge_metrics({self._nodes[name].advertised_admin: text for name, text in texts.items()})
-        return HttpResponse(200, merged.encode(), PROMETHEUS_TEXT)
+    async def show_metrics(self, request: web.Request) -> web.Response:
+        """Responds with the metrics of all nodes, or with a node's refusal if the caller may not monitor the cluster."""
+        responses = await self._ask_nodes(request, "/metrics")
+        if not responses:
+            return web.Response(status=503, text="no node of this host responds\n")
+        if not _may_monitor(responses):
+            refusal = max(responses.values(), key=lambda each: each.status)
+            kept = (name for name in (hdrs.CONTENT_TYPE, hdrs.WWW_AUTHENTICATE) if name in refusal.headers)
+            headers = {name: refusal.headers[name] for name in kept}
+            return web.Response(status=refusal.status, text=refusal.text, headers=headers)
+        texts = {name: response.text for name, response in responses.items() if response.status == 200}
+        merged = merge_metrics({listen.advertised_admin: texts.get(name, "") for name, listen in self._nodes.items()})
+        return web.Response(body=merged.encode(), headers={hdrs.CONTENT_TYPE: PROMETHEUS_TEXT})
 
-    def _redirect(self, request: HttpRequest) -> HttpResponse:
-        """Returns a redirect to the same path on the admin port of a listening node, or status 503 if no node
+    async def redirect(self, request: web.Request) -> web.Response:
+        """Redirects to the same path on the admin port of a listening node, or responds with status 503 if no node
         listens.
         """
-        if not (names := self._listening()):
-            return HttpResponse(503, b"no node of this host listens\n")
-        address = self._nodes[names[0]].advertised_admin
+        if not (listening := self._listening()):
+            return web.Response(status=503, text="no node of this host listens\n")
+        address = self._nodes[next(iter(listening))].advertised_admin
         # The caller's name for this host is known to work for the caller.
-        if dialed := re.fullmatch(r"([\w.-]+|\[[\w:.]+\]):\d+", request.host, re.ASCII):
+        if dialed := re.fullmatch(r"([\w.-]+|\[[\w:.]+\]):\d+", request.headers.get(hdrs.HOST, ""), re.ASCII):
             address = f"{dialed[1]}:{parse_address(address)[1]}"
-        location = f"http://{address}{request.path.decode()}?{request.query.decode()}".removesuffix("?")
-        return HttpResponse(307, f"see {location}\n".encode(), headers=(("Location", location),))
+        scheme = "http" if request.get_extra_info("sslcontext") is None else "https"
+        location = f"{scheme}://{address}{request.rel_url.raw_path_qs}"
+        return web.Response(status=307, text=f"see {location}\n", headers={hdrs.LOCATION: location})
+
+    async def _ask_nodes(self, request: web.Request, path: str) -> dict[str, _NodeResponse]:
+        """Fetches `path` from all listening nodes in parallel, in the name of the caller of `request`. Returns the
+        responses of those that answer, by name.
+        """
+        headers = {CALLER_HEADER: json.dumps(caller_of(request))}
+        if authorization := request.headers.get(hdrs.AUTHORIZATION):
+            # No valid credentials have other characters, and a header cannot be sent with all of them.
+            headers[hdrs.AUTHORIZATION] = re.sub(r"[^ -~]", "?", authorization)
+        async with asyncio.TaskGroup() as tasks:
+            asked = {
+                name: tasks.create_task(_ask_node(address, path, headers), name=name)
+                for name, address in self._listening().items()
+            }
+        return {name: response for name, task in asked.items() if (response := task.result()) is not None}
 
 
-async def _http_get(address: str, path: bytes) -> str:
-    """Returns the body of an HTTP GET of `path` from `address`, or an empty string if it fails, times out or is cut
+async def _ask_node(address: bytes, path: str, headers: Mapping[str, str]) -> _NodeResponse | None:
+    """Returns the response to a GET of `path` on a node's private socket, or None if it fails, times out or is cut
     short.
     """
     try:
-        async with asyncio.timeout(RESPONSE_SECONDS_MAX):
-            # Linux takes a wildcard address for loopback.
-            reader, writer = await asyncio.open_connection(*parse_address(address))
-            with closing(writer):
-                require_open(writer)
-                writer.write(b"GET %s HTTP/1.0\r\n\r\n" % path)
-                head, _, body = (await reader.read()).partition(b"\r\n\r\n")
-    except OSError:
-        return ""
-    return body.decode(errors="replace") if b"Content-Length: %d\r\n" % len(body) in head else ""
+        async with (
+            asyncio.timeout(RESPONSE_SECONDS_MAX),
+            aiohttp.ClientSession(connector=aiohttp.UnixConnector(os.fsdecode(address))) as session,
+            session.get(f"http://localhost{path}", headers=headers) as response,
+        ):
+            text = await response.text(errors="replace")
+    except (aiohttp.ClientError, OSError):
+        return None
+    # Without the node's verdict it is not the page, but the refusal of a request that was too large, for example.
+    return _NodeResponse(response.status, text, response.headers) if ACCESS_HEADER in response.headers else None
+
+
+def _may_monitor(responses: Mapping[str, _NodeResponse]) -> bool:
+    """Returns whether the nodes' `responses` say that the caller may monitor the cluster: one of them has accepted its
+    credentials, or none has access control. A node that has yet to join has none, and must not open the others.
+    """
+    verdicts = {response.headers[ACCESS_HEADER] for response in responses.values()}
+    return "granted" in verdicts or verdicts == {"off"}
 
 
 def host_checks(texts: PagesByNode) -> list[ReadinessCheck]:

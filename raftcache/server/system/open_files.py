@@ -10,9 +10,9 @@ import resource
 
 from raftcache.storage.lmdb.open_envs import FILES_PER_STATE
 
-PEER_AND_ADMIN_FILES_MAX = 352
-"""The file descriptors that are reserved for other nodes (128) and probes (64) at their limits, and, on both ports, for
-TLS handshakes in progress (64, two files each) and connections that wait for one (32)."""
+PEER_AND_ADMIN_FILES_MAX = 384
+"""The file descriptors that are reserved for other nodes (128) and probes (64) at their limits, and, on three ports, for
+TLS handshakes in progress (72, two files each) and connections that wait for one (48)."""
 STORAGE_SHARE = 8
 """One in this many of the descriptors that are free after recovery is reserved for storage. That is 125 of the usual
 1,024, enough for 40 new shards.

@@ -454,6 +454,9 @@ ADMIN_PATHS = (
     "/api/v1/events",
     "/api/v1/load",
     "/api/v1/jobs",
+    "/api/v1/login",
+    "/api/v1/logout",
+    "/api/v1/session",
     "/console.css",
     "/console.js",
     "/icon.svg",
@@ -473,7 +476,8 @@ def admin_loads(caller: Caller, path: str) -> Iterator[Load]:
             connection.sendall(head * count)
             connection.shutdown(socket.SHUT_WR)
             with connection.makefile("rb") as answers:
-                return Counter(line.split()[2].decode() for line in answers if line.startswith(b"HTTP/1.1 "))
+                statuses = [line.split()[1].decode() for line in answers if line.startswith(b"HTTP/1.1 ")]
+        return Counter("OK" if status in ("200", "204") else status for status in statuses)
 
     def send_on_all(head: bytes) -> Counter[str]:
         with ThreadPoolExecutor(CONNECTIONS_MAX) as threads:
@@ -482,7 +486,11 @@ def admin_loads(caller: Caller, path: str) -> Iterator[Load]:
                 Counter(),
             )
 
-    start = f"HEAD {path} HTTP/1.1\r\nHost: localhost\r\n".encode()
-    yield Load(f"HEAD {path}: pipelined", partial(send, start + b"\r\n", caller.sizes.calls))
-    headers = b"a:\r\n" * ((HEAD_BYTES_MAX - len(start)) // 4 - 1)
-    yield Load(f"HEAD {path}: most headers, on all connections", partial(send_on_all, start + headers + b"\r\n"))
+    method = "POST" if path.endswith(("/login", "/logout")) else "HEAD"
+    start = (
+        f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nX-Requested-With: test\r\nAuthorization: Bearer x\r\n".encode()
+    )
+    yield Load(f"{method} {path}: pipelined", partial(send, start + b"\r\n", caller.sizes.calls))
+    # aiohttp takes 128 headers. Cookies fill the rest.
+    headers = b"a:\r\n" * 120 + b"Cookie: " + b"a=; " * ((HEAD_BYTES_MAX - len(start) - 500) // 4) + b"\r\n"
+    yield Load(f"{method} {path}: most headers, on all connections", partial(send_on_all, start + headers + b"\r\n"))

@@ -1,5 +1,6 @@
 """Peers, clients and servers that a test controls frame by frame.
 
+- `admin_port`: an admin port in the test's own process, and a client that writes raw HTTP to it.
 - `peers`: real peer networks on loopback, and a peer that a test drives by hand.
 - `snapshots`: the sending and the receiving end of a snapshot transfer.
 - `raft_messages`: encodes Raft messages as nodes send them.

@@ -12,6 +12,7 @@ import contextlib
 import json
 import os
 import signal
+import ssl
 import subprocess
 import sys
 import time
@@ -24,7 +25,8 @@ from pathlib import Path
 import grpc
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc
+from raftcache.admin.v1 import admin_pb2, admin_pb2_grpc, auth_pb2, auth_pb2_grpc
+from raftcache.storage.data_directory import ADMIN_TOKEN
 from raftcache.v1 import kv_pb2_grpc
 from tests.framework.processes.ports import free_ports
 
@@ -179,10 +181,20 @@ class Node:
         """Returns the logged events with this name. The log limits repeats, so only a metric counts frequent events."""
         return [record for record in self.history() if record.get("event") == name]
 
-    def http(self, path: str) -> tuple[int, str]:
-        """Gets a path of the admin port, and returns the status and the body."""
+    def http(self, path: str, *, token: str | None = None) -> tuple[int, str]:
+        """Gets a path of the admin port, by HTTPS if that has a certificate, and returns the status and the body. It
+        presents `token`, by default the node's admin token, and nothing if that is "".
+        """
+        if token is None and (file := self.data / ADMIN_TOKEN).exists():
+            token = file.read_text().strip()
+        tls = None
+        if "tls.admin_cert" in self.settings:
+            tls = ssl.create_default_context(cafile=str(self.settings["tls.client_ca"]))
+            tls.load_cert_chain(str(self.settings["tls.admin_cert"]), str(self.settings["tls.admin_key"]))
+        url = f"{'https' if tls else 'http'}://{self.admin_address}{path}"
+        request = urllib.request.Request(url, headers={"Authorization": f"Bearer {token}"} if token else {})
         try:
-            with urllib.request.urlopen(f"http://{self.admin_address}{path}", timeout=60) as answer:
+            with urllib.request.urlopen(request, timeout=60, context=tls) as answer:
                 return answer.status, answer.read().decode()
         except urllib.error.HTTPError as refusal:
             with refusal:
@@ -244,6 +256,13 @@ class Cluster:
             wait_until(lambda: len(self.info().shards) > 1, "the shards to be listed")
             self.shards = len(self.info().shards) - 1
         self.wait_leaders()
+
+    def enable_access_control(self, password: bytes) -> None:
+        """Adds the administrator `root` with this password, and switches access control on."""
+        with grpc.insecure_channel(self.nodes[0].address) as channel:
+            auth = auth_pb2_grpc.AuthServiceStub(channel)
+            auth.AddUser(auth_pb2.AddUserRequest(name="root", roles=["admin"], password=password), timeout=60)
+            auth.EnableAuth(auth_pb2.EnableAuthRequest(force=True), timeout=60)
 
     def wait_leaders(self, *, seconds: float = LEADER_SECONDS) -> None:
         """Waits until the first running node sees a leader in every shard."""

@@ -17,6 +17,7 @@ import redis
 
 from raftcache import Client
 from raftcache.cli.toolkit.pids import identity_of
+from raftcache.server.system import dev_ca
 from tests.framework.processes.cluster import Node, wait_until
 from tests.framework.processes.hosts import PORT_STEP, Hosts, pids_of
 
@@ -34,6 +35,11 @@ def command(*words: object) -> str:
 def listeners(port: int) -> int:
     rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()]
     return sum(row[1].endswith(f":{port:04X}") and row[3] == "0A" for row in rows)
+
+
+def has_aiohttp(pid: int) -> bool:
+    """Returns whether the process has loaded aiohttp's compiled modules."""
+    return "/aiohttp/" in Path(f"/proc/{pid}/maps").read_text()
 
 
 def wait_serving(host: Node, nodes: int) -> None:
@@ -67,18 +73,26 @@ def counting(hosts: Hosts, routing: str) -> Iterator[None]:
 
 @pytest.mark.slow
 def test_a_supervisor_restarts_its_nodes_and_leaves_no_orphans(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One address initialises both nodes; only the supervisor notifies systemd, and its admin port responds for all."""
+    """One address initialises both nodes; only the supervisor notifies systemd, and its admin port responds for all, by
+    HTTPS. No process imports aiohttp before that port is used, and with access control a scrape needs a token.
+    """
+    authority, issued = dev_ca.create_authority(tmp_path / "tls"), dev_ca.issue_node(tmp_path / "tls", "n1")
     monkeypatch.setenv("NOTIFY_SOCKET", f"@raftcache-test-{os.getpid()}")
     with (
         closing(Hosts(tmp_path, processes=2, hosts=1, shards=1)) as hosts,
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd,
     ):
         systemd.bind(f"\0raftcache-test-{os.getpid()}")
-        hosts.start()
         (host,) = hosts.nodes
+        host.settings |= {"tls.admin_cert": issued.certificate, "tls.admin_key": issued.key}
+        host.settings |= {"tls.client_ca": authority.certificate, "tls.admin_client_auth": "required"}
+        hosts.start()
+        processes = [host.process.pid, *pids_of(host)]
+        assert [False] * 3 == list(map(has_aiohttp, processes))
         own = {f"n1.{number}": f"127.0.0.1:{host.client_port + number * PORT_STEP}" for number in (1, 2)}
         assert own == {node.name: node.client_address for node in hosts.info().nodes}
         wait_serving(host, 2)
+        assert [True] * 3 == list(map(has_aiohttp, processes))
         first, second = pids_of(host)
         host.send(signal.SIGHUP)
         os.kill(second, signal.SIGKILL)
@@ -88,6 +102,12 @@ def test_a_supervisor_restarts_its_nodes_and_leaves_no_orphans(tmp_path: Path, m
         assert first == pids_of(host)[0]
         assert "version" in json.loads(host.http("/version")[1])
         assert "console.js" in host.http("/")[1]
+        hosts.enable_access_control(b"a long password")
+        wait_until(lambda: 401 == host.http("/metrics", token="")[0], "a stranger's scrape to be refused")
+        assert 2 == host.metric("up")
+        assert 401 == host.http("/api/v1/cluster", token="")[0]
+        assert 2 == len(json.loads(host.http("/api/v1/cluster")[1])["nodes"])
+        assert host.http("/readyz", token="")[1] in ("ready\n", "not ready\n")
         host.kill()
         wait_until(lambda: not any(map(identity_of, pids_of(host))), "the orphans to end")
         assert 2 == len(host.events("node_stopped"))

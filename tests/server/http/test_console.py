@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+from collections.abc import Awaitable, Callable
+from functools import partial
 from random import Random
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -11,47 +13,61 @@ import pytest
 from raftcache.clock import NS_PER_SECOND
 from raftcache.config import settings
 from raftcache.config.settings import Config
-from raftcache.server.http import server
-from raftcache.server.http.console import CACHE_NS, CachedResponse, WebConsole
-from raftcache.server.http.console_access import ConsoleAccess
-from raftcache.server.http.console_load import LoadRecorder, percentile_ms, printable
+from raftcache.node.node import Node
+from raftcache.server.http.console import CACHE_NS, CachedDocument
+from raftcache.server.http.console_api import fetch_cluster, fetch_jobs
+from raftcache.server.http.console_load import (
+    LoadRecorder,
+    fetch_cluster_load,
+    percentile_ms,
+    printable,
+    with_key_names,
+)
 from raftcache.server.http.readiness import readiness_checks
 from raftcache.shard.request import Request
 from raftcache.shard.routing.hot_keys import KeySampler
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, PutMany
 from raftcache.telemetry.metrics import Metrics
+from tests.framework.network.admin_port import fake_documents, node_pages, serving
 from tests.framework.nodes.cluster import InProcessCluster, administer
 
 HERE, ELSEWHERE = "127.0.0.1", "192.0.2.9"
 
 
-def request(path: str = "/", *, host: str = "localhost", caller: str = HERE) -> server.HttpRequest:
-    return server._parse_request(f"GET {path} HTTP/1.1\r\nHost: {host}".encode(), caller)
+def fetch(nodes: InProcessCluster, build: Callable[[Node], Awaitable[Any]]) -> Any:
+    """Returns the document that `build` makes on the first node, or the one that says why it cannot."""
 
-
-def fetch(nodes: InProcessCluster, console: WebConsole, name: str, caller: str = HERE) -> Any:
     async def call() -> Any:
-        return json.loads((await console(request(f"/api/v1/{name}", caller=caller))).body)
+        node = nodes[1].server
+        return (await CachedDocument(node.clock, partial(build, node)).get())[1]
 
     return administer(nodes, call())
 
 
-def console_of(nodes: InProcessCluster) -> WebConsole:
-    return WebConsole(nodes[1].server, ConsoleAccess(Config()))
-
-
-def test_only_addresses_and_known_names_are_served() -> None:
-    """A page that rebinds its own name to the node gets nothing."""
+async def test_only_addresses_and_known_names_are_served() -> None:
+    """A page that rebinds its own name to the node gets nothing of the console, and cannot try passwords there."""
     listen = settings.ListenSection(advertise_peer="n1.example:7401")
-    console = WebConsole(
-        Mock(), ConsoleAccess(Config(listen=listen, console=settings.ConsoleSection(hosts="a.example, B.example")))
-    )
+    config = Config(listen=listen, console=settings.ConsoleSection(hosts="a.example, B.example"))
     good = ["localhost:9", "[::1]:7402", ELSEWHERE, "N1.example.:7402", "b.example"]
     bad = ["", "evil.example", "localhost.evil.example", "127.0.0.1.evil.example", "localhost:1@evil", "x.a.example"]
-    assert {200} == {console(request(host=host)).status for host in good}
-    assert {421} == {console(request("/api/v1/load", host=host)).status for host in bad}
-    assert {404} == {console(request(path)).status for path in ("/site.py", "/../console/index.html")}
+    async with serving(node_pages(config=config)) as port:
+        client = await port.open()
+        assert {200} == {(await client.get("/", host=host))[0] for host in good}
+        for method, path in (
+            ("GET", "/"),
+            ("GET", "/api/v1/load"),
+            ("GET", "/%61pi/v1/load"),
+            ("POST", "/api/v1/login"),
+        ):
+            assert {421} == {(await client.ask(method, path, host=host))[0] for host in bad}
+        assert {404} == {(await client.get(path))[0] for path in ("/site.py", "/../console/index.html")}
+
+
+async def test_without_the_console_only_probes_and_metrics_are_left() -> None:
+    """The setting `console.enabled` also takes away the routes for signing in."""
+    router = node_pages(config=Config(console=settings.ConsoleSection(enabled=False))).app.router
+    assert ["/livez", "/readyz", "/metrics", "/version"] == [each.canonical for each in router.resources()]
 
 
 @pytest.mark.parametrize(
@@ -64,16 +80,25 @@ def test_only_addresses_and_known_names_are_served() -> None:
         ("always", "a.crt", True, True),
     ],
 )
-def test_key_names_are_shown_only_to_permitted_callers(
-    key_names: str, certificate: str, local: bool, others: bool
+async def test_key_names_are_shown_only_to_permitted_callers(
+    monkeypatch: pytest.MonkeyPatch, key_names: str, certificate: str, local: bool, others: bool
 ) -> None:
     """Only permitted callers see key names, and a proxy on the node's machine does not make its callers local."""
-    access = ConsoleAccess(
-        Config(tls=settings.TlsSection(client_cert=certificate), console=settings.ConsoleSection(key_names=key_names))
+    fake_documents(monkeypatch, ("default", b"hot"))
+    config = Config(
+        tls=settings.TlsSection(client_cert=certificate), console=settings.ConsoleSection(key_names=key_names)
     )
-    remote = [request(caller=ELSEWHERE), request(host=ELSEWHERE), request(host=f"localhost\r\nX-Forwarded-For: {HERE}")]
-    assert local == access.shows_key_names(request())
-    assert {others} == {access.shows_key_names(each) for each in remote}
+    async with serving(node_pages(config=config)) as port:
+        client = await port.open()
+
+        async def is_named(headers: str = "", host: str = "localhost") -> bool:
+            return "hot" == json.loads((await client.get("/api/v1/load", headers, host=host))[2])["hot_keys"][0]["key"]
+
+        assert local == await is_named()
+        assert others == await is_named(host=ELSEWHERE)
+        assert others == await is_named(f"X-Forwarded-For: {HERE}\r\n")
+        monkeypatch.setattr("aiohttp.web.BaseRequest.remote", ELSEWHERE)
+        assert others == await is_named()
 
 
 def test_keys_in_error_messages_stay_private() -> None:
@@ -81,7 +106,7 @@ def test_keys_in_error_messages_stay_private() -> None:
     nodes = InProcessCluster()
     nodes.lead()
     nodes[1].replica().stopped = "the record under " + repr(b"it's a \"secret") + " is damaged"
-    for said in (fetch(nodes, console_of(nodes), "cluster"), readiness_checks(nodes[1].server, draining=False)):
+    for said in (fetch(nodes, fetch_cluster), readiness_checks(nodes[1].server, draining=False)):
         assert "the record under" in str(said)
         assert "secret" not in str(said)
 
@@ -99,20 +124,19 @@ def test_load_adds_up_over_the_nodes_that_respond() -> None:
         metrics.rpc("Get", "OK", took_ns)
     nodes[3].kill()
 
-    def after(seconds: int) -> WebConsole:
+    def after(seconds: int) -> Any:
         nodes.tick(seconds * NS_PER_SECOND // nodes.settings.tick_ns)
         for recorder in recorders * 2:  # a late timer fires twice
             recorder.end_window()
-        return console_of(nodes)
+        return fetch(nodes, fetch_cluster_load)
 
-    console = after(5)
-    load = fetch(nodes, console, "load")
+    load = after(5)
     hot = {"key": "hot", "namespace": "default", "shard": 1, "operations_per_second": 20}
-    assert [hot] == load["hot_keys"]
-    assert [hot | {"key": None}] == fetch(nodes, console, "load", ELSEWHERE)["hot_keys"]
+    assert [hot] == with_key_names(load, lambda *named: named == ("default", b"hot"))["hot_keys"]
+    assert [hot | {"key": None}] == with_key_names(load, lambda *_: False)["hot_keys"]
     assert {"shard": 1, "requests_per_second": 20} == load["shards"][0]
     assert ["1", "2"] == [each["node"] for each in load["nodes"]]
-    load = fetch(nodes, after(10), "load")
+    load = after(10)
     assert [] == load["hot_keys"]
     assert ([0, 0, 20], [None, None, 3]) == (load["history"]["operations_per_second"], load["history"]["get_p50_ms"])
 
@@ -120,16 +144,16 @@ def test_load_adds_up_over_the_nodes_that_respond() -> None:
 def test_a_node_says_why_it_has_no_document() -> None:
     """Before `init` each document names the command that is missing."""
     nodes = InProcessCluster(init=False)
-    for name in ("cluster", "load", "jobs"):
-        assert "raftcache init" in fetch(nodes, console_of(nodes), name)["error"]
+    for build in (fetch_cluster, fetch_cluster_load, fetch_jobs):
+        assert "raftcache init" in fetch(nodes, build)["error"]
     nodes.init(1)
-    assert 3 == len(fetch(nodes, console_of(nodes), "cluster")["nodes"])
+    assert 3 == len(fetch(nodes, fetch_cluster)["nodes"])
 
 
 async def test_viewers_share_one_document() -> None:
     """Concurrent viewers share one document, so many cost the cluster as much as one."""
     clock, make = Mock(), AsyncMock(return_value={})
-    shared = CachedResponse(clock, make)
+    shared = CachedDocument(clock, make)
     for now_ns, made in ((0, 1), (CACHE_NS - 1, 1), (CACHE_NS, 2)):
         clock.monotonic_ns.return_value = now_ns
         await asyncio.wait([shared.get() for _ in range(20)])
