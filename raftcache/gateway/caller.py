@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final, Protocol
 
 from raftcache.auth.login import Login
@@ -20,11 +20,6 @@ class Peer(Protocol):
     @property
     def address(self) -> str:
         """The client's socket address, as text. Its format depends on the server."""
-        ...
-
-    @property
-    def identities(self) -> Sequence[str]:
-        """The names under which the client's verified certificate may sign in, or none if it has presented none."""
         ...
 
     @property

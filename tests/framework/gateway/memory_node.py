@@ -189,10 +189,9 @@ def slow_key(node: MemoryNode, key: bytes) -> Iterator[None]:
 
 
 class NobodyPeer:
-    """An anonymous gRPC caller, without identities or metadata."""
+    """An anonymous gRPC caller, without credentials or metadata."""
 
     address = "nowhere"
-    identities: Sequence[str] = ()
     login = Login("nowhere")
     cluster = ""
     metadata: dict[str, str | bytes] = {}  # noqa: RUF012 # never written

@@ -25,7 +25,7 @@ never sign in cannot be closed, and they count against `connections_max`.
 import asyncio
 import errno
 import ssl
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping
 from typing import Any, TypeAlias
 from urllib.parse import unquote
 
@@ -76,11 +76,9 @@ _MethodHandler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
 class GrpcioPeer:
     """The client of one call, as grpcio's call context describes it. It implements `Peer`."""
 
-    __slots__ = ("_context", "_tls", "address", "login", "metadata")
+    __slots__ = ("address", "login", "metadata")
 
     def __init__(self, context: _Context, logins: LoginCache, tls: ClientPortTls | None) -> None:
-        self._context = context
-        self._tls = tls
         # grpcio gives a URI, such as `ipv6:%5B::1%5D:40000`.
         self.address = unquote(context.peer().partition(":")[2])
         """The client's socket address, such as `127.0.0.1:40000`."""
@@ -90,18 +88,9 @@ class GrpcioPeer:
         """The metadata that the client sent with the call."""
         authorization = str(self.metadata.get(_AUTHORIZATION_FIELD, "")).encode("utf-8", "replace")
         self.login: Login = logins.login_of(
-            self.address, authorization, () if authorization else tuple(self.identities)
+            self.address, authorization, () if authorization else _certificate_names(context, tls)
         )
         """The credentials that the client has given with this call."""
-
-    @property
-    def identities(self) -> Sequence[str]:
-        """The names under which the client's verified certificate may sign in, or none if it has presented none."""
-        if self._tls is None or not self._tls.asks_clients:
-            return ()
-        for pem in self._context.auth_context().get("x509_pem_cert", ()):
-            return self._tls.user_rule.names_of(ssl.PEM_cert_to_DER_cert(pem.decode()))
-        return ()
 
     @property
     def cluster(self) -> str:
@@ -497,6 +486,17 @@ class _MethodTable(grpc.GenericRpcHandler):
         UNIMPLEMENTED.
         """
         return self._handlers.get(handler_call_details.method)
+
+
+def _certificate_names(context: _Context, tls: ClientPortTls | None) -> tuple[str, ...]:
+    """Returns the names under which the verified certificate of a call's client may sign in, or none if it has presented
+    none.
+    """
+    if tls is None or not tls.asks_clients:
+        return ()
+    for pem in context.auth_context().get("x509_pem_cert", ()):
+        return tls.user_rule.names_of(ssl.PEM_cert_to_DER_cert(pem.decode()))
+    return ()
 
 
 def _deadline_ns(remaining_s: float | None, now_ns: int) -> int:

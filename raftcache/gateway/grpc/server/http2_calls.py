@@ -17,7 +17,7 @@ A call that expects a message larger than its stream's window asks its connectio
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from raftcache.auth.login import Login
@@ -109,11 +109,6 @@ class Http2Call:
     def address(self) -> str:
         """The client's socket address, such as `127.0.0.1:40000`."""
         return self.connection.address
-
-    @property
-    def identities(self) -> Sequence[str]:
-        """The subject alternative names in the client's certificate, or else its common name."""
-        return self.connection.identities
 
     @property
     def cluster(self) -> str:

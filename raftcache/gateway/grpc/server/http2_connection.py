@@ -138,7 +138,8 @@ class GrpcConnection(asyncio.Protocol):
         backoff.
         """
         self._transport: asyncio.Transport | None = None
-        self._identities: list[str] | None = None
+        self._certificate_names: tuple[str, ...] = ()
+        """The names under which the client's verified certificate may sign in."""
         self._received_any = False
         """Whether the client has sent anything. The server's SETTINGS wait for that, so that a Redis client on the
         wrong port gets a readable error.
@@ -180,6 +181,7 @@ class GrpcConnection(asyncio.Protocol):
             transport.abort()  # type: ignore[attr-defined]
             return
         transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)  # type: ignore[attr-defined]
+        self._certificate_names = self._listener.certificate_names(transport)
         if not self._authorizer.is_signed_in(self._login_of(b"")):
             self._anonymous = True
             if self._limit_error is None:
@@ -259,14 +261,6 @@ class GrpcConnection(asyncio.Protocol):
         self._transport = None
         self._on_events(self.http2.end(0, ""))
         self._listener.unregister(self)
-
-    @property
-    def identities(self) -> list[str]:
-        """The names in the client's verified certificate, or none without mutual TLS."""
-        if self._identities is None:
-            transport = self._transport
-            self._identities = [] if transport is None else list(self._listener.certificate_names(transport))
-        return self._identities
 
     def flush(self) -> None:
         """Writes all pending frames to the transport, and reports the connection's memory use to the limiter. A
@@ -398,7 +392,7 @@ class GrpcConnection(asyncio.Protocol):
 
     def _login_of(self, authorization: bytes) -> Login:
         """Returns the `Login` for the calls on this connection whose `authorization` header has this value."""
-        return self._logins.login_of(self.address, authorization, tuple(self.identities))
+        return self._logins.login_of(self.address, authorization, self._certificate_names)
 
     def _park(self, call: ParkedCall) -> None:
         """Makes the call wait, behind earlier ones with the same credentials, until its password is checked."""
