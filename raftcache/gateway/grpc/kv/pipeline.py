@@ -57,19 +57,25 @@ class PipelineStream:
         """Whether the stream has stopped reading. It ends once every running batch has its response."""
         self._finished = False
         self._was_reading = True
-        self._subscription = RightsSubscription(gateway.authorizer, call.peer.login, self._check_caller)
-        self._check_caller()
+        self._subscription = RightsSubscription(gateway.authorizer, call.peer.login, self._check_sign_in)
+        try:
+            gateway.check_cluster(call.peer.cluster)
+        except RaftCacheError as error:
+            self._close(error)
 
-    def _check_caller(self) -> None:
-        """Stops reading, and ends the stream after its running batches, unless the client is signed in and means this
-        cluster.
-        """
+    def _check_sign_in(self) -> None:
+        """Closes the stream if its client is no longer signed in, or this node cannot tell."""
         try:
             self._gateway.authorizer.permissions(self._call.peer.login, self._call.method)
-            self._gateway.check_cluster(self._call.peer.cluster)
         except RaftCacheError as error:
+            self._close(error)
+
+    def _close(self, error: RaftCacheError) -> None:
+        """Stops reading, and ends the stream with `error` once its running batches have their responses. It does nothing
+        if the stream is closing already.
+        """
+        if not self._closing:
             self._final_error, self._closing = error, True
-            self._subscription.close()
             self._maybe_finish()
 
     @property
@@ -129,12 +135,9 @@ class PipelineStream:
         """Stops reading because the server is stopping. Running batches get their responses, and then the stream ends
         as UNAVAILABLE.
         """
-        if not self._closing:
-            self._closing = True
-            self._final_error = Unavailable(
-                "this node is stopping; the batches without a response were not read, and had no effect"
-            )
-            self._maybe_finish()
+        self._close(
+            Unavailable("this node is stopping; the batches without a response were not read, and had no effect")
+        )
 
     def cancel(self) -> None:
         """Abandons the stream and its running batches, because the client is gone or the stream has ended."""
