@@ -96,7 +96,7 @@ TOUCHES = st.builds(Touch, KEYS, RESERVED, TTL_KINDS, st.booleans(), NAMESPACES)
 MAINTENANCE = st.one_of(st.builds(kind, RESERVED, st.lists(KEYS, max_size=3), NAMESPACES) for kind in (Expire, Renew))
 MANY_DELETES = st.builds(DeleteMany, st.lists(KEYS, max_size=3), REVISIONS, NAMESPACES)
 PICKS = (
-    st.builds(PickKey, U64, NAMESPACES)
+    st.builds(PickKey, U64, NAMESPACES, st.binary(max_size=8), st.none() | st.binary(min_size=1, max_size=8))
     | st.builds(CountKeys, NAMESPACES)
     | st.builds(ListKeys, U64, U64, U64, NAMESPACES)
 )

@@ -11,7 +11,9 @@ from raftcache.auth.login import Login
 from raftcache.auth.roles import Access, Role
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
+from raftcache.ids import Index, Term
 from raftcache.net.http2.grpc_wire import STATUS_NAMES
+from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.operations import PutMany, Scan
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.auth import ADDRESS, AuthBench, password_of, prefix_role
@@ -242,6 +244,16 @@ def test_random_keys_are_readable_ones() -> None:
     assert {b"b", b"c", b"m", b"\xff"} == {key[:1] for key in drawn}
     assert len([key for key in drawn if key.startswith(b"m:")]) > 10
     scene.auth.set_roles("ada", prefix_role(b"empty:"))
+    assert kv_pb2.RandomKeyResponse() == scene.ada.reply("RandomKey", kv_pb2.RandomKeyRequest())
+
+
+def test_an_expired_random_key_is_not_replaced_by_a_foreign_one() -> None:
+    """The search for a live key after an expired pick ends with the user's prefix."""
+    scene = Scene(prefix_role(b"empty:"))
+    scene.root.batch(*[put_item(b"%b%d" % (stem, number), b"") for stem in (b"a", b"f") for number in range(9)])
+    scene.ada.put(b"empty:1", b"", ttl_ms=1)
+    for machine in scene.node.machines.values():
+        machine.apply(Index(machine.applied_index + 1), Term(1), encode_batch([], proposed_ms=5))
     assert kv_pb2.RandomKeyResponse() == scene.ada.reply("RandomKey", kv_pb2.RandomKeyRequest())
 
 
