@@ -9,6 +9,12 @@ Errors: a failed call carries google.rpc.Status in the trailer `grpc-status-deta
 
 A condition that does not hold is not an error: the response says `succeeded: false` and shows what is stored.
 
+Authentication: if the cluster's access control is on, every call needs a client certificate that names a user, or the
+metadata `authorization` with `Bearer TOKEN` or with `Basic` and `user:password` in base64. There is no call to sign in.
+Without valid credentials a call fails with UNAUTHENTICATED, and without the right with PERMISSION_DENIED. The right to
+write a key does not include reading it, and a write whose result or condition shows what the key holds needs both.
+docs/using/errors.md lists the rights that each call needs.
+
 Optional metadata:
 
 - `raftcache-cluster`: the id of the intended cluster, as `ShardMapResponse.cluster` in decimal. Another cluster refuses the
@@ -951,7 +957,9 @@ Global___DeleteRangeResponse: _TypeAlias = DeleteRangeResponse  # noqa: Y015
 
 @_typing.final
 class RandomKeyRequest(_message.Message):
-    """Chooses one of all keys, each about equally likely."""
+    """Chooses one of all keys, each about equally likely. If the user may read only some prefixes, it chooses one of those
+    first.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

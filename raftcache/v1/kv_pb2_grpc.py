@@ -221,21 +221,22 @@ class KvServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Scan(self, request, context):
-        """Reads one page of a range of keys, in key order.
+        """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRange(self, request, context):
-        """Deletes the next part of a range of keys. Repeat it until the range is done.
+        """Deletes the next part of a range of keys. Repeat it until the range is done. The user must have the rights to read
+        and to write the whole range.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RandomKey(self, request, context):
-        """Returns a random key.
+        """Returns a random key that the user may read.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -314,14 +315,16 @@ class KvServiceServicer(object):
 
     def Pipeline(self, request_iterator, context):
         """Runs a stream of batches. Operations on one slot take effect in the order in which they were sent, but responses may
-        arrive in another order. The server stops reading while too many batches are in flight.
+        arrive in another order. The server stops reading while too many batches are in flight. Each operation is
+        authorized on its own, and the stream ends if its credentials are revoked or expire.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Watch(self, request_iterator, context):
-        """Streams the changes of keys, for any number of watchers on one stream.
+        """Streams the changes of keys, for any number of watchers on one stream. A watcher leaves out the keys that the
+        user may not read, and ends with PERMISSION_DENIED when the user loses the right to read any of the others.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -9,6 +9,12 @@ Errors: a failed call carries google.rpc.Status in the trailer `grpc-status-deta
 
 A condition that does not hold is not an error: the response says `succeeded: false` and shows what is stored.
 
+Authentication: if the cluster's access control is on, every call needs a client certificate that names a user, or the
+metadata `authorization` with `Bearer TOKEN` or with `Basic` and `user:password` in base64. There is no call to sign in.
+Without valid credentials a call fails with UNAUTHENTICATED, and without the right with PERMISSION_DENIED. The right to
+write a key does not include reading it, and a write whose result or condition shows what the key holds needs both.
+docs/using/errors.md lists the rights that each call needs.
+
 Optional metadata:
 
 - `raftcache-cluster`: the id of the intended cluster, as `ShardMapResponse.cluster` in decimal. Another cluster refuses the
@@ -67,11 +73,13 @@ class KvServiceStub:
     TimeToLive: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TimeToLiveRequest, _kv_pb2.TimeToLiveResponse]
     """Returns a key's remaining TTL."""
     Scan: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]
-    """Reads one page of a range of keys, in key order."""
+    """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read."""
     DeleteRange: _grpc.UnaryUnaryMultiCallable[_kv_pb2.DeleteRangeRequest, _kv_pb2.DeleteRangeResponse]
-    """Deletes the next part of a range of keys. Repeat it until the range is done."""
+    """Deletes the next part of a range of keys. Repeat it until the range is done. The user must have the rights to read
+    and to write the whole range.
+    """
     RandomKey: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RandomKeyRequest, _kv_pb2.RandomKeyResponse]
-    """Returns a random key."""
+    """Returns a random key that the user may read."""
     Transaction: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]
     """Compares, then runs one of two lists of operations, atomically. All keys must share a slot."""
     GrantLease: _grpc.UnaryUnaryMultiCallable[_lease_pb2.GrantLeaseRequest, _lease_pb2.GrantLeaseResponse]
@@ -96,10 +104,13 @@ class KvServiceStub:
     """
     Pipeline: _grpc.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]
     """Runs a stream of batches. Operations on one slot take effect in the order in which they were sent, but responses may
-    arrive in another order. The server stops reading while too many batches are in flight.
+    arrive in another order. The server stops reading while too many batches are in flight. Each operation is
+    authorized on its own, and the stream ends if its credentials are revoked or expire.
     """
     Watch: _grpc.StreamStreamMultiCallable[_watch_pb2.WatchRequest, _watch_pb2.WatchResponse]
-    """Streams the changes of keys, for any number of watchers on one stream."""
+    """Streams the changes of keys, for any number of watchers on one stream. A watcher leaves out the keys that the
+    user may not read, and ends with PERMISSION_DENIED when the user loses the right to read any of the others.
+    """
     ShardMap: _grpc.UnaryUnaryMultiCallable[_shard_map_pb2.ShardMapRequest, _shard_map_pb2.ShardMapResponse]
     """Returns the routing table, for clients that send each request to the leader of its shard."""
 
@@ -125,11 +136,13 @@ class KvServiceAsyncStub(KvServiceStub):
     TimeToLive: _aio.UnaryUnaryMultiCallable[_kv_pb2.TimeToLiveRequest, _kv_pb2.TimeToLiveResponse]  # type: ignore[assignment]
     """Returns a key's remaining TTL."""
     Scan: _aio.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]  # type: ignore[assignment]
-    """Reads one page of a range of keys, in key order."""
+    """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read."""
     DeleteRange: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeleteRangeRequest, _kv_pb2.DeleteRangeResponse]  # type: ignore[assignment]
-    """Deletes the next part of a range of keys. Repeat it until the range is done."""
+    """Deletes the next part of a range of keys. Repeat it until the range is done. The user must have the rights to read
+    and to write the whole range.
+    """
     RandomKey: _aio.UnaryUnaryMultiCallable[_kv_pb2.RandomKeyRequest, _kv_pb2.RandomKeyResponse]  # type: ignore[assignment]
-    """Returns a random key."""
+    """Returns a random key that the user may read."""
     Transaction: _aio.UnaryUnaryMultiCallable[_kv_pb2.TransactionRequest, _kv_pb2.TransactionResponse]  # type: ignore[assignment]
     """Compares, then runs one of two lists of operations, atomically. All keys must share a slot."""
     GrantLease: _aio.UnaryUnaryMultiCallable[_lease_pb2.GrantLeaseRequest, _lease_pb2.GrantLeaseResponse]  # type: ignore[assignment]
@@ -154,10 +167,13 @@ class KvServiceAsyncStub(KvServiceStub):
     """
     Pipeline: _aio.StreamStreamMultiCallable[_kv_pb2.PipelineRequest, _kv_pb2.PipelineResponse]  # type: ignore[assignment]
     """Runs a stream of batches. Operations on one slot take effect in the order in which they were sent, but responses may
-    arrive in another order. The server stops reading while too many batches are in flight.
+    arrive in another order. The server stops reading while too many batches are in flight. Each operation is
+    authorized on its own, and the stream ends if its credentials are revoked or expire.
     """
     Watch: _aio.StreamStreamMultiCallable[_watch_pb2.WatchRequest, _watch_pb2.WatchResponse]  # type: ignore[assignment]
-    """Streams the changes of keys, for any number of watchers on one stream."""
+    """Streams the changes of keys, for any number of watchers on one stream. A watcher leaves out the keys that the
+    user may not read, and ends with PERMISSION_DENIED when the user loses the right to read any of the others.
+    """
     ShardMap: _aio.UnaryUnaryMultiCallable[_shard_map_pb2.ShardMapRequest, _shard_map_pb2.ShardMapResponse]  # type: ignore[assignment]
     """Returns the routing table, for clients that send each request to the leader of its shard."""
 
@@ -234,7 +250,7 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.ScanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.ScanResponse, _abc.Awaitable[_kv_pb2.ScanResponse]]:
-        """Reads one page of a range of keys, in key order."""
+        """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read."""
 
     @_abc_1.abstractmethod
     def DeleteRange(
@@ -242,7 +258,9 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.DeleteRangeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.DeleteRangeResponse, _abc.Awaitable[_kv_pb2.DeleteRangeResponse]]:
-        """Deletes the next part of a range of keys. Repeat it until the range is done."""
+        """Deletes the next part of a range of keys. Repeat it until the range is done. The user must have the rights to read
+        and to write the whole range.
+        """
 
     @_abc_1.abstractmethod
     def RandomKey(
@@ -250,7 +268,7 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.RandomKeyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.RandomKeyResponse, _abc.Awaitable[_kv_pb2.RandomKeyResponse]]:
-        """Returns a random key."""
+        """Returns a random key that the user may read."""
 
     @_abc_1.abstractmethod
     def Transaction(
@@ -341,7 +359,8 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_kv_pb2.PipelineResponse], _abc.AsyncIterator[_kv_pb2.PipelineResponse]]:
         """Runs a stream of batches. Operations on one slot take effect in the order in which they were sent, but responses may
-        arrive in another order. The server stops reading while too many batches are in flight.
+        arrive in another order. The server stops reading while too many batches are in flight. Each operation is
+        authorized on its own, and the stream ends if its credentials are revoked or expire.
         """
 
     @_abc_1.abstractmethod
@@ -350,7 +369,9 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_watch_pb2.WatchRequest],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_watch_pb2.WatchResponse], _abc.AsyncIterator[_watch_pb2.WatchResponse]]:
-        """Streams the changes of keys, for any number of watchers on one stream."""
+        """Streams the changes of keys, for any number of watchers on one stream. A watcher leaves out the keys that the
+        user may not read, and ends with PERMISSION_DENIED when the user loses the right to read any of the others.
+        """
 
     @_abc_1.abstractmethod
     def ShardMap(
