@@ -5,6 +5,7 @@
 - `__main__`: makes `python -m raftcache.cli` work.
 - `data`: commands on keys, such as `get`, `put`, `scan`, `watch`, `lock` and `import`.
 - `cluster`: commands that show and change a running cluster, such as `status`, `init`, `node` and `shard`.
+- `auth`: commands that manage access control: `auth`, `user`, `role` and `token`.
 - `upgrade`: rolling restarts and upgrades.
 - `backup`: backups, and recovery from the loss of a majority.
 - `doctor`: health checks and support bundles.

@@ -71,6 +71,12 @@ COMMANDS: CommandIndex = {
         "restart": ("raftcache.cli.upgrade.commands:restart", "Restart all nodes, host by host."),
         "bench": ("raftcache.cli.data.bench:bench", "Put load on a cluster and measure it."),
     },
+    "Access control": {
+        "auth": ("raftcache.cli.auth.switch:auth", "Switch access control on or off, and show its state."),
+        "user": ("raftcache.cli.auth.user:user", "Add, change, list and delete users."),
+        "role": ("raftcache.cli.auth.role:role", "Create, change, list and delete roles."),
+        "token": ("raftcache.cli.auth.token:token", "Create, list and revoke API tokens."),
+    },
     "Node": {
         "serve": ("raftcache.cli.server.serve:serve", "Run one node, or one for each core, until SIGTERM."),
         "config": ("raftcache.cli.server.config:config", "Check, show and explain a node's settings."),
@@ -102,6 +108,8 @@ SYNONYMS: dict[str, str] = {
     **dict.fromkeys(("transaction", "multi"), "txn"),
     **dict.fromkeys(("health", "info", "ping"), "status"),
     **dict.fromkeys(("nodes", "member", "members", "join", "drain", "cordon", "decommission"), "node"),
+    **dict.fromkeys(("acl", "whoami", "rbac"), "auth"),
+    **dict.fromkeys(("users", "passwd", "password", "adduser"), "user"),
     **dict.fromkeys(("shards", "locate", "move"), "shard"),
     **dict.fromkeys(("start", "run", "server"), "serve"),
     **dict.fromkeys(("stop", "kill", "ps", "logs"), "dev"),

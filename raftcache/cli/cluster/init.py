@@ -10,9 +10,10 @@ import click
 from raftcache.cli.toolkit.endpoints import check_address
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.new_password import PasswordSource, new_password_options, require_private_connection
 from raftcache.cli.toolkit.options import Target, target_options, with_default_timeout
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, write_json
-from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError
+from raftcache.errors import OutcomeUnknown, PreconditionFailed, RaftCacheError, Unauthenticated
 from raftcache.ids import CATALOG_SHARD, SHARDS_MAX
 
 if TYPE_CHECKING:
@@ -46,6 +47,8 @@ DEFAULT_SHARDS_NOTE = (
 @click.option("--peers", metavar="HOST:PORT,...", help="Peer addresses of all nodes.")
 @click.option("--shards", type=click.IntRange(1, SHARDS_MAX), help="Number of shards.  [default: by nodes and cores]")
 @click.option("--for-restore", is_flag=True, help="Refuse clients until `raftcache backup restore` has ended.")
+@click.option("--admin", "admin_name", metavar="NAME", help="Add this first admin, and switch access control on.")
+@new_password_options(may_generate=False)
 @target_options
 @output_option
 @click.pass_context
@@ -55,6 +58,8 @@ def init(
     peers: str | None,
     shards: int | None,
     for_restore: bool,
+    admin_name: str | None,
+    password_source: PasswordSource,
     target: Target,
     output: str,
 ) -> None:
@@ -68,6 +73,7 @@ def init(
     \b
     raftcache init --endpoint 10.0.0.1:7400 --peers 10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401
     raftcache init --peers 127.0.0.1:7401 --shards 1       one node: no fault tolerance
+    raftcache init --peers n1:7401,n2:7401,n3:7401 --admin ada --token-file /var/lib/raftcache/admin.token
 
     The number of shards cannot be changed later. The default is two for each node or one for each core, at least 8; ask for more
     if the cluster will grow much. Each shard gets three replicas, spread over zones and racks, and never two on one host.
@@ -86,37 +92,104 @@ def init(
     one = with_default_timeout(
         ctx, replace(target, endpoints=target.endpoints[:1]), INIT_SECONDS + INIT_SHARD_SECONDS * (shards or SHARDS_MAX)
     )
-    with translate_errors(writes=True), AdminClient(one) as admin:
-        existing = admin.retry_during_startup(lambda: _existing_cluster(admin, wanted))
-        if existing is None or _may_be_unfinished(existing):
-            request = admin_pb2.InitRequest(peer_addresses=wanted, shards=shards or 0, for_restore=for_restore)
-            try:
-                identity, existing = _create_cluster(admin, request), None
-            except PreconditionFailed:  # The existing cluster has changed since its init, so that init had finished.
-                if existing is None:
-                    raise
-        if existing is None:
-            cluster = _await_leaders(admin)
-            if cluster is not None:
-                _warn_of_few_hosts(cluster)
-        else:
-            identity = existing.cluster
-            found = sum(shard.shard != CATALOG_SHARD for shard in existing.shards)
-            if shards not in (None, found):
-                note(f"the cluster has {plural(found, 'shard')}, not {shards}; that cannot be changed")
-            if for_restore and not any(job.kind == "restore" for job in existing.jobs):
-                note("the cluster is open to clients; it takes a restore only while it holds no keys")
-    made = existing is None
+    request = admin_pb2.InitRequest(peer_addresses=wanted, shards=shards or 0, for_restore=for_restore)
+    as_admin = _with_first_admin(one, request, admin_name, password_source)
+    with translate_errors(writes=True):
+        try:
+            identity, existing = _create_or_find(one, request)
+        except Unauthenticated:
+            # An earlier `init` may have got far enough to switch access control on at this node.
+            if as_admin is one or not _signs_in(as_admin):
+                raise
+            identity, existing = _create_or_find(as_admin, request)
+    if existing is not None:
+        _report_existing(existing, request, output)
+        return
+    with AdminClient(as_admin) as admin:
+        cluster = _await_leaders(admin)
+    if cluster is not None:
+        _warn_of_few_hosts(cluster)
     if output == JSON:
-        write_json("init", {"cluster": str(identity), "made": made})
-    elif made:
-        click.echo(f"made cluster {identity}{_size_text(cluster)}; `raftcache status` shows it")
-        if for_restore:
-            click.echo("It refuses clients until `raftcache backup restore` has ended.")
-        if shards is None:
-            click.echo(DEFAULT_SHARDS_NOTE)
+        write_json("init", {"cluster": str(identity), "made": True})
+        return
+    click.echo(f"made cluster {identity}{_size_text(cluster)}; `raftcache status` shows it")
+    if admin_name:
+        click.echo(f"Access control is on: `raftcache login --user {admin_name}` signs you in.")
+    if for_restore:
+        click.echo("It refuses clients until `raftcache backup restore` has ended.")
+    if shards is None:
+        click.echo(DEFAULT_SHARDS_NOTE)
+
+
+def _with_first_admin(
+    target: Target, request: "admin_pb2.InitRequest", name: str | None, password_source: PasswordSource
+) -> Target:
+    """Writes the first administrator `name` and its password into `request`, and returns `target` with these
+    credentials. Without a name it returns `target` itself.
+    """
+    from raftcache.auth.roles import check_name
+    from raftcache.client.model.credentials import Credentials
+
+    if name is None:
+        if password_source.is_given:
+            raise click.UsageError("a new password needs --admin NAME")
+        return target
+    check_name("user", name)
+    require_private_connection(target)
+    request.admin, request.admin_password = name, password_source.read(name)
+    return replace(target, credentials=Credentials(name, request.admin_password.decode()))
+
+
+def _signs_in(target: Target) -> bool:
+    """Returns whether the node at `target` accepts its credentials."""
+    from raftcache.admin.v1 import auth_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    with suppress(Unauthenticated), AdminClient(target) as admin:
+        admin.read("WhoAmI", auth_pb2.WhoAmIRequest(), auth_pb2.WhoAmIResponse)
+        return True
+    return False
+
+
+def _create_or_find(
+    target: Target, request: "admin_pb2.InitRequest"
+) -> tuple[int, "admin_pb2.GetClusterResponse | None"]:
+    """Creates the cluster, or finishes creating it, and returns its id and None. If it exists already, returns its id
+    and its status.
+    """
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    with AdminClient(target) as admin:
+        existing = admin.retry_during_startup(lambda: _existing_cluster(admin, list(request.peer_addresses)))
+        if existing is None:
+            return _create_cluster(admin, request), None
+        if _may_be_unfinished(existing):
+            # A refusal means that the cluster has changed since its init, so that init had finished.
+            with suppress(PreconditionFailed):
+                return _create_cluster(admin, request), None
+        return existing.cluster, existing
+
+
+def _report_existing(cluster: "admin_pb2.GetClusterResponse", request: "admin_pb2.InitRequest", output: str) -> None:
+    """Prints that the nodes form `cluster` already, with notes on how it differs from `request`.
+
+    Raises: `CliError` if an administrator was requested and the cluster is open to everybody.
+    """
+    if request.admin and not cluster.auth_enabled:
+        raise CliError(
+            f"these nodes already form cluster {cluster.cluster}, and its access control is off; nothing was changed",
+            code=ExitCode.PRECONDITION,
+            hint=f"`raftcache user add {request.admin} --role admin` and `raftcache auth enable` switch it on",
+        )
+    found = sum(shard.shard != CATALOG_SHARD for shard in cluster.shards)
+    if request.shards not in (0, found):
+        note(f"the cluster has {plural(found, 'shard')}, not {request.shards}; that cannot be changed")
+    if request.for_restore and not any(job.kind == "restore" for job in cluster.jobs):
+        note("the cluster is open to clients; it takes a restore only while it holds no keys")
+    if output == JSON:
+        write_json("init", {"cluster": str(cluster.cluster), "made": False})
     else:
-        click.echo(f"these nodes already form cluster {identity}; nothing was changed")
+        click.echo(f"these nodes already form cluster {cluster.cluster}; nothing was changed")
 
 
 def _create_cluster(admin: "AdminClient", request: "admin_pb2.InitRequest") -> int:

@@ -183,7 +183,7 @@ def _change(name: str, target: Target, output: str, call: "Callable[[AdminClient
     from raftcache.cli.toolkit.admin_client import AdminClient
 
     with translate_errors(writes=True), AdminClient(target) as admin:
-        admin.cluster()
+        admin.choose_endpoint()
         description = call(admin)
     if output == JSON:
         write_json("namespace-change", {"name": name, "description": description})

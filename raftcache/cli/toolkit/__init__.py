@@ -5,6 +5,7 @@
 - `integers`: parses 64-bit integer arguments.
 - `target`: decides which cluster a command talks to, and with which credentials.
 - `profiles`: the file in which `raftcache login` saves clusters and credentials.
+- `new_password`: gets a new password from a prompt, standard input or a file.
 - `endpoints`: chooses the default endpoints of a command.
 - `connect`: opens a client for the commands on keys, and completes keys in a shell.
 - `admin_client`: a client of the admin service that fails over between nodes.

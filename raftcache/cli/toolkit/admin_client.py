@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import TYPE_CHECKING, TypeVar, cast
 
@@ -28,7 +29,7 @@ from raftcache.client.model.ops import UnaryMethod
 from raftcache.client.model.options import ClientOptions
 from raftcache.client.transport.http2.blocking_transport import BlockingTransport
 from raftcache.clock import NS_PER_SECOND, SystemClock
-from raftcache.errors import DeadlineExpired, OutcomeUnknown, Unauthenticated, Unavailable
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:
     from raftcache.cli.toolkit.options import Target
@@ -59,7 +60,7 @@ class AdminClient:
     responds.
 
     Use it as a context manager. All calls share one deadline, `target.timeout` seconds after construction, except
-    `query` and `call_with_retries`, which start a new one.
+    `query`, `read` and `call_with_retries`, which start a new one.
     """
 
     def __init__(self, target: Target, cluster: int = 0) -> None:
@@ -222,6 +223,27 @@ class AdminClient:
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
         return self._read_metadata(name, request, response)
 
+    def read(self, name: str, request: Message, response: type[Response]) -> Response:
+        """Calls the read-only method `name` with a fresh deadline, at the first endpoint that responds. Unlike `query`,
+        it does not ask for the cluster's status first, so it needs no right but the method's own.
+        """
+        self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
+        return self._read(name, request, response)
+
+    def change(self, name: str, request: Message, response: type[Response]) -> Response:
+        """Calls the method `name`, which changes something, at one endpoint after the other until a node decides it.
+
+        Raises: `OutcomeUnknown` if the call timed out and the change may be under way; the node's refusal.
+        """
+        return self._change(name, request, response)
+
+    def choose_endpoint(self) -> None:
+        """Makes later calls ask the endpoint first that sees most of the cluster. If the user may not see the cluster's
+        status, that is the first endpoint that responds.
+        """
+        with suppress(PermissionDenied):
+            self.cluster()
+
     def call_with_retries(self, name: str, request: Message, response: type[Response]) -> Response:
         """Calls the admin method `name` with a fresh deadline, and retries until then while no node responds. Long
         commands, such as a backup, use it for each of their calls.
@@ -252,6 +274,7 @@ class AdminClient:
                 self._prefer(endpoint)
                 return result
             if not result.retryable:
+                self._prefer(endpoint)
                 raise result.error
             failed.append(result)
         raise self._no_response_error(failed)
@@ -264,7 +287,7 @@ class AdminClient:
         cluster.
         """
         if len(self._endpoints) > 1 and self._clock.monotonic_ns() >= self._chosen_until_ns:
-            self.cluster()
+            self.choose_endpoint()
         return self._read(name, request, response)
 
     def _prefer(self, endpoint: str) -> None:

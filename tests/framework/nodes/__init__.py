@@ -1,6 +1,7 @@
 """Whole clusters in one thread, on simulated disks and an in-memory network.
 
 - `cluster`: `InProcessCluster`, which runs production nodes under a test's control.
+- `auth_cluster`: an in-process cluster whose nodes check access and serve the admin methods.
 - `balanced_cluster`: such a cluster with empty nodes for the balancer to use.
 - `job_cluster`: such a cluster with a spare node, for the tests of jobs.
 - `slow_disk_cluster`: such a cluster for the tests of slow and full disks.

@@ -41,6 +41,8 @@ class AuthTableUpdater:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._peers = PeerClient(node)
+        self._writing = asyncio.Lock()
+        """Lets this node write one change at a time. Concurrent ones would make each other start over."""
         self._minute = 0
         self._own_changes: dict[str, int] = {}
         """How many changes each user who is no administrator has asked for in the minute `_minute`."""
@@ -107,7 +109,8 @@ class AuthTableUpdater:
 
             self._node.require_engine().replicated_metadata.update(transform, on_updated)
 
-        metadata: ClusterMetadata = await wait_for_callback(start)
+        async with self._writing:
+            metadata: ClusterMetadata = await wait_for_callback(start)
         description = done if changed else f"{unchanged}: nothing to do"
         return AuthChange(description, changed, await self._wait_until_propagated(metadata))
 

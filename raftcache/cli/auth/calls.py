@@ -1,0 +1,97 @@
+"""Sends the calls of the commands that manage access control, and prints the outcome of a change."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftcache.cli.toolkit.failures import translate_errors
+from raftcache.cli.toolkit.options import Target
+from raftcache.cli.toolkit.output import JSON, Document, note, write_json
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1 import auth_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+
+@contextmanager
+def _connect(target: Target, *, writes: bool) -> Iterator["AdminClient"]:
+    """Yields an admin client of `target`, and turns its errors into exit codes. `writes` says whether the block may
+    change something.
+    """
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    with translate_errors(writes=writes), AdminClient(target) as admin:
+        yield admin
+
+
+def _method_of(request: Any) -> tuple[str, Any]:
+    """Returns the name of the method of `AuthService` that takes `request`, and the type of its response."""
+    from raftcache.admin.v1 import auth_pb2
+
+    name = request.DESCRIPTOR.name.removesuffix("Request")
+    return name, getattr(auth_pb2, f"{name}Response")
+
+
+def fetch(target: Target, request: Any) -> Any:
+    """Returns the response to a request of `AuthService` that changes nothing. Raises: `CliError`."""
+    name, response = _method_of(request)
+    with _connect(target, writes=False) as admin:
+        return admin.read(name, request, response)
+
+
+def fetch_all(target: Target, request: Any, field: str) -> list[Any]:
+    """Returns the entries in `field` of all pages that a request to list users, roles or tokens yields.
+
+    Raises: `CliError`.
+    """
+    name, response = _method_of(request)
+    entries: list[Any] = []
+    with _connect(target, writes=False) as admin:
+        while True:
+            page = admin.read(name, request, response)
+            entries += getattr(page, field)
+            if not page.next:
+                return entries
+            request.after = page.next
+
+
+def send_change(target: Target, request: Any) -> Any:
+    """Returns the response to a request of `AuthService` that changes something. Raises: `CliError`."""
+    from raftcache.admin.v1 import auth_pb2
+
+    name, response = _method_of(request)
+    with _connect(target, writes=True) as admin:
+        if len(target.endpoints) > 1:
+            # A change waits for its node until the deadline, so first find one that responds.
+            with translate_errors(writes=False):
+                admin.read("WhoAmI", auth_pb2.WhoAmIRequest(), auth_pb2.WhoAmIResponse)
+        return admin.change(name, request, response)
+
+
+def print_change(change: "auth_pb2.AuthChange", output: str, *, secret: str = "", more: Document | None = None) -> None:
+    """Prints the outcome of a change of access control. A new `secret` goes to standard output alone. The JSON form has
+    the fields in `more` too, which must include that secret.
+    """
+    warnings = list(change.warnings)
+    if change.lagging_nodes:
+        warnings.append(
+            f"these nodes have not confirmed it: {', '.join(change.lagging_nodes)}. One that runs and is cut off goes on "
+            "as before; `raftcache auth status` shows them"
+        )
+    if output == JSON:
+        document = {
+            "description": change.description,
+            "changed": change.changed,
+            "lagging_nodes": list(change.lagging_nodes),
+            "warnings": list(change.warnings),
+        }
+        write_json("auth-change", document | (more or {}))
+    elif secret:
+        click.echo(secret)
+        note(f"{change.description}; the secret is shown only this once")
+    else:
+        click.echo(change.description)
+    for warning in warnings:
+        note(f"warning: {warning}")

@@ -1,0 +1,131 @@
+"""The options with which `raftcache role` names rights, and the tables and JSON in which commands show them."""
+
+import functools
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftcache.cli.toolkit.options import base64_bytes
+from raftcache.cli.toolkit.output import Document, bytes_document, printable, table
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1 import auth_pb2
+
+
+def _key_prefix(text: str) -> bytes:
+    """Parses a prefix. Raises: `BadParameter` if it is empty, which an unset shell variable must not turn into a right
+    on everything, or if it looks like a pattern.
+    """
+    if not text:
+        raise click.BadParameter("the prefix is empty")
+    if text.endswith("*"):
+        raise click.BadParameter("a prefix is not a pattern: leave out the *")
+    return text.encode()
+
+
+def _channel_prefix(text: str) -> bytes:
+    """Parses the prefix of channel names, or `*` for all channels. Raises: `BadParameter`."""
+    return b"" if text == "*" else _key_prefix(text)
+
+
+def _repeated(*names: str, **settings: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Returns a click option that may be given several times."""
+    return click.option(*names, multiple=True, **settings)
+
+
+def rights_options(function: Callable[..., None]) -> Callable[..., None]:
+    """Adds the options that name rights on keys and channels, and privileges. The command gets them as the parameter
+    `rights`.
+    """
+
+    @click.option("--read", is_flag=True, help="Read, scan and watch keys.")
+    @click.option("--write", is_flag=True, help="Set and delete keys. It does not include reading.")
+    @click.option("--admin", is_flag=True, help="Read and write all keys, and create, change and drop the namespace.")
+    @_repeated("--namespace", "namespaces", metavar="NAME", help="In this namespace; 'NAME*' and '*' match many.")
+    @_repeated("--db", type=click.IntRange(0, 15), metavar="N", help="In this Redis database (the namespace redis-N).")
+    @_repeated("--prefix", type=_key_prefix, metavar="TEXT", help="Only the keys that begin with this.")
+    @_repeated("--prefix-b64", type=base64_bytes, metavar="BASE64", help="The same, for a prefix that is not text.")
+    @_repeated("--subscribe", type=_channel_prefix, metavar="PREFIX", help="Subscribe to these channels; '*' is all.")
+    @_repeated("--publish", type=_channel_prefix, metavar="PREFIX", help="Publish to these channels.")
+    @_repeated("--channels", type=_channel_prefix, metavar="PREFIX", help="Both subscribe and publish.")
+    @click.option("--scripts", is_flag=True, help="Run Lua scripts, on the keys and channels that the user may use.")
+    @_repeated(
+        "--privilege",
+        type=click.Choice(["monitor", "operate", "backup"]),
+        help="See the cluster's status, change the cluster, or copy all data into a backup.",
+    )
+    @functools.wraps(function)
+    def run(**options: Any) -> None:
+        from raftcache.admin.v1 import auth_pb2
+
+        rights = auth_pb2.Rights(privileges=["scripts"] * options.pop("scripts") + list(options.pop("privilege")))
+        _add_key_grants(
+            rights,
+            accesses=[access for access in ("read", "write", "admin") if options.pop(access)],
+            namespaces=[*options.pop("namespaces"), *(f"redis-{number}" for number in options.pop("db"))],
+            prefixes=[*options.pop("prefix"), *options.pop("prefix_b64")],
+        )
+        both = options.pop("channels")
+        for access, option in (("read", "subscribe"), ("write", "publish")):
+            for prefix in (*both, *options.pop(option)):
+                rights.channels.add(access=access, prefix=prefix)
+        function(rights=rights, **options)
+
+    return run
+
+
+def _add_key_grants(
+    rights: "auth_pb2.Rights", *, accesses: list[str], namespaces: list[str], prefixes: list[bytes]
+) -> None:
+    """Adds a grant to `rights` for each combination of access, namespace and prefix. Without prefixes they cover all
+    keys. Raises: `UsageError` if the options are incomplete.
+    """
+    if (namespaces or prefixes) and not accesses:
+        raise click.UsageError("say what may be done with these keys: --read, --write or --admin")
+    if accesses and not namespaces:
+        raise click.UsageError("say where: --namespace default for gRPC clients, --db 0 for Redis clients, or another")
+    if b"" in prefixes:
+        raise click.UsageError("the prefix is empty")
+    for namespace in namespaces:
+        for prefix in prefixes or [b""]:
+            for access in accesses:
+                rights.keys.add(access=access, namespace=namespace, prefix=prefix)
+
+
+def rights_rows(rights: "auth_pb2.Rights") -> list[tuple[str, str, str]]:
+    """Returns rights as table rows of what is allowed, where, and on which prefix. Grants that differ only in their
+    access share a row.
+    """
+    allowed: dict[tuple[str, str], list[str]] = {}
+    for grant in rights.keys:
+        allowed.setdefault((f"namespace {grant.namespace}", _prefix_cell(grant.prefix)), []).append(grant.access)
+    for channels in rights.channels:
+        verb = "subscribe" if channels.access == "read" else "publish"
+        allowed.setdefault(("channels", _prefix_cell(channels.prefix)), []).append(verb)
+    if rights.privileges:
+        allowed["cluster", ""] = list(rights.privileges)
+    return [(",".join(verbs), where, prefix) for (where, prefix), verbs in allowed.items()]
+
+
+def _prefix_cell(prefix: bytes) -> str:
+    """Formats the prefix of a grant for a table."""
+    return printable(prefix) if prefix else "(all)"
+
+
+def rights_text(rights: "auth_pb2.Rights") -> str:
+    """Returns rights as a table, or a phrase if there are none."""
+    rows = rights_rows(rights)
+    return table(("MAY", "IN", "PREFIX"), rows) if rows else "no rights"
+
+
+def rights_document(rights: "auth_pb2.Rights") -> Document:
+    """Returns rights as a JSON document."""
+    return {
+        "keys": [
+            {"access": grant.access, "namespace": grant.namespace, "prefix": bytes_document(grant.prefix)}
+            for grant in rights.keys
+        ],
+        "channels": [{"access": grant.access, "prefix": bytes_document(grant.prefix)} for grant in rights.channels],
+        "privileges": list(rights.privileges),
+    }

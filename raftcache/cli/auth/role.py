@@ -1,0 +1,150 @@
+"""`raftcache role`: manages roles, which are named sets of rights."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.auth.calls import fetch_all, print_change, send_change
+from raftcache.cli.auth.rights import rights_document, rights_options, rights_rows, rights_text
+from raftcache.cli.toolkit.options import Target, target_options
+from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1.auth_pb2 import Rights, Role
+
+
+@click.group()
+def role() -> None:
+    """Create, change, list and delete roles.
+
+    A role is a set of rights, and a user may do what any of its roles allows. Every cluster has the roles admin,
+    operator (changes the cluster, reads no data), monitor, backup, readwrite and readonly.
+
+    \b
+    raftcache role create shop --read --write --db 0 --prefix shop:
+    raftcache user grant web shop
+    """
+
+
+@role.command()
+@click.argument("name")
+@rights_options
+@target_options
+@output_option
+def create(name: str, rights: "Rights", target: Target, output: str) -> None:
+    """Create a role.
+
+    Options for namespaces, prefixes and channels may be repeated. The command may be repeated with the same options.
+
+    \b
+    raftcache role create orders --read --write --namespace default --prefix order:
+    raftcache role create shop --read --write --db 0 --prefix shop: --channels shop: --scripts
+    raftcache role create team-a --admin --namespace 'team-a*'
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    print_change(send_change(target, auth_pb2.CreateRoleRequest(name=name, rights=rights)).change, output)
+
+
+@role.command()
+@click.argument("name")
+@rights_options
+@target_options
+@output_option
+def grant(name: str, rights: "Rights", target: Target, output: str) -> None:
+    """Add rights to a role.
+
+    \b
+    raftcache role grant shop --read --db 0 --prefix prices:
+    raftcache role grant shop --scripts
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    _require_some(rights)
+    print_change(send_change(target, auth_pb2.ChangeRoleRequest(name=name, grant=rights)).change, output)
+
+
+@role.command()
+@click.argument("name")
+@rights_options
+@target_options
+@output_option
+def revoke(name: str, rights: "Rights", target: Target, output: str) -> None:
+    """Take rights from a role.
+
+    Name each right as it was granted, with the same namespace and prefix. Open connections lose it too.
+
+    \b
+    raftcache role revoke shop --write --db 0 --prefix shop:
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    _require_some(rights)
+    print_change(send_change(target, auth_pb2.ChangeRoleRequest(name=name, revoke=rights)).change, output)
+
+
+@role.command()
+@click.argument("name")
+@target_options
+@output_option
+def delete(name: str, target: Target, output: str) -> None:
+    """Delete a role, and take it from all its users.
+
+    \b
+    raftcache role delete shop
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    print_change(send_change(target, auth_pb2.DeleteRoleRequest(name=name)).change, output)
+
+
+@role.command("list")
+@target_options
+@output_option
+def list_(target: Target, output: str) -> None:
+    """List the roles with their rights.
+
+    \b
+    raftcache role list
+    raftcache role list -o json | jq -r '.roles[] | select(.builtin | not) | .name'
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    roles = fetch_all(target, auth_pb2.ListRolesRequest(), "roles")
+    if output == JSON:
+        write_json("roles", {"roles": [_role_document(each) for each in roles]})
+    else:
+        rows = [(each.name, *row) for each in roles for row in rights_rows(each.rights) or [("nothing", "", "")]]
+        click.echo(table(("ROLE", "MAY", "IN", "PREFIX"), rows))
+
+
+@role.command()
+@click.argument("name")
+@target_options
+@output_option
+def show(name: str, target: Target, output: str) -> None:
+    """Show the rights of one role.
+
+    \b
+    raftcache role show operator
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    if not name:
+        raise click.UsageError("the name is empty")
+    (found,) = fetch_all(target, auth_pb2.ListRolesRequest(name=name), "roles")
+    if output == JSON:
+        write_json("role", _role_document(found))
+    else:
+        click.echo(f"role {found.name}{' (built in)' * found.builtin}\n\n{rights_text(found.rights)}")
+
+
+def _require_some(rights: "Rights") -> None:
+    """Raises `UsageError` if the options name no right."""
+    if not rights.ListFields():
+        raise click.UsageError("name a right, as in --read --namespace default, --channels PREFIX or --scripts")
+
+
+def _role_document(found: "Role") -> Document:
+    """Returns a role and its rights as a JSON document."""
+    return {"name": found.name, "builtin": found.builtin, **rights_document(found.rights)}

@@ -1,0 +1,141 @@
+"""`raftcache auth`: switches access control on and off, and shows its state and the caller's rights."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.auth.calls import fetch, print_change, send_change
+from raftcache.cli.auth.rights import rights_document, rights_text
+from raftcache.cli.auth.token import token_document
+from raftcache.cli.toolkit.options import Target, target_options
+from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, output_option, plural, table, write_json
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1.auth_pb2 import NodeAuthStatus
+
+
+@click.group()
+def auth() -> None:
+    """Switch access control on or off, and show its state.
+
+    While it is off, everybody may do everything, and any credentials are accepted. So add users and give clients their
+    passwords first, and then switch it on.
+
+    \b
+    raftcache user add ada --role admin
+    raftcache auth enable --user ada
+    raftcache auth status --user ada
+    """
+
+
+@auth.command()
+@click.option("--force", is_flag=True, help="Proceed although your own credentials are not those of an admin.")
+@target_options
+@output_option
+def enable(force: bool, target: Target, output: str) -> None:
+    """Make all clients sign in.
+
+    Open connections are checked by the credentials that they have given. Run the command as an admin, which proves that
+    you will still get in. It returns when all nodes that respond check credentials.
+
+    \b
+    raftcache auth enable --user ada
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    print_change(send_change(target, auth_pb2.EnableAuthRequest(force=force)).change, output)
+
+
+@auth.command()
+@target_options
+@output_option
+def disable(target: Target, output: str) -> None:
+    """Let everybody do everything again.
+
+    Users, roles and tokens are kept. It is refused while a node has the setting auth.required.
+
+    \b
+    raftcache auth disable --user ada
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    print_change(send_change(target, auth_pb2.DisableAuthRequest()).change, output)
+
+
+@auth.command()
+@target_options
+@output_option
+def status(target: Target, output: str) -> None:
+    """Show whether access control is on, and its state on each node.
+
+    TABLE is the node's copy of the users and roles: current, behind (it lacks a change), unconfirmed (it cannot reach
+    the catalog), expired (it refuses clients for that reason) or missing.
+
+    \b
+    raftcache auth status
+    raftcache auth status -o json | jq -e '[.nodes[].enabled] | all'
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    found = fetch(target, auth_pb2.GetAuthStatusRequest())
+    nodes = sorted(found.nodes, key=lambda node: node.name)
+    if output == JSON:
+        counts = {name: getattr(found, name) for name in ("enabled", "users", "administrators", "roles", "tokens")}
+        write_json("auth-status", counts | {"nodes": [_node_document(node) for node in nodes]})
+        return
+    click.echo(
+        f"access control is {'on' if found.enabled else 'off'}: {plural(found.users, 'user')} "
+        f"({plural(found.administrators, 'admin')}), {plural(found.roles, 'role')} of your own, "
+        f"{plural(found.tokens, 'token')}\n"
+    )
+    click.echo(table(("NODE", "ACCESS CONTROL", "TABLE", "NOTE"), [_node_row(node) for node in nodes]))
+
+
+def _node_row(node: "NodeAuthStatus") -> tuple[str, str, str, str]:
+    """Returns the line of one node in the table of `raftcache auth status`."""
+    if not node.alive:
+        return node.name, "-", "-", "does not respond"
+    notes = ["auth.required"] * node.required + [
+        "its peer port is open to the network without TLS"
+    ] * node.plain_peer_port
+    return node.name, "on" if node.enabled else "off", node.table, "; ".join(notes)
+
+
+def _node_document(node: "NodeAuthStatus") -> Document:
+    """Returns the state of access control on one node as a JSON document, with null for what is unknown."""
+    facts = {name: getattr(node, name) for name in ("enabled", "required", "table", "plain_peer_port")}
+    facts["epoch"] = str(node.epoch)
+    return {"node": str(node.node), "name": node.name, "alive": node.alive} | (
+        facts if node.alive else dict.fromkeys(facts)
+    )
+
+
+@auth.command()
+@target_options
+@output_option
+def whoami(target: Target, output: str) -> None:
+    """Show as whom you are signed in, and what you may do.
+
+    \b
+    raftcache auth whoami
+    raftcache auth whoami --token-file web.token
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    me = fetch(target, auth_pb2.WhoAmIRequest())
+    if output == JSON:
+        document = {
+            "enabled": me.enabled,
+            "user": me.user or None,
+            "method": me.method or None,
+            "roles": list(me.roles),
+            "rights": rights_document(me.rights),
+            "token": token_document(me.token) if me.HasField("token") else None,
+        }
+        write_json("whoami", document)
+    elif not me.enabled:
+        click.echo("access control is off: credentials are not checked, and you may do everything")
+    else:
+        method = f"token {me.token.id}, until {format_timestamp(me.token.expires_ms)}" if me.token.id else me.method
+        roles = f"; roles: {', '.join(me.roles)}" if me.roles else ""
+        click.echo(f"{me.user}, signed in by {method}{roles}\n\n{rights_text(me.rights)}")

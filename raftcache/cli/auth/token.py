@@ -1,0 +1,124 @@
+"""`raftcache token`: manages API tokens, which sign in as a user until they expire."""
+
+from typing import TYPE_CHECKING
+
+import click
+
+from raftcache.cli.auth.calls import fetch_all, print_change, send_change
+from raftcache.cli.toolkit.new_password import require_private_connection
+from raftcache.cli.toolkit.options import Target, parse_seconds, target_options
+from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, output_option, table, write_json
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1.auth_pb2 import Token
+
+
+@click.group()
+def token() -> None:
+    """Create, list and revoke API tokens.
+
+    A token signs in as its user, with all that user's rights, until it expires or is revoked. Redis clients give it as
+    their password. Admins manage all tokens, and other users their own.
+
+    \b
+    raftcache token create web --expires 30d > web.token
+    raftcache get greeting --token-file web.token
+    """
+
+
+def _lifetime_ms(text: str) -> int:
+    """Parses how long a token is valid into milliseconds. Raises: `BadParameter` unless it has a unit, and is above 0."""
+    lifetime_ms = round(parse_seconds(text) * 1000)
+    if not lifetime_ms or not text[-1].isalpha():
+        raise click.BadParameter(f"{text!r} is not a duration; write 30m, 12h or 90d")
+    return lifetime_ms
+
+
+@token.command()
+@click.argument("user", default="")
+@click.option("--expires", type=_lifetime_ms, metavar="DURATION", help="How long it is valid.  [default: 90d]")
+@click.option("--description", default="", metavar="TEXT", help="What it is for.")
+@target_options
+@output_option
+def create(user: str, expires: int | None, description: str, target: Target, output: str) -> None:
+    """Create a token for a user, by default yourself, and print it once.
+
+    Who is no admin must be signed in by password or certificate, and gets at most 90 days.
+
+    \b
+    raftcache token create web --description 'shop on web-1' > web.token
+    raftcache token create prometheus --expires 365d -o json | jq -r .token
+    """
+    from raftcache.admin.v1 import auth_pb2
+    from raftcache.auth.hashing import new_token
+
+    require_private_connection(target)
+    # The token is drawn here, so that a call that is sent twice creates one.
+    request = auth_pb2.CreateTokenRequest(
+        user=user, lifetime_ms=expires or 0, description=description, secret=new_token()
+    )
+    response = send_change(target, request)
+    secret = response.secret.decode()
+    response.change.description += f", and expires at {format_timestamp(response.token.expires_ms)}"
+    print_change(
+        response.change, output, secret=secret, more={"token": secret, "details": token_document(response.token)}
+    )
+
+
+@token.command()
+@click.argument("token_id", metavar="ID")
+@target_options
+@output_option
+def revoke(token_id: str, target: Target, output: str) -> None:
+    """Revoke a token, also for open connections.
+
+    ID is what `raftcache token list` shows. It is also the part of the token between the two underscores.
+
+    \b
+    raftcache token revoke 3f9a1c0b77de
+    """
+    from raftcache.admin.v1 import auth_pb2
+    from raftcache.auth.hashing import token_id_of
+
+    request = auth_pb2.RevokeTokenRequest(id=token_id_of(token_id.encode()) or token_id)
+    print_change(send_change(target, request).change, output)
+
+
+@token.command("list")
+@click.argument("user", default="")
+@target_options
+@output_option
+def list_(user: str, target: Target, output: str) -> None:
+    """List the tokens of one user or of all, without their secrets.
+
+    \b
+    raftcache token list
+    raftcache token list web -o json | jq -r '.tokens[].expires'
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    tokens = fetch_all(target, auth_pb2.ListTokensRequest(user=user), "tokens")
+    if output == JSON:
+        write_json("tokens", {"tokens": [token_document(each) for each in tokens]})
+    else:
+        click.echo(tokens_text(tokens))
+
+
+def tokens_text(tokens: "list[Token]") -> str:
+    """Returns a table with one line for each token, by user and time of expiry."""
+    rows = [
+        (each.id, each.user, format_timestamp(each.created_ms), format_timestamp(each.expires_ms), each.description)
+        for each in sorted(tokens, key=lambda each: (each.user, each.expires_ms))
+    ]
+    return table(("TOKEN", "USER", "CREATED", "EXPIRES", "DESCRIPTION"), rows)
+
+
+def token_document(found: "Token") -> Document:
+    """Returns what is known of a token as a JSON document."""
+    return {
+        "id": found.id,
+        "user": found.user,
+        "created": format_timestamp(found.created_ms),
+        "expires": format_timestamp(found.expires_ms),
+        "description": found.description or None,
+    }

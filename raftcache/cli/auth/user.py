@@ -1,0 +1,259 @@
+"""`raftcache user`: manages users, their roles and their passwords."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftcache.cli.auth.calls import fetch, fetch_all, print_change, send_change
+from raftcache.cli.auth.rights import rights_document, rights_text
+from raftcache.cli.auth.token import token_document, tokens_text
+from raftcache.cli.toolkit import target as targets
+from raftcache.cli.toolkit.new_password import (
+    PasswordSource,
+    new_password_options,
+    read_secret,
+    require_private_connection,
+)
+from raftcache.cli.toolkit.options import Target, target_options
+from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
+
+if TYPE_CHECKING:
+    from raftcache.admin.v1.auth_pb2 import User
+
+
+@click.group()
+def user() -> None:
+    """Add, change, list and delete users.
+
+    A user has roles, and signs in with a password, a token or a client certificate. A Redis client that gives only a
+    password is the user `default`.
+
+    \b
+    raftcache user add ada --role admin
+    raftcache user add web --role readwrite --generate-password > web.password
+    """
+
+
+@user.command()
+@click.argument("name")
+@click.option("--role", "roles", multiple=True, metavar="ROLE", help="A role of the user; may be repeated.")
+@new_password_options(may_generate=True)
+@click.option("--no-password", is_flag=True, help="The user signs in only with tokens or a certificate.")
+@click.option(
+    "--certificate", default="", metavar="NAME", help="A client certificate with this name signs in as the user."
+)
+@target_options
+@output_option
+def add(
+    name: str,
+    roles: tuple[str, ...],
+    password_source: PasswordSource,
+    no_password: bool,
+    certificate: str,
+    target: Target,
+    output: str,
+) -> None:
+    """Add a user.
+
+    It asks for the password, unless an option says otherwise or names a certificate. The command may be repeated with
+    the same roles and password.
+
+    \b
+    raftcache user add ada --role admin
+    raftcache user add web --role shop --generate-password > web.password
+    raftcache user add prometheus --role monitor --no-password
+    raftcache user add billing --role readwrite --certificate billing.example.com
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    if no_password and password_source.is_given:
+        raise click.UsageError("--no-password contradicts the option that names a password")
+    request = auth_pb2.AddUserRequest(name=name, roles=roles, certificate_name=certificate)
+    if password_source.is_given or not (no_password or certificate):
+        require_private_connection(target)
+        request.password = password_source.read(name)
+    _send_password(target, request, password_source, output)
+
+
+@user.command()
+@click.argument("name", default="")
+@new_password_options(may_generate=True)
+@click.option("--add", "add_new", is_flag=True, help="Keep the present password too, while clients change over.")
+@click.option("--remove-old", is_flag=True, help="Keep only the password that was added last.")
+@click.option("--remove-all", is_flag=True, help="Leave the user without a password.")
+@click.option("--current-password-file", type=Path, metavar="FILE", help="Your present password, if you must give it.")
+@target_options
+@output_option
+def password(
+    name: str,
+    password_source: PasswordSource,
+    add_new: bool,
+    remove_old: bool,
+    remove_all: bool,
+    current_password_file: Path | None,
+    target: Target,
+    output: str,
+) -> None:
+    """Change the password of a user, by default your own.
+
+    The old password stops working at once, also on open connections; tokens stay valid. To change it without errors, add
+    the new one, move all clients to it, and then remove the old one. Who is no admin must know the present password.
+
+    \b
+    raftcache user password
+    raftcache user password web --add --generate-password > web.password.new
+    raftcache user password web --remove-old
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    removes = remove_old or remove_all
+    if add_new + remove_old + remove_all > 1 or (removes and password_source.is_given):
+        raise click.UsageError("--remove-old and --remove-all go with no other change of the passwords")
+    action = "ADD" if add_new else "REMOVE_OLD" if remove_old else "REMOVE_ALL" if remove_all else "SET"
+    require_private_connection(target)
+    me = fetch(target, auth_pb2.WhoAmIRequest())
+    if not name and me.method not in ("password", "token", "certificate") and not me.roles:
+        raise click.UsageError("name the user: you are not signed in as one")
+    request = auth_pb2.ChangePasswordRequest(
+        user=name or me.user, action=auth_pb2.PasswordAction.Value(f"PASSWORD_ACTION_{action}")
+    )
+    must_prove = request.user == me.user and me.method != "password" and "admin" not in me.rights.privileges
+    if current_password_file is not None:
+        request.current_password = read_secret(current_password_file)
+    elif must_prove and targets.has_terminal():
+        request.current_password = click.prompt(f"Current password of {me.user}", hide_input=True, err=True).encode()
+    if not removes:
+        request.password = password_source.read(request.user)
+    _send_password(target, request, password_source, output)
+
+
+def _send_password(target: Target, request: Any, source: PasswordSource, output: str) -> None:
+    """Sends a request with the field `password`, and prints the outcome, with the password if it was generated."""
+    change = send_change(target, request).change
+    secret = request.password.decode() if source.generate else ""
+    print_change(change, output, secret=secret, more={"password": secret or None})
+
+
+@user.command()
+@click.argument("name")
+@click.argument("roles", metavar="[ROLE]...", nargs=-1)
+@click.option("--certificate", metavar="NAME", help="Let a client certificate with this name sign in as the user.")
+@target_options
+@output_option
+def grant(name: str, roles: tuple[str, ...], certificate: str | None, target: Target, output: str) -> None:
+    """Give roles, or a certificate name, to a user.
+
+    \b
+    raftcache user grant web shop readonly
+    raftcache user grant web --certificate web.example.com
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    if certificate == "" or not (roles or certificate):
+        raise click.UsageError("name a role, or --certificate NAME")
+    request = auth_pb2.ChangeUserRequest(name=name, grant_roles=roles, certificate_name=certificate)
+    print_change(send_change(target, request).change, output)
+
+
+@user.command()
+@click.argument("name")
+@click.argument("roles", metavar="[ROLE]...", nargs=-1)
+@click.option("--certificate", is_flag=True, help="Let no client certificate sign in as the user.")
+@target_options
+@output_option
+def revoke(name: str, roles: tuple[str, ...], certificate: bool, target: Target, output: str) -> None:
+    """Take roles, or its certificate name, from a user.
+
+    Open connections lose the rights too. The last admin keeps its role.
+
+    \b
+    raftcache user revoke web readonly
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    if not (roles or certificate):
+        raise click.UsageError("name a role, or --certificate")
+    request = auth_pb2.ChangeUserRequest(name=name, revoke_roles=roles, certificate_name="" if certificate else None)
+    print_change(send_change(target, request).change, output)
+
+
+@user.command()
+@click.argument("name")
+@target_options
+@output_option
+def delete(name: str, target: Target, output: str) -> None:
+    """Delete a user and its tokens.
+
+    Its open connections lose all rights, and its keys stay. The last admin cannot be deleted while access control is on.
+
+    \b
+    raftcache user delete web
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    print_change(send_change(target, auth_pb2.DeleteUserRequest(name=name)).change, output)
+
+
+@user.command("list")
+@target_options
+@output_option
+def list_(target: Target, output: str) -> None:
+    """List the users with their roles.
+
+    \b
+    raftcache user list
+    raftcache user list -o json | jq -r '.users[] | select(.passwords == 2) | .name'
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    users = fetch_all(target, auth_pb2.ListUsersRequest(), "users")
+    if output == JSON:
+        write_json("users", {"users": [_user_document(each) for each in users]})
+    else:
+        click.echo(_users_text(users))
+
+
+@user.command()
+@click.argument("name")
+@target_options
+@output_option
+def show(name: str, target: Target, output: str) -> None:
+    """Show one user, with all its rights and its tokens.
+
+    \b
+    raftcache user show web
+    """
+    from raftcache.admin.v1 import auth_pb2
+
+    if not name:
+        raise click.UsageError("the name is empty")
+    (found,) = fetch_all(target, auth_pb2.ListUsersRequest(name=name), "users")
+    tokens = fetch_all(target, auth_pb2.ListTokensRequest(user=name), "tokens")
+    rights = auth_pb2.Rights()
+    for role in found.roles:
+        more = fetch(target, auth_pb2.ListRolesRequest(name=role)).roles[0].rights
+        for field in ("keys", "channels", "privileges"):
+            known = getattr(rights, field)
+            known.extend([each for each in getattr(more, field) if each not in known])
+    if output == JSON:
+        details = {"rights": rights_document(rights), "tokens": [token_document(each) for each in tokens]}
+        write_json("user", _user_document(found) | details)
+    else:
+        click.echo("\n\n".join([_users_text([found]), rights_text(rights), *([tokens_text(tokens)] if tokens else [])]))
+
+
+def _users_text(users: "list[User]") -> str:
+    """Returns a table with one line for each user."""
+    rows = [(each.name, ",".join(each.roles) or "-", each.passwords, each.certificate_name or "-") for each in users]
+    return table(("USER", "ROLES", "PASSWORDS", "CERTIFICATE"), rows)
+
+
+def _user_document(found: "User") -> Document:
+    """Returns a user as a JSON document."""
+    return {
+        "name": found.name,
+        "roles": list(found.roles),
+        "passwords": found.passwords,
+        "certificate_name": found.certificate_name or None,
+    }

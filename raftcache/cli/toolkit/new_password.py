@@ -1,0 +1,100 @@
+"""Gets a new password from the user: from a prompt, standard input or a file, but never from the command line."""
+
+import functools
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import click
+
+from raftcache.cli.toolkit import target as targets
+from raftcache.cli.toolkit.options import read_file
+
+
+@dataclass(frozen=True, slots=True)
+class PasswordSource:
+    """Where a command is to get a new password. If no option has said so, it asks on the terminal."""
+
+    file: Path | None = None
+    """The file that holds the password; `-` is standard input."""
+    generate: bool = False
+
+    @property
+    def is_given(self) -> bool:
+        """Whether an option has named a source."""
+        return self.generate or self.file is not None
+
+    def read(self, user: str) -> bytes:
+        """Returns the new password of `user`. Raises: `UsageError` if there is none; `InvalidRequest` if no node would
+        accept it.
+        """
+        from raftcache.auth.hashing import check_new_password
+
+        if self.generate:
+            # Hexadecimal digits need no escaping in a URL or a shell.
+            return secrets.token_hex(20).encode()
+        if self.file is not None:
+            password = read_secret(self.file)
+        elif targets.has_terminal():
+            text: str = click.prompt(f"New password of {user}", hide_input=True, confirmation_prompt=True, err=True)
+            password = text.encode()
+        else:
+            raise click.UsageError(
+                "there is no terminal to ask for the new password on: use --password-stdin or --new-password-file"
+            )
+        check_new_password(password)
+        return password
+
+
+def read_secret(path: Path) -> bytes:
+    """Returns the text in a file, or on standard input for `-`, without the line break at its end.
+
+    Raises: `UsageError` if it is unreadable, or not one line of UTF-8.
+    """
+    secret = read_file(path).rstrip(b"\r\n")
+    if b"\n" in secret or secret.decode(errors="ignore").encode() != secret:
+        raise click.UsageError("a password is one line of UTF-8 text")
+    return secret
+
+
+def new_password_options(*, may_generate: bool) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
+    """Returns a decorator that adds the options for a new password to a command, which gets them as the parameter
+    `password_source`. With `may_generate` they include `--generate-password`.
+    """
+
+    def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
+        @click.option("--password-stdin", is_flag=True, help="Read the new password from standard input.")
+        @click.option("--new-password-file", type=Path, metavar="FILE", help="Read the new password from a file.")
+        @functools.wraps(function)
+        def run(
+            *args: Any,
+            password_stdin: bool,
+            new_password_file: Path | None,
+            generate_password: bool = False,
+            **options: Any,
+        ) -> Any:
+            if password_stdin + generate_password + (new_password_file is not None) > 1:
+                raise click.UsageError("name only one source of the new password")
+            source = PasswordSource(Path("-") if password_stdin else new_password_file, generate_password)
+            return function(*args, password_source=source, **options)
+
+        generate = click.option("--generate-password", is_flag=True, help="Draw a random password, and print it once.")
+        return generate(run) if may_generate else run
+
+    return decorate
+
+
+def require_private_connection(target: targets.Target) -> None:
+    """Applies the rule for credentials to a new password or token that a command is about to send.
+
+    Raises: `ConfigError` if it would travel to another machine without TLS, and the user has not allowed that.
+    """
+    from raftcache.client.model.credentials import Credentials
+    from raftcache.client.model.options import ClientOptions
+
+    credentials = Credentials("any", "any")
+    ClientOptions(
+        endpoints=target.endpoints, tls=target.tls, credentials=credentials, allow_plaintext=target.allow_plaintext
+    )

@@ -1,0 +1,162 @@
+"""`raftcache auth`, `user`, `role`, `token` and `init --admin`, against nodes in this process."""
+
+import json
+import shlex
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcache.auth.roles import Access, ChannelGrant, KeyGrant, Privilege, Role
+from raftcache.cli.toolkit import target
+from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.gateway.grpc.admin import auth
+from tests.framework.auth import password_of
+from tests.framework.cli.shell import Run
+from tests.framework.nodes.auth_cluster import AuthCluster
+
+Command = Callable[..., Any]
+
+
+@pytest.fixture
+def cluster(run: Run, monkeypatch: pytest.MonkeyPatch) -> AuthCluster:
+    """One node with access control on, at which commands sign in as `root`."""
+    cluster = AuthCluster(monkeypatch, 1)
+    cluster.serve_commands()
+    cluster.enable()
+    monkeypatch.setenv("RAFTCACHE_USER", "root")
+    monkeypatch.setenv("RAFTCACHE_PASSWORD", password_of("root").decode())
+    return cluster
+
+
+@pytest.fixture
+def command(run: Run) -> Command:
+    """Runs a command line, asserts its exit code, and returns the result."""
+
+    def command_(line: str, code: ExitCode = ExitCode.OK, **options: Any) -> Any:
+        result = run(*shlex.split(line), **options)
+        assert code == result.exit_code, (result.output, result.exception)
+        return result
+
+    return command_
+
+
+def as_user(name: str, password: str) -> dict[str, str]:
+    return {"RAFTCACHE_USER": name, "RAFTCACHE_PASSWORD": password.strip()}
+
+
+def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: AuthCluster) -> None:
+    """The options become grants, also with a prefix that is not text, and tables and JSON show them."""
+    command("role create shop --read --write --db 2 --prefix shop: --channels news --scripts")
+    command("role grant shop --read --namespace 'logs-*' --prefix-b64 Yf8= --subscribe '*'")
+    command("role revoke shop --publish news")
+    read, write = Access.READ, Access.WRITE
+    keys = (
+        KeyGrant(read, "redis-2", b"shop:"),
+        KeyGrant(write, "redis-2", b"shop:"),
+        KeyGrant(read, "logs-*", b"a\xff"),
+    )
+    assert (
+        Role(keys, (ChannelGrant(read, b"news"), ChannelGrant(read)), (Privilege.SCRIPTS,))
+        == cluster.table.roles["shop"]
+    )
+    assert {"b64": "Yf8="} == json.loads(command("role show shop -o json").stdout)["keys"][2]["prefix"]
+    rows = [line.split() for line in command("role list").stdout.splitlines()]
+    assert ["shop", "read,write", "namespace", "redis-2", "shop:"] in rows
+    command("user add web --role shop --no-password")
+    assert r"a\xff" in command("user show web").stdout
+    command("role delete shop")
+    assert [] == json.loads(command("user show web -o json").stdout)["roles"]
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("role create r --read --prefix a", "--namespace default"),
+        ("role create r --db 0", "--read, --write or --admin"),
+        ("role create r --read --db 0 --prefix ''", "empty"),
+        ("role create r --read --db 0 --prefix-b64 ''", "empty"),
+        ("role create r --read --db 0 --prefix 'a:*'", "not a pattern"),
+        ("role grant r", "name a right"),
+        ("user add ada", "--password-stdin"),
+        ("user add ada --password-stdin", "8 to 1024 bytes"),
+        ("user add ada --generate-password --endpoints 192.0.2.1:7400", "unencrypted"),
+        ("token create ada --endpoints 192.0.2.1:7400", "unencrypted"),
+        ("init n1:7401 --admin ada --password-stdin --endpoints 192.0.2.1:7400", "unencrypted"),
+        ("token create ada --expires 30", "90d"),
+    ],
+)
+def test_mistake_is_refused_before_anything_is_sent(command: Command, line: str, advice: str) -> None:
+    """A command that would grant too much, or expose a secret, ends with advice and without a cluster."""
+    assert advice in command(line, ExitCode.USAGE, input="").stderr
+
+
+def test_generated_password_is_printed_alone_and_rotated(command: Command, cluster: AuthCluster) -> None:
+    """Standard output holds only the password, and the old one works until it is removed."""
+    old = command("user add web --role readonly --generate-password").stdout
+    new = json.loads(command("user password web --add --generate-password -o json").stdout)["password"]
+    assert "web, signed in by password; roles: readonly" in command("auth whoami", env=as_user("web", old)).stdout
+    command("user password web --remove-old")
+    command("auth whoami", ExitCode.PERMISSION, env=as_user("web", old))
+    command("user password --password-stdin", env=as_user("web", new), input="chosen by web\n")
+    command("user list", ExitCode.PERMISSION, env=as_user("web", "chosen by web"))
+    command("auth whoami", env=as_user("web", "chosen by web"))
+
+
+def test_token_is_shown_once(
+    command: Command, cluster: AuthCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It signs in, its holder is asked for the current password to set another, and lists show only its id."""
+    cluster.add_user("web", "readonly")
+    token = command("token create web --expires 1h --description shop").stdout.strip()
+    (listed,) = json.loads(command("token list web -o json").stdout)["tokens"]
+    assert (token.split("_")[1], "shop") == (listed["id"], listed["description"])
+    assert token not in command("token list").output + command("user show web").output
+    with_token = {"RAFTCACHE_TOKEN": token, "RAFTCACHE_USER": None, "RAFTCACHE_PASSWORD": None}
+    monkeypatch.setattr(target, "has_terminal", lambda: True)
+    typed = command("user password", env=with_token, input="password of web\nthe next one\nthe next one\n")
+    assert ("Current password of web" in typed.stderr, "next one" in typed.output) == (True, False)
+    command(f"token revoke {listed['id']}")
+    command("auth whoami", ExitCode.PERMISSION, env=with_token)
+
+
+def test_lists_fetch_all_pages(command: Command, cluster: AuthCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With one entry on each page, the command still shows all."""
+    monkeypatch.setattr(auth, "PAGE_BYTES", 1)
+    command("user add web --certificate web.example")
+    command("user grant web monitor backup")
+    command("user revoke web backup --certificate")
+    users = json.loads(command("user list -o json").stdout)["users"]
+    assert [("root", ["admin"], 1, None), ("web", ["monitor"], 0, None)] == [tuple(each.values()) for each in users]
+
+
+def test_namespace_admin_needs_no_right_to_see_the_cluster(command: Command, cluster: AuthCluster) -> None:
+    """The commands on namespaces work for a user who may not ask for the cluster's status."""
+    command("role create team --admin --namespace 'team-*'")
+    cluster.add_user("tina", "team")
+    tina = as_user("tina", "password of tina") | {"RAFTCACHE_ENDPOINTS": "127.0.0.1:1,localhost:1"}
+    command("namespace create team-a", env=tina)
+    assert ["NAME", "team-a"] == [row.split()[0] for row in command("namespace list", env=tina).stdout.splitlines()]
+
+
+def test_init_with_an_admin_can_be_repeated(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It closes the cluster, finds it again by the admin's password alone, and does not pass an open one for closed."""
+    cluster = AuthCluster(monkeypatch, init=False)
+    cluster.serve_commands()
+    monkeypatch.setattr("raftcache.cli.cluster.init.time.sleep", lambda _: cluster.nodes.tick(5))
+    line = f"init {' '.join(node.address for node in cluster.nodes)} --shards 1 --admin ada --password-stdin"
+    assert "of 3 nodes and 1 shard" in command(line, input="ada's password").stdout
+    assert "nothing was changed" in command(line, input="ada's password").stdout
+    command(line, ExitCode.PERMISSION, input="another password")
+    ada = as_user("ada", "ada's password")
+    assert "; access control on" in command("status", env=ada).stdout
+    cluster.nodes[3].stop()
+    assert "have not confirmed it: n3" in command("auth disable", env=ada).stderr
+    assert [["n1", "off"], ["n2", "off"], ["n3", "-"]] == [
+        row.split()[:2] for row in command("auth status").stdout.splitlines()[3:]
+    ]
+    assert [False, False, None] == [
+        node["enabled"] for node in json.loads(command("auth status -o json").stdout)["nodes"]
+    ]
+    assert "auth enable" in command(line, ExitCode.PRECONDITION, input="ada's password").stderr
