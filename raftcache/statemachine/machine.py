@@ -498,7 +498,7 @@ class StateMachine:
             return admitted if cached is None or is_retry(command.operation, cached) else _STAMP_REUSED
         result = self._execute(command, index, position)
         if _is_final(result):
-            digest = digest_of_operation(command.operation) if is_compared(stamp) and not is_plain(result) else b""
+            digest = b"" if is_plain(result) or not is_compared(stamp) else digest_of_operation(command.operation)
             self._sessions.cache_reply(admitted, stamp.sequence, result, digest)
         return result
 
@@ -948,6 +948,7 @@ class StateMachine:
                     operation.execute(keys)
                 return WriteResult(keys.revision, operation.term == self._term)
             case OpenSession():
+                keys.work_bytes += self._sessions.opening_work_bytes()
                 session = self._sessions.open(
                     operation.requester.user, index, position, session_number_min(keys.revision)
                 )

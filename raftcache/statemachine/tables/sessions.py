@@ -93,6 +93,9 @@ CLOSE_AT_ONCE_MAX = 64
 By default each holds at most 1/32 of the shard's limit.
 """
 
+OWNER_WORK_BYTES: Final = 512
+"""What it costs to look at one user's sessions when one must be closed, in `KeyTable.work_bytes`. It stands for 0.5 us."""
+
 SAMPLE_SESSIONS = 128
 SAMPLE_BYTES = 32 << 10
 """The size at which `SessionTable.sample` stops. This limit, like `SAMPLE_SESSIONS`, takes 0.25 ms."""
@@ -277,6 +280,10 @@ class SessionTable:
         return chosen
 
     # --- For the machine, while it applies ---
+
+    def opening_work_bytes(self) -> int:
+        """Returns the work, in `KeyTable.work_bytes`, that the next `open` takes to choose a session to close."""
+        return OWNER_WORK_BYTES * len(self._by_owner) if len(self._sessions) >= self._limits.sessions_max else 0
 
     def open(self, owner: UserId, index: Index, position: int, number_min: int) -> int:
         """Opens a session of the user `owner` for the command at this log position, and returns its id.

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcache.errors import Corruption, UnsupportedVersion
-from raftcache.ids import NO_USER, Revision, Slot, UserId
+from raftcache.ids import NO_USER, Index, Revision, Slot, UserId
 from raftcache.statemachine import machine as machine_module
 from raftcache.statemachine.codec import encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
@@ -43,7 +43,7 @@ from raftcache.statemachine.tables.sessions import (
 )
 from raftcache.statemachine.verification import verify
 from tests.framework.fakes.records import MemoryRecords
-from tests.framework.statemachine.shard import Shard
+from tests.framework.statemachine.shard import TERM, Shard
 
 
 @pytest.fixture
@@ -597,3 +597,11 @@ def test_adjacent_puts_of_two_users_are_not_one_run() -> None:
     stamps = [SessionStamp(session, 1, 1, ADA), SessionStamp(session, 2, 1, MAL)]
     own, foreign = shard.run(Put(b"a", b""), Put(b"m", b""), stamps=stamps)
     assert (WriteResult, Failure) == (type(own), type(foreign))
+
+
+def test_opening_sessions_among_many_users_pauses_the_entry() -> None:
+    """Choosing whose session to close counts as work, so many new sessions in a full shard do not block the node."""
+    shard = Shard(limits=KvLimits(sessions_max=200))
+    shard.run(*[OpenSession(Requester(UserId(user))) for user in range(200)])
+    data = encode_batch([Command(OpenSession(), SHARD_WIDE)] * 10, proposed_ms=0)
+    assert 1 == len(shard.machine.apply(Index(shard.machine.applied_index + 1), TERM, data, 100 << 10))
