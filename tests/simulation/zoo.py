@@ -940,7 +940,8 @@ def sessions_left_out(patch: Patches) -> None:
     def install(self: SnapshotTransfers, replica: Replica, ready: Ready) -> None:
         original(self, replica, ready)
         if replica.machine is not None:
-            replica.machine._sessions = SessionTable(replica.machine._sessions._limits)
+            old = replica.machine._sessions
+            replica.machine._sessions = SessionTable(old._limits, old._shard, old.last_number)
 
     patch.set(SnapshotTransfers, "install", install)
 
