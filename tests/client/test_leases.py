@@ -167,6 +167,16 @@ def test_the_lease_commands_work(cluster: Cluster, name: str) -> None:
             assert expected == typed(cluster, "lease", *words, lease).exit_code
 
 
+def test_each_namespace_has_its_own_locks(cluster: Cluster, client: Client, name: str) -> None:
+    """The client and the command line take locks in their namespace, and a locked program inherits it."""
+    assert ExitCode.OK == typed(cluster, "namespace", "create", "locked").exit_code
+    program = ["--no-wait", "--", "sh", "-c", '[ "$RAFTCACHE_NAMESPACE" = locked ]']
+    with client.lock(name, ttl=LONG), Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, namespace="locked") as inside:
+        assert ExitCode.OK == typed(cluster, "lock", name, "--namespace", "locked", *program).exit_code
+        with inside.lock(name, ttl=LONG, wait=0):
+            assert ExitCode.PRECONDITION == typed(cluster, "lock", name, "--namespace", "locked", *program).exit_code
+
+
 def test_a_program_runs_under_a_lock(cluster: Cluster, client: Client, name: str) -> None:
     """The command returns the program's exit code and releases the lock."""
     assert (

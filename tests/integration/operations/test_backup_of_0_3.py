@@ -13,6 +13,8 @@ from redis import Redis
 
 from raftcache import Client
 from raftcache.admin.v1 import admin_pb2
+from raftcache.client.model.results import Guard
+from raftcache.errors import Fenced
 from raftcache.storage.backup.manifest import BackupManifest
 from tests.framework.processes.cluster import running
 from tests.framework.processes.operator import operate
@@ -42,6 +44,8 @@ def test_backup_of_release_0_3_0_is_restored(tmp_path: Path) -> None:
             assert expected | {b"counter": b"41"} == {entry.key: entry.value for entry in rc.scan()}
             assert (2, math.inf) == (rc.get("twice").version, rc.get("twice").ttl)
             assert 0 < rc.get("lasting").ttl < 90 * 365 * 86400
+            with pytest.raises(Fenced):
+                rc.put("guarded", b"late", guard=Guard(b"job", 1))
             with rc.lock("job") as lock:
                 assert lock.token > LAST_TOKEN
         with Client(cluster.endpoints, namespace="pages", timeout=60) as pages:
