@@ -7,7 +7,7 @@ arrived in one event-loop iteration.
 
 Rules of this file:
 - It does not import aiohttp. The application is loaded in a thread, when the first request arrives.
-- No request has a body, so each ends at its first empty line. That is all that this file knows of HTTP's syntax.
+- No request has a body, so each ends at its first empty line. Parsing it is left to aiohttp.
 - Everything is bounded: connections, the size of a request, and the time to receive a request, to send a response and to
   stay idle. A request's time runs from its first byte, not its latest (slow loris).
 - A probe always gets a connection: beyond `CONNECTIONS_MAX` the longest idle one is closed. Otherwise a few forgotten
@@ -19,6 +19,7 @@ Rules of this file:
 
 import asyncio
 import os
+import re
 import socket
 from collections.abc import Callable
 from functools import partial
@@ -54,6 +55,14 @@ under the running process.
 """
 
 _END_OF_HEAD = b"\r\n\r\n"
+_MISHANDLED = (
+    # A gRPC client has the wrong port. aiohttp would wait for the rest of HTTP/2's preface.
+    (re.compile(rb"\APRI "), HTTPStatus.HTTP_VERSION_NOT_SUPPORTED, "this port speaks HTTP/1.1"),
+    # aiohttp raises an exception if it cannot decode the value of this header, or the host of an absolute URL.
+    (re.compile(rb"(?i)\nexpect:"), HTTPStatus.EXPECTATION_FAILED, "requests to this port have no body"),
+    (re.compile(rb"(?i)\A\s*\S+ +(?![/ ])\S*(xn--|[\x80-\xff])"), HTTPStatus.BAD_REQUEST, "the target is not a path"),
+)
+"""The requests that aiohttp would leave unanswered or log as bugs, each with the status and reason that refuse it."""
 
 
 class HttpApplication(Protocol):
@@ -304,17 +313,17 @@ class HttpConnection(asyncio.Protocol):
     # --- Ours ---
 
     def _pass_on(self) -> None:
-        """Gives the application the new bytes of the current request, or refuses a request that is too large."""
+        """Gives the application the new bytes of the current request, or refuses one that it must not get."""
         if not self.is_open() or self.server.new_protocol is None:
             return
         head, end, _ = self._buffer[:HEAD_BYTES_MAX].partition(_END_OF_HEAD)
         if len(head) == HEAD_BYTES_MAX:
             self._refuse(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE, f"a request has at most {HEAD_BYTES_MAX} bytes")
             return
-        if head.startswith(b"PRI "):
-            # A gRPC client has the wrong port. aiohttp would wait for the rest of HTTP/2's preface.
-            self._refuse(HTTPStatus.HTTP_VERSION_NOT_SUPPORTED, "this port speaks HTTP/1.1")
-            return
+        for pattern, status, reason in _MISHANDLED if end else ():
+            if pattern.search(head):
+                self._refuse(status, reason)
+                return
         if self._http is None:
             self._http = self.server.new_protocol()
             self._http.connection_made(self._transport)

@@ -159,6 +159,8 @@ async def test_other_methods_are_405_and_end_the_connection(method: str) -> None
         (b"GET /livez HTTP/1.1\r\nHost: x\r\nA: \x00\r\n\r\n", 400),
         (b"GET /livez HTTP/1.1\r\nHost: x\r\nA: b\nC: d\r\n\r\n", 400),
         (b"GET /livez HTTP/1.1\nHost: x\n\n" * 100, 400),
+        (b"GET http://xn-- HTTP/1.1\r\nHost: x\r\n\r\n", 400),
+        (b"GET /livez HTTP/1.1\r\nHost: x\r\nExpect: \xff\r\n\r\n", 417),
         (b"GET livez HTTP/1.1\r\nHost: x\r\n\r\n", 400),
         (b"GET /livez HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello", 400),
         (b"GET /livez HTTP/1.1\r\nHost: x\r\nContent-Length: 0, 5\r\n\r\n", 400),
