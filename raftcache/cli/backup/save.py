@@ -47,6 +47,8 @@ def save_backup(
     """
     with AdminClient(target) as admin:
         cluster = admin.cluster()
+        # Without the right to save, or without a catalog, stop before anything is written.
+        _read_auth_table(admin)
     if resume:
         manifest = archive.manifest()
     else:
@@ -126,9 +128,11 @@ class _SaveAttempt:
 
     def save_from_node(self, node: admin_pb2.Node, shards: list[admin_pb2.Shard]) -> None:
         """Saves `shards` from the replicas on `node`, and stops at the first that fails. If the node's address is
-        unreachable from here, another node relays the calls.
+        unreachable from here, or the credentials cannot be used there, another node relays the calls.
         """
-        endpoints = tuple(dict.fromkeys((node.client_address, *self._target.endpoints)))
+        endpoints = tuple(
+            dict.fromkeys((*self._target.usable_addresses([node.client_address]), *self._target.endpoints))
+        )
         wanted = [admin_pb2.CopyOf(backup=self._manifest.id, shard=shard.shard, node=node.node) for shard in shards]
         with AdminClient(replace(self._target, endpoints=endpoints), self._manifest.cluster) as admin:
             try:

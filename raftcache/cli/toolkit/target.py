@@ -12,6 +12,7 @@ Rules of this file:
 
 import os
 import sys
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
@@ -30,6 +31,8 @@ TARGET_PARAMETERS = frozenset(
     | {"sign_in_user", "sign_in_password_file", "sign_in_token_file"}
 )
 """The names of the parameters of a click command from which `build_target` makes a `Target`."""
+NODE_TOKEN_PREFIX = b"rct_node_"
+"""The beginning of the token in a node's file `admin.token`."""
 
 typed_passwords: dict[tuple[tuple[str, ...], str], str] | None = None
 """The passwords that were typed in `raftcache shell`, by endpoints and user, so that it asks once. It is None outside
@@ -63,6 +66,24 @@ class Target:
     """Whether a password or token may be sent to another machine without TLS."""
     profile: str = ""
     """The name of the saved profile that belongs to the endpoints, or empty if there is none."""
+
+    @property
+    def has_node_token(self) -> bool:
+        """Whether the credentials are the `admin.token` of a node, which only that node accepts, until it restarts."""
+        token = self.credentials.token
+        value = token() if callable(token) else token
+        return (value.encode(errors="replace") if isinstance(value, str) else value).startswith(NODE_TOKEN_PREFIX)
+
+    def usable_addresses(self, addresses: Iterable[str]) -> tuple[str, ...]:
+        """Returns those of the nodes' own client `addresses` at which the credentials may be presented. That is none
+        for a node's `admin.token`, and only this machine's if the secret would travel unencrypted.
+        """
+        from raftcache.client.model.options import is_loopback_endpoint
+
+        if self.has_node_token:
+            return ()
+        anywhere = not self.credentials or self.tls is not None or self.allow_plaintext
+        return tuple(address for address in addresses if anywhere or is_loopback_endpoint(address))
 
     def client_arguments(self) -> dict[str, Any]:
         """Returns the keyword arguments of a `Client` or `AsyncClient` of this cluster."""

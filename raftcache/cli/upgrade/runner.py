@@ -39,8 +39,14 @@ STANDARD_ERROR = 2
 
 def fetch_cluster(target: Target) -> Cluster:
     """Returns the cluster's status before a rolling restart. Raises: `CliError` without retries if no node responds,
-    because the address may be wrong.
+    because the address may be wrong, and for credentials that a restart would end.
     """
+    if target.has_node_token:
+        raise CliError(
+            "admin.token works at one node only, and not after its restart",
+            code=ExitCode.USAGE,
+            hint="sign in as a user with the role operator",
+        )
     with AdminClient(replace(target, timeout=min(target.timeout, CALL_SECONDS))) as admin:
         return admin.cluster()
 
@@ -97,7 +103,8 @@ class RollingRunner:
         hand. `raises_level` says whether to enable the new release's features (raise the feature level) at the end.
         """
         # The given endpoints will restart too, so use the addresses of all nodes.
-        endpoints = dict.fromkeys((*target.endpoints, *(node.client_address for node in plan.cluster.nodes)))
+        others = target.usable_addresses(node.client_address for node in plan.cluster.nodes)
+        endpoints = dict.fromkeys((*target.endpoints, *others))
         anywhere = replace(target, endpoints=tuple(endpoints), timeout=CALL_SECONDS)
         self._admin = AdminClient(anywhere, plan.cluster.cluster)
         self._plan = plan

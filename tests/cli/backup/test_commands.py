@@ -7,9 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from raftcache.auth.hashing import new_token
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup.restore import REQUEST_KEYS_MAX, restore_requests
 from raftcache.cli.data.export_import import BATCH_LINES, _read_batches
+from raftcache.cli.toolkit.target import Target
+from raftcache.client.model.credentials import Credentials
+from raftcache.client.model.options import Tls
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put
 from raftcache.statemachine.operations.internal.restore import SavedKey
@@ -116,3 +120,15 @@ def test_an_import_of_several_batches_has_every_line() -> None:
     assert list(range(1, BATCH_LINES + 2)) == [
         number for batch in _read_batches(file, lambda _: False) for number in batch
     ]
+
+
+@pytest.mark.parametrize(
+    ("token", "tls", "usable"),
+    [("", None, 2), ("rct_1_a", Tls(), 2), ("rct_1_a", None, 1), (new_token("node"), Tls(), 0)],
+    ids=["anonymous", "encrypted", "plain", "admin.token"],
+)
+def test_a_save_contacts_only_nodes_that_may_get_its_token(token: str, tls: Tls | None, usable: int) -> None:
+    """The given endpoint relays for the nodes that would refuse the token, or get it unencrypted over a network."""
+    addresses = ("127.0.0.1:7410", "192.0.2.1:7400")
+    target = Target(("127.0.0.1:7400",), "", 1.0, tls, credentials=Credentials(token=token))
+    assert addresses[:usable] == target.usable_addresses(addresses)
