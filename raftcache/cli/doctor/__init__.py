@@ -3,6 +3,7 @@
 - `commands`: `raftcache doctor`.
 - `collect`: gathers facts from the nodes of a cluster, or from this machine.
 - `checks`: pure functions that turn those facts into warnings and failures.
+- `access_checks`: the checks of access control.
 - `support`: `raftcache support bundle`.
 - `support_bundle`: writes the ZIP file of a support bundle.
 

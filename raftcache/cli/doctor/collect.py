@@ -10,6 +10,7 @@ from pathlib import Path
 
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.cluster.status_view import Cluster, node_name
+from raftcache.cli.doctor.access_checks import check_access_control
 from raftcache.cli.doctor.checks import (
     FAILURE,
     OK,
@@ -47,7 +48,7 @@ def check_cluster(admin: AdminClient, cluster: Cluster) -> list[CheckResult]:
     if {node.node for node in nodes} & {other for node in nodes for other in node.facts.unreachable}:
         time.sleep(SETTLE_SECONDS)
         nodes, silent = _examine_all(admin, cluster)
-    found = [*_check_status(cluster), *silent]
+    found = [*_check_status(cluster), *silent, *check_access_control(admin, SystemClock().wall_ms())]
     with ThreadPoolExecutor(DIALS_MAX) as pool:
         for closed in pool.map(_check_ports_reachable, [node for node in cluster.nodes if node.alive]):
             found += closed

@@ -26,7 +26,7 @@ def doctor(
 ) -> None:
     """Check settings, disks, clocks, ports and certificates.
 
-    It also checks versions and limits, on every node. It changes nothing and needs no quorum; --timeout applies to each node. Exit code 0:
+    It also checks versions, limits and access control, on every node. It changes nothing and needs no quorum; --timeout applies to each node. Exit code 0:
     at most warnings; 5: a check failed; 4: no node responds.
 
     \b

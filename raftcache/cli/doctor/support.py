@@ -28,7 +28,7 @@ def bundle(file: Path | None, target: Target, output: str) -> None:
 
     It holds the status, events, checks, settings and metrics of all nodes.
 
-    It holds no keys, values, private keys or environment variables. It does hold addresses, paths, and the names of nodes and
+    It holds no keys, values, passwords, tokens, hashes, private keys or environment variables. It does hold addresses, paths, and the names of nodes and
     namespaces. Nodes that do not respond are listed as missing; --timeout applies to each node. Nothing is uploaded.
 
     \b

@@ -10,8 +10,9 @@ from zipfile import ZipFile
 
 import pytest
 
-from raftcache.admin.v1 import admin_pb2
+from raftcache.admin.v1 import admin_pb2, auth_pb2
 from raftcache.cli.cluster import events
+from raftcache.cli.doctor.access_checks import access_results
 from raftcache.cli.doctor.checks import FAILURE, OK, WARNING, ExaminedNode, run_checks
 from raftcache.cli.doctor.collect import _check_status
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -66,6 +67,29 @@ def test_doctor_finds_each_fault_and_nothing_else(fault: dict[str, Any], check: 
 def test_a_slow_response_is_not_taken_for_a_wrong_clock(offset_ms: tuple[int, int], off: int) -> None:
     """Only the node that is surely off is named."""
     assert off * [("clocks", WARNING)] == complaints(ExaminedNode("n3", SOUND, offset_ms=offset_ms))
+
+
+@pytest.mark.parametrize(
+    ("status", "days", "verdict", "text"),
+    [
+        ({}, (-1, 89), OK, "on; 2 users"),
+        ({"enabled": False, "users": 0}, (-1, 89), OK, "off"),
+        ({"enabled": False}, (-1, 89), WARNING, "although there are users"),
+        ({"administrators": 0}, (-1, 89), WARNING, "no administrator"),
+        ({"nodes": [{"name": "n1", "plain_peer_port": True}]}, (-1, 89), WARNING, "peer port"),
+        ({}, (-85, 5), WARNING, "1 token will expire"),
+        ({}, (-1, 5), OK, "on"),
+        ({}, (-900, 20), OK, "on"),
+        ({}, (-90, -1), OK, "on"),
+    ],
+)
+def test_doctor_checks_access_control(status: dict[str, Any], days: tuple[int, int], verdict: str, text: str) -> None:
+    """Each weakness gets one warning, and a token gets it only near the end of its life."""
+    now_ms, day_ms = 10**12, 86_400_000
+    token = auth_pb2.Token(created_ms=now_ms + days[0] * day_ms, expires_ms=now_ms + days[1] * day_ms)
+    state = auth_pb2.GetAuthStatusResponse(**{"enabled": True, "users": 2, "administrators": 1} | status)
+    (result,) = access_results(state, [token], now_ms)
+    assert (verdict, True) == (result.verdict, text in result.text)
 
 
 def test_doctor_checks_a_machine_before_its_node_starts(run: Run, tmp_path: Path) -> None:
