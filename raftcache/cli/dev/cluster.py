@@ -23,14 +23,16 @@ from pathlib import Path
 from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit import dev_state
 from raftcache.cli.toolkit.admin_client import AdminClient
-from raftcache.cli.toolkit.dev_state import DevCluster, DevNode
+from raftcache.cli.toolkit.dev_state import ADMIN_USER, DevCluster, DevNode
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note, plural
 from raftcache.cli.toolkit.pids import ProcessIdentity, identity_of, is_alive, send_signal, wait_gone
+from raftcache.client.model.credentials import Credentials
 from raftcache.clock import NS_PER_SECOND, SystemClock
 from raftcache.config.load import ENVIRONMENT_PREFIX
 from raftcache.errors import Unavailable
+from raftcache.storage.data_directory import ADMIN_TOKEN
 
 HOST = "127.0.0.1"
 PORTS_PER_NODE = 10
@@ -231,14 +233,19 @@ def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
 # --- The cluster --------------------------------------------------------------------------------------------------
 
 
-def target_of(cluster: DevCluster, seconds: float) -> Target:
-    """Returns the `Target` with which a client reaches this development cluster, with a timeout of `seconds`."""
-    return Target(cluster.endpoints, f"the development cluster {cluster.tag!r}", seconds)
+def _first_node(cluster: DevCluster, seconds: float) -> Target:
+    """Returns the `Target` with which this command administers the cluster's first node, whether access control is on
+    or not, with a timeout of `seconds`.
+    """
+    node = cluster.nodes[0]
+    token = cluster.node_directory(node) / "data" / ADMIN_TOKEN
+    credentials = Credentials(token=token.read_bytes() if token.exists() else b"")
+    return Target((node.client,), f"the development cluster {cluster.tag!r}", seconds, credentials=credentials)
 
 
-def start(cluster: DevCluster) -> int:
+def start(cluster: DevCluster, *, auth: bool) -> int:
     """Starts all nodes, initializes the cluster if it is new, and waits until every shard has a leader. Returns the
-    cluster's id.
+    cluster's id. With `auth`, a new cluster gets access control, and an existing one must have it.
 
     Raises: `CliError`. The caller must then stop the nodes that have started.
     """
@@ -247,21 +254,33 @@ def start(cluster: DevCluster) -> int:
     count = len(cluster.nodes)
     note(f"starting {plural(count, 'node')}")
     wait_ready(cluster, cluster.nodes)
-    _init_cluster(cluster)
+    _init_cluster(cluster, auth=auth)
     return wait_leaders(cluster)
 
 
-def _init_cluster(cluster: DevCluster) -> None:
-    """Sends `Init` to the first node, unless it already belongs to a cluster."""
-    first = Target((cluster.nodes[0].client,), "this command", START_SECONDS)
-    with AdminClient(first) as admin:
+def _init_cluster(cluster: DevCluster, *, auth: bool) -> None:
+    """Sends `Init` to the first node, unless it already belongs to a cluster. With `auth` it creates the user `admin`,
+    whose random password it writes to a private file. Raises: `CliError` if the cluster exists without access control.
+    """
+    with AdminClient(_first_node(cluster, START_SECONDS)) as admin:
+        existing = None
         # The call succeeds only if the node already belongs to a cluster.
         with suppress(CliError):
-            admin.cluster()
+            existing = admin.cluster()
+        if existing is not None:
+            if auth and not existing.auth_enabled:
+                hint = "start it without --auth, add an administrator, and run `raftcache auth enable`"
+                raise CliError("the cluster exists, with access control off", code=ExitCode.PRECONDITION, hint=hint)
             return
-        peers = [node.peer for node in cluster.nodes]
+        request = admin_pb2.InitRequest(peer_addresses=[node.peer for node in cluster.nodes], shards=cluster.shards)
+        if auth:
+            # An interrupted start has left a plan with the password that is in the file.
+            if not cluster.password_file.exists():
+                cluster.password_file.touch(0o600)
+                cluster.password_file.write_text(secrets.token_hex(16) + "\n")
+            request.admin, request.admin_password = ADMIN_USER, cluster.password_file.read_bytes().strip()
         note(f"making a cluster of {plural(cluster.shards, 'shard')}")
-        admin.init(admin_pb2.InitRequest(peer_addresses=peers, shards=cluster.shards))
+        admin.init(request)
 
 
 def wait_leaders(cluster: DevCluster) -> int:
@@ -278,7 +297,7 @@ def wait_leaders(cluster: DevCluster) -> int:
             if node.state == "dead":
                 raise _start_failure(cluster, node, "ended")
         try:
-            with AdminClient(target_of(cluster, 5.0)) as admin:
+            with AdminClient(_first_node(cluster, 5.0)) as admin:
                 info = admin.cluster()
         except (CliError, Unavailable) as error:
             missing = error.message
@@ -355,6 +374,7 @@ def ready_document(cluster: DevCluster, identity: int) -> dict[str, object]:
         "shards": cluster.shards,
         "data_dir": str(cluster.directory),
         "ephemeral": cluster.ephemeral,
+        "password_file": str(cluster.password_file) if cluster.password_file.exists() else None,
         "pid": os.getpid(),
         "nodes": [
             {

@@ -24,7 +24,7 @@ import click
 
 from raftcache.cli.dev.lock import locked
 from raftcache.cli.toolkit import dev_state
-from raftcache.cli.toolkit.dev_state import DEFAULT_TAG, DevCluster, DevNode
+from raftcache.cli.toolkit.dev_state import ADMIN_USER, DEFAULT_TAG, DevCluster, DevNode
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.output import JSON, note, output_option, plural, table, write_json
 from raftcache.cli.toolkit.pids import identity_of, is_alive, set_paused
@@ -59,6 +59,7 @@ def tag_option(function: Callable[..., None]) -> Callable[..., None]:
 @click.option("--base-port", type=click.IntRange(1024, 65_000), help="Client port of the first node.  [default: 7400]")
 @click.option("--random-ports", is_flag=True, help="Use random free ports.")
 @click.option("--redis", is_flag=True, help="Also open ports for Redis clients and Redis Cluster clients.")
+@click.option("--auth", is_flag=True, help="Switch access control on, with a user `admin` and a random password.")
 @click.option("--ephemeral", is_flag=True, help="Use a temporary directory, deleted at the end (default).")
 @click.option("--detach", is_flag=True, help="Return when the cluster is ready; `raftcache dev stop` ends it.")
 @click.option("--tag", help=f"Name of the cluster, to run several.  [default: {DEFAULT_TAG}]")
@@ -78,6 +79,7 @@ def dev(
     base_port: int | None,
     random_ports: bool,
     redis: bool,
+    auth: bool,
     ephemeral: bool,
     detach: bool,
     tag: str | None,
@@ -95,6 +97,7 @@ def dev(
     raftcache dev --data-dir ./mycluster       keeps the data; the same command starts from it again
     raftcache dev --detach --random-ports      for scripts and tests
     raftcache dev --redis                      then: redis-cli -p 7403, or redis-cli -c -p 7404
+    raftcache dev --auth                       clients must sign in; the banner says how
     raftcache dev kill 2                       kill -9 of one node; the others go on
     raftcache dev start 2                      start it again with its data
     raftcache dev logs 2 -f                    follow its log
@@ -108,7 +111,7 @@ def dev(
     if random_ports and base_port is not None:
         raise click.UsageError("--random-ports and --base-port exclude each other")
     options = DevOptions(
-        nodes, shards, data_dir, base_port, random_ports, list(settings), ctx.obj or DEFAULT_TAG, redis
+        nodes, shards, data_dir, base_port, random_ports, list(settings), ctx.obj or DEFAULT_TAG, redis, auth
     )
     _start_cluster(options, detach=detach, ready_file=ready_file, output=output)
 
@@ -125,6 +128,7 @@ class DevOptions:
     settings: list[str]
     tag: str
     redis: bool = False
+    auth: bool = False
 
 
 # --- Starting -----------------------------------------------------------------------------------------------------
@@ -148,7 +152,7 @@ def _start_cluster(options: DevOptions, *, detach: bool, ready_file: Path | None
             cluster.supervisor = identity_of(os.getpid())
         dev_state.save(cluster)
         try:
-            identity = dev_cluster.start(cluster)
+            identity = dev_cluster.start(cluster, auth=options.auth)
             ending = _open_signal_pipe() if not detach else None
             _announce(cluster, identity, detach=detach, ready_file=ready_file, output=output)
         except BaseException:
@@ -336,8 +340,14 @@ def _banner(cluster: DevCluster, identity: int, *, detach: bool) -> str:
         # Without endpoints, commands find only the default cluster, or the only one that runs.
         lines.append(f"    export RAFTCACHE_ENDPOINTS={endpoints}")
     tag = "" if cluster.tag == DEFAULT_TAG else f" --tag {cluster.tag}"
+    password_file, redis_cli = shlex.quote(str(cluster.password_file)), "redis-cli"
+    if cluster.password_file.exists():
+        lines.append(
+            f"    export RAFTCACHE_USER={ADMIN_USER} RAFTCACHE_PASSWORD_FILE={password_file}      # Python too"
+        )
+        redis_cli = f"REDISCLI_AUTH=$(cat {password_file}) redis-cli --user {ADMIN_USER}"
     if redis := cluster.nodes[0].redis.get("redis"):
-        lines.append(f"    redis-cli -u redis://{redis} incr visits      # its keys are in --namespace redis-0")
+        lines.append(f"    {redis_cli} -u redis://{redis} incr visits      # its keys are in --namespace redis-0")
     lines += [
         "    raftcache put greeting hello",
         "    raftcache get greeting",

@@ -25,6 +25,8 @@ from raftcache.cli.toolkit.pids import ProcessIdentity, is_alive, is_paused
 DEFAULT_TAG = "default"
 SCHEMA = "raftcache.dev-state/v1"
 DATA_FILE = "dev.json"
+ADMIN_USER = "admin"
+"""The name of the administrator of a development cluster that is created with `--auth`."""
 
 _TAG = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
@@ -75,6 +77,11 @@ class DevCluster:
     def node_directory(self, node: DevNode) -> Path:
         """Returns the directory of one node, inside the development cluster's data directory."""
         return self.directory / node.name
+
+    @property
+    def password_file(self) -> Path:
+        """The file with the password of the user `admin`. It exists only if the cluster was created with `--auth`."""
+        return self.directory / "admin.password"
 
     def log(self, node: DevNode) -> Path:
         """Returns the path of a node's log file."""

@@ -475,3 +475,31 @@ def test_the_suggestions_work_in_the_order_shown(tmp_path: Path, count: int) -> 
         execute("bash", "-c", banner.split("To end it: ")[1].splitlines()[0])
     finally:
         shell("dev", "stop", "--all")
+
+
+@pytest.mark.long
+def test_a_cluster_with_access_control_starts_again_from_its_data(shell: Shell, tmp_path: Path) -> None:
+    """`--auth` refuses strangers and admits `admin` by a private password file, also after a start without it."""
+    for options in (("--auth", "--nodes", "1", "--shards", "1", "--random-ports"), ()):
+        password = Path(shell.start("default", "--data-dir", str(tmp_path / "data"), *options, *QUICK)["password_file"])
+        assert 0o600 == password.stat().st_mode & 0o777
+        shell("put", "k", "v", status=ExitCode.PERMISSION)
+        shell("put", "k", "v", "--user", "admin", "--password-file", str(password))
+        shell("dev", "stop")
+
+
+@pytest.mark.long
+def test_the_pytest_fixture_can_have_access_control(shell: Shell, tmp_path: Path) -> None:
+    """Its own client is signed in, and another one is refused."""
+    program = """
+        import pytest, raftcache
+
+        def test_closed(raftcache_cluster):
+            raftcache_cluster.client.put("k", b"v")
+            with raftcache.Client(raftcache_cluster.endpoints) as stranger, pytest.raises(raftcache.Unauthenticated):
+                stranger.get("k")
+    """
+    (tmp_path / "test_closed.py").write_text(textwrap.dedent(program))
+    command = [sys.executable, "-m", "pytest", "-q", "-o", "raftcache_auth=true", "--basetemp", str(tmp_path / "t")]
+    done = subprocess.run(command, cwd=tmp_path, env=shell.environ, capture_output=True, text=True, check=False)
+    assert "1 passed" in done.stdout, done.stdout
