@@ -1,6 +1,7 @@
 """Real nodes in processes of their own, and the programs that run beside them.
 
 - `cluster`: starts, kills, pauses and restarts the processes of a cluster.
+- `closed_cluster`: a cluster that tests can administer with access control on.
 - `hosts`: a cluster whose hosts run several nodes each.
 - `redis_ports`: a cluster with its Redis ports open.
 - `ports`: reserves free TCP ports.

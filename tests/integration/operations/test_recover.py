@@ -10,11 +10,14 @@ import pytest
 from click.testing import CliRunner, Result
 
 import raftcache
+from raftcache.admin.v1 import auth_pb2, auth_pb2_grpc
+from raftcache.auth.table import AuthTable
 from raftcache.cli.main import main
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.boot_ids import BootHistory
+from raftcache.storage.data_directory import read_identity
 from raftcache.storage.fs.disk import OsDisk
 from raftcache.storage.quarantine import quarantine
 from raftcache.storage.state.manifest import read_manifest, write_manifest
@@ -27,7 +30,7 @@ EARLY = 6
 
 @pytest.fixture(scope="module")
 def originals(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """n3 stopped early and cleanly; n1 and n2 have all values, and were killed."""
+    """n3 stopped early and cleanly; n1 and n2 have all values and access control on, and were killed."""
     root = tmp_path_factory.mktemp("recover")
     with (
         running(root, shards=1, settings={"storage.segment_bytes": "8MiB"}) as cluster,
@@ -40,6 +43,9 @@ def originals(tmp_path_factory: pytest.TempPathFactory) -> Path:
                 )
                 cluster.nodes[2].stop()
             client.put(f"k{number}", value)
+        auth = auth_pb2_grpc.AuthServiceStub(cluster.channel(cluster.nodes[0].address))
+        auth.AddUser(auth_pb2.AddUserRequest(name="root", roles=["admin"], certificate_name="root"), timeout=60)
+        auth.EnableAuth(auth_pb2.EnableAuthRequest(force=True), timeout=60)
     return root
 
 
@@ -175,3 +181,31 @@ def test_log_of_another_node_costs_only_that_log(disks: list[Path]) -> None:
     """A log that belongs to another node, as after a mix-up in copying, is ignored and the rest is used."""
     shutil.copytree(disks[0] / "log", disks[2] / "log", dirs_exist_ok=True)
     assert VALUES[:EARLY] == recovered(disks[2])[0]
+
+
+def recovered_users(*arguments: Path | str) -> AuthTable:
+    """The users in the backup from these directories, of which the first must have its identity."""
+    first = Path(arguments[0])
+    done = run(*arguments, "--to", first.parent / "backup", "--confirm", read_identity(OsDisk(), str(first)).cluster)
+    assert ExitCode.OK == done.exit_code, done.output
+    archive = BackupArchive.all_in(str(first.parent / "backup"))[-1]
+    return archive.read_auth(archive.manifest())
+
+
+def test_newest_users_are_taken_from_the_saved_metadata_or_the_catalog(disks: list[Path]) -> None:
+    """The node that stopped before access control was switched on does not decide, though only its metadata is left."""
+    shutil.rmtree(disks[0] / "log")
+    (disks[1] / "metadata.json").unlink()
+    for closed in disks[:2]:
+        table = recovered_users(disks[2], closed)
+        assert (True, ["root"]) == (table.enabled, list(table.users))
+
+
+def test_lost_users_never_give_an_open_cluster(disks: list[Path], tmp_path: Path) -> None:
+    """An old open table is not believed beside a directory that may have known better, and the way out is closed."""
+    shutil.rmtree(disks[0] / "log")
+    (disks[0] / "metadata.json").write_bytes(b"$argon2id$ damaged")
+    refused = run(disks[0], disks[2], "--to", tmp_path / "backup")
+    assert (ExitCode.PRECONDITION, False) == (refused.exit_code, (tmp_path / "backup").exists())
+    assert "access control: unknown" in refused.stdout
+    assert AuthTable(enabled=True) == recovered_users(disks[0], disks[2], "--without-users")
