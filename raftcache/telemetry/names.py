@@ -75,7 +75,7 @@ EVENTS: Mapping[str, tuple[EventLevel, str]] = {
     "state_space_recovered": (EventLevel.INFO, "The shard accepts writes again."),
     "metadata_lost": (
         EventLevel.WARNING,
-        "The node's copy of the cluster metadata is damaged or gone; it fetches a new one.",
+        "The node's copy of the cluster metadata is damaged or gone; it refuses clients until the catalog confirms a new one.",
     ),
     "data_quarantined": (
         EventLevel.WARNING,
