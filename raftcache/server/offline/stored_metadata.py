@@ -2,6 +2,7 @@
 
 from raftcache.catalog.metadata import METADATA_KEY, ClusterMetadata
 from raftcache.catalog.patch import apply_patch
+from raftcache.errors import Corruption
 from raftcache.shard.reconcile.document_store import DocumentStore
 from raftcache.shard.reconcile.replicated_document import unpack_document
 from raftcache.statemachine.machine import StateMachine
@@ -32,5 +33,9 @@ def newest_metadata(catalog: Records, known: ClusterMetadata) -> ClusterMetadata
         found = read(store.read_patches(after=metadata.epoch, until=metadata.epoch + 1))
         if not isinstance(found, ScanResult) or not found.entries:
             break
-        metadata = apply_patch(metadata, found.entries[0].value, metadata.epoch + 1)
+        try:
+            metadata = apply_patch(metadata, found.entries[0].value, metadata.epoch + 1)
+        except (ValueError, KeyError) as error:
+            # `known` may come from a copy of a data directory that has run as a second cluster.
+            raise Corruption(f"its changes do not fit the metadata of epoch {metadata.epoch}") from error
     return metadata
