@@ -25,6 +25,7 @@ class PrefixSet:
     """The set of all keys, or channel names, that begin with any of some prefixes."""
 
     def __init__(self, prefixes: list[bytes]) -> None:
+        self.prefixes = prefixes
         self.everything: bool = b"" in prefixes
         """Whether the set holds every key."""
         self.ranges: list[KeyRange] = []

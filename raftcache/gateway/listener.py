@@ -220,6 +220,17 @@ class ClientLimiter:
             largest.evict()
             self.release_connection(largest)
 
+    def evict_anonymous(self) -> None:
+        """Closes the largest connections that have not signed in, until they hold at most an eighth of the memory.
+        Otherwise they could slow down the pipelines of all other clients, which begins at a quarter.
+        """
+        excess = sum([each.held_bytes for each in self.anonymous]) - self.limits.held_bytes_max // 8
+        for connection in sorted(self.anonymous, key=lambda each: -each.held_bytes) if excess > 0 else []:
+            if excess > 0:
+                excess -= connection.held_bytes
+                connection.evict()
+                self.release_connection(connection)
+
     def admit_connection(self, connection: ServedConnection, descriptor: int) -> bool:
         """Checks a new connection against the limits on connections and file descriptors, and makes it send an error if
         it exceeds one. If there are connections that have not signed in, the oldest of them is closed instead.
@@ -366,6 +377,7 @@ class ClientListener:
     def _on_timer(self) -> None:
         """Checks the timeouts of every connection, and gracefully closes those that have reached their maximum age."""
         self._timer = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_SECONDS, self._on_timer)
+        self.limiter.evict_anonymous()
         now_ns = self.limiter.clock.monotonic_ns()
         age_ns = self.limiter.limits.connection_age_max_ms * NS_PER_MS
         for connection, number in list(self.connections.items()):

@@ -8,6 +8,8 @@ Rules of this file:
 - Many clients send a whole pipeline before they read. While a client reads no replies, its commands are received but
   not started. `ClientLimiter` evicts the client if they take too much memory.
 - An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
+- While access control is on, a connection that has not signed in gets little time and memory. It is among
+  `ClientLimiter.anonymous`, so it is closed first when connections or memory run out.
 """
 
 import os
@@ -16,7 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from raftcache.clock import NS_PER_MS
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.listener import KEEPALIVE_TIME_MS, KEEPALIVE_TIMEOUT_MS, ClientListener
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -33,6 +35,14 @@ TURN_BYTES_MAX: Final = 256 << 10
 """The maximum bytes of input that one connection parses in one event-loop iteration."""
 TURN_COMMANDS_MAX: Final = 256
 """The maximum number of commands, empty ones included, that one connection parses in one event-loop iteration."""
+SIGN_IN_TIMEOUT_NS: Final[int] = 10 * NS_PER_SECOND
+"""How long a connection may stay open without signing in. Client libraries sign in as soon as they connect."""
+UNAUTHENTICATED_REPLY_BYTES_MAX: Final = 64 << 10
+"""The most bytes of replies that a connection gets before it signs in, which is about 2,000 errors. So a client that
+never reads fills no buffer of the node or its kernel.
+"""
+UNAUTHENTICATED_READ_AHEAD_BYTES_MAX: Final = 16 << 10
+"""A connection that has not signed in stops reading while this many bytes wait behind its running command."""
 KEEPALIVE_PROBES: Final = 4
 LAST_READS_MAX: Final = 128
 """The maximum number of reads of `READ_AHEAD_BYTES_MAX` from a socket that has failed. That makes 32 MiB, the largest
@@ -84,6 +94,10 @@ class RedisConnection(ClientSocket):
         """Whether the connection accepts no further command."""
         self._closed_ns = 0
         """The time at which the last reply was written and the closing of the socket began, or 0."""
+        self._sign_in_deadline_ns = 0
+        """The time at which the connection is closed unless its client has signed in, or 0 if it need not sign in."""
+        self._unauthenticated_reply_bytes = 0
+        """The bytes of the replies that were written since the client has had to sign in."""
         self.client: RedisClient = new_client(self)
 
     def unparsed_bytes(self) -> int:
@@ -108,7 +122,10 @@ class RedisConnection(ClientSocket):
             return
         self._transport, self._tls = transport, transport.get_extra_info("ssl_object") is not None
         self.identities = list(self._listener.certificate_names(transport))
+        self.client.access.sign_out()
         self.client.services.connected[self.client.id] = self.client
+        if not self.client.access.signed_in:
+            self.request_turn()
         tcp.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_TIME_MS // 1000)
         tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_TIMEOUT_MS // 1000 // KEEPALIVE_PROBES)
@@ -174,6 +191,7 @@ class RedisConnection(ClientSocket):
         if not self.lost:
             self._parser, self._quitting, self.lost = RespParser(), True, True
             self._listener.unregister(self)
+            self.client.access.abandon_sign_in()
 
     # --- The turn -----------------------------------------------------------------------------------------------------
 
@@ -192,9 +210,12 @@ class RedisConnection(ClientSocket):
         client, transport = self.client, self._transport
         gone = transport is None or transport.is_closing()
         starved = self._start_commands(now_ns)
+        releases = bool(client.withheld) and client.access.is_current()
+        if releases:
+            client.release_withheld()
         replies = client.take_replies(now_ns)
         self._turn_requested = False
-        if client.has_reply():
+        if releases or client.has_reply():
             self.request_turn()
         if gone and starved:
             if transport is None:
@@ -209,6 +230,12 @@ class RedisConnection(ClientSocket):
         if not starved and self._writable and client.is_ready():
             self.request_turn()
         reading = starved or not self._writable or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
+        if self._sign_in_deadline_ns:
+            reading = starved or self._parser.waiting_bytes < UNAUTHENTICATED_READ_AHEAD_BYTES_MAX
+            self._unauthenticated_reply_bytes += len(replies)
+            if self._unauthenticated_reply_bytes > UNAUTHENTICATED_REPLY_BYTES_MAX:
+                self._abort_unauthenticated("it keeps sending commands")
+                return
         if reading != self._reading and not (self._eof_received or gone):
             self._reading = reading
             (transport.resume_reading if reading else transport.pause_reading)()
@@ -233,6 +260,10 @@ class RedisConnection(ClientSocket):
         for _ in range(TURN_COMMANDS_MAX):
             if self._quitting:
                 return True
+            if not client.access.is_current():
+                if self._refresh_access(now_ns):
+                    continue
+                break
             if not (self._writable and client.is_ready()) or parser.waiting_bytes < left_bytes_min:
                 break
             try:
@@ -248,6 +279,21 @@ class RedisConnection(ClientSocket):
             if self._scheduler.budget.spent():
                 break
         return False
+
+    def _refresh_access(self, now_ns: int) -> bool:
+        """Checks the client's credentials again, and applies or lifts the limits for a client that has not signed in.
+        Returns False if the connection must wait for the check of its password.
+        """
+        if not self.client.refresh_access():
+            return False
+        must_sign_in = self._parser.unauthenticated = not self.client.access.signed_in
+        if must_sign_in and not self._sign_in_deadline_ns:
+            self._sign_in_deadline_ns, self._unauthenticated_reply_bytes = now_ns + SIGN_IN_TIMEOUT_NS, 0
+            self._listener.limiter.anonymous[self] = None
+        elif self._sign_in_deadline_ns and not must_sign_in:
+            self._sign_in_deadline_ns = 0
+            self._listener.limiter.anonymous.pop(self, None)
+        return True
 
     def _report_memory(self) -> None:
         """Reports the memory of this connection's buffers, commands and transaction to the `ClientLimiter`."""
@@ -287,16 +333,23 @@ class RedisConnection(ClientSocket):
         self._quit_with(CommandError("ERR max number of clients reached"))
 
     def check_timeouts(self, now_ns: int) -> None:
-        """Aborts a connection that has been closing for too long, and stops accepting commands once a stopping node has
-        waited `DRAIN_TIMEOUT_NS`.
+        """Aborts a connection that has been closing for too long or has not signed in in time, and stops accepting
+        commands once a stopping node has waited `DRAIN_TIMEOUT_NS`.
         """
         if self._closed_ns and now_ns - self._closed_ns > KEEPALIVE_TIMEOUT_MS * NS_PER_MS:
             self.abort()
+        elif self._sign_in_deadline_ns and now_ns > self._sign_in_deadline_ns:
+            self._abort_unauthenticated(f"it has had {SIGN_IN_TIMEOUT_NS // NS_PER_SECOND} s")
         elif self._listener.stopping and now_ns - self._draining_since_ns > DRAIN_TIMEOUT_NS:
             self.quit()
         elif self.held_bytes or self._closed_ns:
             # The transport does not say when its buffer has drained.
             self.request_turn()
+
+    def _abort_unauthenticated(self, reason: str) -> None:
+        """Closes the connection of a client that has not signed in, and logs `reason`."""
+        self._listener.limiter.on_refused(self.address, "", f"the Redis client has not signed in, and {reason}")
+        self.abort()
 
     def close_gracefully(self, now_ns: int) -> None:
         """Closes the connection at the client's next pause outside a transaction."""

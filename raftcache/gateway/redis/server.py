@@ -7,7 +7,7 @@ what does not fit to the next turn.
 
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
-from raftcache.gateway.redis.commands import cluster, databases, keys, pubsub, scan, server, strings, transactions
+from raftcache.gateway.redis.commands import auth, cluster, databases, keys, pubsub, scan, server, strings, transactions
 from raftcache.gateway.redis.commands.info import InfoCommand
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
@@ -66,6 +66,7 @@ class RedisServer:
             *scan.COMMANDS,
             *transactions.COMMANDS,
             *ScriptCommands(gateway, relay, self._interpreter, self._speculator, self.table).commands(),
+            *auth.COMMANDS,
             *server.COMMANDS,
             InfoCommand().command(),
             *pubsub.COMMANDS,

@@ -80,6 +80,7 @@ TEMPLATES = {
     "script|kill": "",
     "hello": "2 [SETNAME channel]...",
     "auth": "value value",
+    "acl": "WHOAMI",
     "ping": "value",
     "echo": "value",
     "quit": "[word]...",

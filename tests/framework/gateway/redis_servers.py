@@ -6,11 +6,14 @@ wire.call("SET k v")                      the reply; ticks pass only while it is
 wire.send("INCR n", "GET n")              one read of the socket; `wire.replies(2)` awaits the replies
 """
 
+import json
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 
 import hiredis
 
+from raftcache.auth.authorizer import Authorizer, standalone_authorizer
+from raftcache.auth.roles import Role
 from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener
 from raftcache.gateway.redis.connection import RedisConnection
@@ -21,6 +24,7 @@ from raftcache.ids import ShardId
 from raftcache.node.namespaces import NamespaceUpdater
 from raftcache.server.listeners import build_routes
 from raftcache.statemachine.model.limits import KvLimits
+from tests.framework.auth import AuthBench
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, RecordedRpc
 
 Words = str | Sequence[bytes]
@@ -98,8 +102,10 @@ class RedisServers:
         shards: int = 1,
         settings: RedisSettings = LONG_DEADLINE,
         limits: tuple[KvLimits, GatewaySettings] = LIMITS,
+        authorizer: Authorizer | None = None,
         **engine_settings: int,
     ) -> None:
+        self.authorizer = authorizer or standalone_authorizer()
         self.limits = limits
         self.nodes = InProcessCluster(count, init=False, **engine_settings)
         self.settings = settings
@@ -126,7 +132,7 @@ class RedisServers:
         def on_bug(error: Exception) -> None:
             raise error
 
-        gateway = Gateway(server, build_routes(server, ""), node.clock, *self.limits)
+        gateway = Gateway(server, build_routes(server, ""), node.clock, *self.limits, self.authorizer)
         clients = ClientLimiter(
             ClientLimits(), node.clock, on_ended=lambda *_: None, on_refused=lambda *_: None, on_bug=on_bug
         )
@@ -186,6 +192,42 @@ class RedisServers:
                 return
             self.tick()
         raise AssertionError("waited 500 ticks")
+
+
+class SecuredServers(RedisServers):
+    """Redis servers with access control on, whose nodes share the users and roles of `auth`."""
+
+    def __init__(self, count: int = 1, *, shards: int = 1, settings: RedisSettings = LONG_DEADLINE) -> None:
+        self.auth = AuthBench(enabled=False)
+        super().__init__(count, shards=shards, settings=settings, authorizer=self.auth.authorizer)
+        self.switch(on=True)
+
+    def switch(self, *, on: bool) -> None:
+        self.auth.change(lambda table: table.with_enabled(on))
+
+    def anonymous(self, *, cluster_port: bool = False) -> Wire:
+        """Returns a client that has not signed in, at a node that does not lead the first shard if there is one."""
+        server = self.by_node[next((each for each in self.nodes if not each.leads()), self.nodes[1])]
+        connect = server.connect_cluster if cluster_port else server.connect
+        return Wire(self, connect(ClientListener(server.env.limiter, connect)))
+
+    def signed_in(self, user: str, *roles: str | Role, cluster_port: bool = False) -> Wire:
+        """Returns a client that has signed in with the token of `user`, who is added with `roles` if it is new."""
+        if user not in self.auth.tokens:
+            self.auth.add_user(user, *roles)
+        wire = self.anonymous(cluster_port=cluster_port)
+        assert b"OK" == wire.call([b"AUTH", self.auth.tokens[user]])
+        return wire
+
+    def tick(self) -> None:
+        """Lets a tick pass, in which all waiting passwords are checked."""
+        self.auth.scheduler.run()
+        super().tick()
+
+    def audited(self, event: str) -> list[tuple[str, str, str]]:
+        """Returns the user, action and result of each line of the audit log that records this kind of event."""
+        lines = [json.loads(line) for line in self.auth.audit_lines]
+        return [(line["user"], line["action"], line["result"]) for line in lines if line["event"] == event]
 
 
 COUNT = "return redis.call('incr', KEYS[1])"

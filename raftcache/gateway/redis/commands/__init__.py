@@ -2,7 +2,7 @@
 
 A command on keys is a function of a `SlotView`, and runs at the leader of its slot. Any other command is a function of
 a `RedisClient`, and runs on the client's node. A new command also needs its costliest arguments in
-`tests/framework/costs/redis_commands.py`.
+`tests/framework/costs/redis_commands.py`, and a line in `tests/gateway/redis/test_rights.py`.
 
 - `strings`: GET, SET, INCR and the other commands on values.
 - `keys`: DEL, EXISTS, EXPIRE, RENAME and the other commands on keys.
@@ -12,7 +12,8 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `scripts`: EVAL, EVALSHA and SCRIPT.
 - `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.
-- `server`: HELLO, PING, CLIENT, CONFIG GET and COMMAND.
+- `auth`: AUTH, HELLO and ACL.
+- `server`: PING, CLIENT, CONFIG GET and COMMAND.
 - `info`: INFO.
 - `native_ops`: the fast paths that run common commands as one native operation.
 - `arguments`: parses the options that both paths of a command read.

@@ -10,7 +10,7 @@ from typing import Final
 
 from raftcache.gateway.redis.commands.scan import SLOT_COMMANDS
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, RedisCommand, slots_of
+from raftcache.gateway.redis.execution.command_table import CommandCall, DeferredReply, Needs, RedisCommand, slots_of
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, keyword, refusal, verbatim
 from raftcache.gateway.redis.state.topology import TopologyNode, redis_node_id
 from raftcache.shard.request import Consistency
@@ -165,20 +165,28 @@ def _disabled(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("cluster|slots", 2, "stale", serve=partial(_serve_with_topology, _cluster_slots)),
-    RedisCommand("cluster|shards", 2, "stale", serve=partial(_serve_with_topology, _cluster_shards)),
-    RedisCommand("cluster|nodes", 2, "stale", serve=partial(_serve_with_topology, _cluster_nodes)),
-    RedisCommand("cluster|info", 2, "stale", serve=partial(_serve_with_topology, _cluster_info)),
-    RedisCommand("cluster|myid", 2, "stale", serve=_my_id),
-    RedisCommand("cluster|keyslot", 3, "stale", serve=_key_slot),
-    RedisCommand("readonly", 1, "loading stale fast", serve=partial(_set_consistency, Consistency.STALE)),
-    RedisCommand("readwrite", 1, "loading stale fast", serve=partial(_set_consistency, Consistency.LINEARIZABLE)),
-    RedisCommand("asking", 1, "fast", serve=lambda client, _: "OK"),
+    RedisCommand("cluster|slots", 2, "stale", serve=partial(_serve_with_topology, _cluster_slots), needs=Needs.USER),
+    RedisCommand("cluster|shards", 2, "stale", serve=partial(_serve_with_topology, _cluster_shards), needs=Needs.USER),
+    RedisCommand("cluster|nodes", 2, "stale", serve=partial(_serve_with_topology, _cluster_nodes), needs=Needs.USER),
+    RedisCommand("cluster|info", 2, "stale", serve=partial(_serve_with_topology, _cluster_info), needs=Needs.USER),
+    RedisCommand("cluster|myid", 2, "stale", serve=_my_id, needs=Needs.USER),
+    RedisCommand("cluster|keyslot", 3, "stale", serve=_key_slot, needs=Needs.USER),
+    RedisCommand(
+        "readonly", 1, "loading stale fast", serve=partial(_set_consistency, Consistency.STALE), needs=Needs.USER
+    ),
+    RedisCommand(
+        "readwrite",
+        1,
+        "loading stale fast",
+        serve=partial(_set_consistency, Consistency.LINEARIZABLE),
+        needs=Needs.USER,
+    ),
+    RedisCommand("asking", 1, "fast", serve=lambda client, _: "OK", needs=Needs.USER),
     *SLOT_COMMANDS,
 ]
 
 DISABLED: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand(each.name, each.arity, " ".join(each.flags), serve=_disabled) for each in COMMANDS
+    RedisCommand(each.name, each.arity, " ".join(each.flags), serve=_disabled, needs=Needs.USER) for each in COMMANDS
 ]
 """The cluster commands as the standalone port has them. They all fail, which tells clients that this is not a cluster
 port.

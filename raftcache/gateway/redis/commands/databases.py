@@ -6,6 +6,7 @@ waits for no node, and no node can serve a flushed key.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -14,6 +15,7 @@ from raftcache.catalog.namespaces import NamespaceList
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.fanout import all_shards
 from raftcache.gateway.gateway import failure_of
+from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
@@ -24,9 +26,9 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     is_transient,
     shards_served,
 )
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
-from raftcache.gateway.redis.state.databases import DATABASES, namespace_of_database
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASES, namespace_of_database
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply, Request
@@ -134,8 +136,24 @@ class _RunningFlush:
 
 
 def _select(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs SELECT, which switches the client to another numbered database. As in Redis Cluster, a client in cluster
-    mode may select only database 0.
+    """Runs SELECT, which switches the client to another numbered database. It creates nothing, and needs no right."""
+    client.database = _database_to_select(client, arguments)
+    client.namespace = namespace_of_database(client.database)
+    return "OK"
+
+
+def _note_queued_select(client: RedisClient, arguments: list[bytes]) -> None:
+    """Notes the database of a valid SELECT inside MULTI, so that the commands behind it are checked against the user's
+    rights there when they are queued.
+    """
+    if client.transaction.open:
+        with suppress(CommandError):
+            client.transaction.selected = namespace_of_database(_database_to_select(client, arguments))
+
+
+def _database_to_select(client: RedisClient, arguments: list[bytes]) -> int:
+    """Returns the number of the database that a SELECT names. Raises: `CommandError` if there is none. As in Redis
+    Cluster, a client in cluster mode has only database 0.
     """
     database = parse_integer(arguments[1])
     if not -(1 << 31) <= database < 1 << 31:
@@ -144,8 +162,7 @@ def _select(client: RedisClient, arguments: list[bytes]) -> object:
         raise CommandError("ERR SELECT is not allowed in cluster mode")
     if not 0 <= database < DATABASES:
         raise CommandError("ERR DB index is out of range")
-    client.database, client.namespace = database, namespace_of_database(database)
-    return "OK"
+    return database
 
 
 def _flush(client: RedisClient, arguments: list[bytes]) -> object:
@@ -155,20 +172,21 @@ def _flush(client: RedisClient, arguments: list[bytes]) -> object:
     if [keyword(word) for word in arguments[1:]] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX_ERROR)
     command = client.table.find(arguments)
-    client.env.gateway.authorizer.require_range(
-        client.connection.login, command.method, client.namespace, b"", None, reads=False, writes=True
-    )
-    names = (
-        [client.namespace]
-        if command.name == "flushdb"
-        else [namespace_of_database(number) for number in range(DATABASES)]
-    )
-    return DeferredReply(lambda done: _RunningFlush(client.services, names, done).attempt())
+    names = [client.namespace] if command.name == "flushdb" else DATABASE_NAMESPACES
+    detail = f"namespace {client.namespace}" if command.name == "flushdb" else "all Redis databases"
+
+    def on_flushed(done: Callable[[object], None], reply: object) -> None:
+        client.access.record_change(command.method, detail, reply)
+        done(reply)
+
+    return DeferredReply(lambda done: _RunningFlush(client.services, names, partial(on_flushed, done)).attempt())
 
 
 def _dbsize(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs DBSIZE. Returns a deferred reply that adds up the shards' numbers of keys in the client's database."""
-    return fan_out(client, "redis.dbsize", partial(_dbsize_rounds, client))
+    """Runs DBSIZE. Returns a deferred reply that adds up the shards' numbers of keys in the client's database. Only
+    the keys that the user may read count.
+    """
+    return fan_out(client, partial(_dbsize_rounds if readable_keys(client).everything else count_readable_keys, client))
 
 
 def _dbsize_rounds(client: RedisClient) -> FanoutRounds:
@@ -212,8 +230,16 @@ class KeyCounts:
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("select", 2, "loading stale fast", serve=_select, in_multi="between"),
-    RedisCommand("flushdb", -1, "write", serve=_flush, in_multi="between"),
-    RedisCommand("flushall", -1, "write", serve=_flush, in_multi="between"),
-    RedisCommand("dbsize", 1, "readonly fast", serve=_dbsize, in_multi="between"),
+    RedisCommand(
+        "select",
+        2,
+        "loading stale fast",
+        serve=_select,
+        in_multi="between",
+        on_accepted=_note_queued_select,
+        needs=Needs.USER,
+    ),
+    RedisCommand("flushdb", -1, "write", serve=_flush, in_multi="between", needs=Needs.WRITE_DATABASE),
+    RedisCommand("flushall", -1, "write", serve=_flush, in_multi="between", needs=Needs.WRITE_ALL_DATABASES),
+    RedisCommand("dbsize", 1, "readonly fast", serve=_dbsize, in_multi="between", needs=Needs.SOME_READ),
 ]

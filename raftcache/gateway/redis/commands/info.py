@@ -2,6 +2,9 @@
 first field whose name contains the one that it looks for.
 
 The numbers of keys, bytes, expiries and evictions come from the shards. Every other field describes this node.
+
+Every user may call INFO, because client libraries do when they connect. A user without the privilege `monitor` sees no
+counters of the node, and only the databases that it may read entirely.
 """
 
 import mmap
@@ -16,8 +19,10 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.redis.commands.databases import KeyCounts, count_keys
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, RedisFanout
-from raftcache.gateway.redis.execution.command_table import DeferredReply, RedisCommand
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand
 from raftcache.gateway.redis.protocol.replies import text, verbatim
+from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.version import VERSION
 
@@ -81,7 +86,7 @@ class InfoCommand:
 
     def command(self) -> RedisCommand[RedisClient]:
         """Returns the definition of INFO for the table of Redis commands."""
-        return RedisCommand("info", -1, "loading stale", serve=self._serve)
+        return RedisCommand("info", -1, "loading stale", serve=self._serve, needs=Needs.USER)
 
     def _serve(self, client: RedisClient, arguments: list[bytes]) -> object:
         """Returns the reply to INFO. It is deferred if a requested section needs key counts from the shards."""
@@ -89,6 +94,8 @@ class InfoCommand:
         wanted = named | set(_DEFAULT_SECTIONS) if named & {"default", "all", "everything"} else set(named)
         if named & {"all", "everything"}:
             wanted.add("commandstats")
+        if not client.access.may_monitor():
+            wanted -= {"stats", "cpu", "commandstats", "errorstats"}
         if not wanted & {"keyspace", "memory", "stats"}:
             return self._reply(client, wanted, None)
         # A client that asks for the counts by name would misread a reply without them.
@@ -110,7 +117,7 @@ class InfoCommand:
         sections: dict[str, InfoFields] = {
             "Server": self._server_section(client),
             "Clients": {
-                "connected_clients": len(client.services.connected),
+                "connected_clients": len(visible_clients(client)) if "clients" in wanted else 0,
                 "maxclients": env.limiter.limits.connections_max,
                 "blocked_clients": 0,
                 "tracking_clients": 0,
@@ -123,7 +130,7 @@ class InfoCommand:
                 "aof_enabled": 1,
                 "aof_rewrite_in_progress": 0,
             },
-            "Stats": self._stats_section(client, counts),
+            "Stats": self._stats_section(client, counts) if "stats" in wanted else {},
             "Replication": {"role": "master", "connected_slaves": 0, "master_repl_offset": 0},
             "CPU": {"used_cpu_sys": f"{times.system:.6f}", "used_cpu_user": f"{times.user:.6f}"},
             "Commandstats": _commandstats_section(client) if "commandstats" in wanted else {},
@@ -168,11 +175,12 @@ class InfoCommand:
         fields: InfoFields = {}
         if counts is not None:
             used_bytes = sum([each.used_bytes for each in counts.values()])
-            peak_bytes = self._peak_bytes[client.mode] = max(used_bytes, self._peak_bytes.get(client.mode, 0))
             fields.update(_size_fields("used_memory", used_bytes))
-            fields.update(_size_fields("used_memory_rss", _resident_bytes()))
-            fields.update(_size_fields("used_memory_peak", peak_bytes))
-        bytes_max, policy = client.services.databases.memory_limit(client.database)
+            if client.access.may_monitor():
+                peak_bytes = self._peak_bytes[client.mode] = max(used_bytes, self._peak_bytes.get(client.mode, 0))
+                fields.update(_size_fields("used_memory_rss", _resident_bytes()))
+                fields.update(_size_fields("used_memory_peak", peak_bytes))
+        bytes_max, policy = visible_memory_limit(client)
         fields.update(_size_fields("maxmemory", bytes_max))
         fields["maxmemory_policy"] = policy
         return fields
@@ -207,12 +215,33 @@ class InfoCommand:
         return fields | rest
 
 
+def visible_clients(client: RedisClient) -> list[ClientState]:
+    """Returns the clients of this node that `client` may know of: all with the privilege `monitor`, and otherwise those
+    of its own user.
+    """
+    clients, user = client.services.connected.values(), client.access.permissions.user_id
+    if client.access.may_monitor():
+        return list(clients)
+    return [each for each in clients if each.access.permissions.user_id == user]
+
+
+def visible_memory_limit(client: RedisClient) -> tuple[int, str]:
+    """Returns `maxmemory` and `maxmemory-policy` of the client's database, or those of a new database if its user has
+    neither a right in it nor the privilege `monitor`.
+    """
+    is_visible = client.access.may_monitor() or client.access.has_right_in(client.namespace)
+    return client.services.databases.memory_limit(client.database if is_visible else None)
+
+
 def _count_databases(client: RedisClient, counts: dict[int, KeyCounts]) -> FanoutRounds:
-    """Fills `counts` with the key counts of every existing database, with one round of requests to the shards per
-    database.
+    """Fills `counts` with the key counts of every existing database that the client may see, with one round of requests
+    to the shards per database.
     """
     counts.clear()
     for database, namespace in list(client.services.databases.existing().items()):
+        readable = client.access.permissions.in_namespace(namespace_of_database(database)).readable
+        if not (readable.everything or client.access.may_monitor()):
+            continue
         replies = yield count_keys(client, namespace.number)
         counts[database] = KeyCounts(namespace.number)
         counts[database].add(replies)

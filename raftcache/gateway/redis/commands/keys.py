@@ -65,6 +65,11 @@ def _expire(view: SlotView, arguments: list[bytes]) -> object:
     return 1
 
 
+def _has_condition(arguments: list[bytes]) -> bool:
+    """Returns whether an EXPIRE or a relative has an option such as GT, with which its reply tells the key's TTL."""
+    return len(arguments) > 3
+
+
 def _expire_flags(words: list[bytes]) -> set[bytes]:
     """Parses the options NX, XX, GT and LT of EXPIRE. Raises: `CommandError` if one is unknown, or if they exclude each
     other.
@@ -172,10 +177,24 @@ def _object_encoding(view: SlotView, arguments: list[bytes]) -> object:
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand(
-        "del", -2, "write", ALL_KEYS, _delete, native_op=native_ops.DEL, split=SplitRule(b"DEL", _sum_replies)
+        "del",
+        -2,
+        "write",
+        ALL_KEYS,
+        _delete,
+        native_op=native_ops.DEL,
+        split=SplitRule(b"DEL", _sum_replies),
+        access="w",
     ),
     RedisCommand(
-        "unlink", -2, "write fast", ALL_KEYS, _delete, native_op=native_ops.DEL, split=SplitRule(b"DEL", _sum_replies)
+        "unlink",
+        -2,
+        "write fast",
+        ALL_KEYS,
+        _delete,
+        native_op=native_ops.DEL,
+        split=SplitRule(b"DEL", _sum_replies),
+        access="w",
     ),
     RedisCommand(
         "exists",
@@ -196,18 +215,22 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         split=SplitRule(b"TOUCH", _sum_replies),
     ),
     RedisCommand("type", 2, "readonly fast", ONE_KEY, _type),
-    RedisCommand("expire", -3, "write fast", ONE_KEY, _expire, native_op=native_ops.EXPIRE),
-    RedisCommand("pexpire", -3, "write fast", ONE_KEY, _expire, native_op=native_ops.EXPIRE),
-    RedisCommand("expireat", -3, "write fast", ONE_KEY, _expire),
-    RedisCommand("pexpireat", -3, "write fast", ONE_KEY, _expire),
+    RedisCommand(
+        "expire", -3, "write fast", ONE_KEY, _expire, native_op=native_ops.EXPIRE, access="w", reads_if=_has_condition
+    ),
+    RedisCommand(
+        "pexpire", -3, "write fast", ONE_KEY, _expire, native_op=native_ops.EXPIRE, access="w", reads_if=_has_condition
+    ),
+    RedisCommand("expireat", -3, "write fast", ONE_KEY, _expire, access="w", reads_if=_has_condition),
+    RedisCommand("pexpireat", -3, "write fast", ONE_KEY, _expire, access="w", reads_if=_has_condition),
     RedisCommand("ttl", 2, "readonly fast", ONE_KEY, _ttl, native_op=native_ops.TTL),
     RedisCommand("pttl", 2, "readonly fast", ONE_KEY, _ttl, native_op=native_ops.PTTL),
     RedisCommand("expiretime", 2, "readonly fast", ONE_KEY, _ttl),
     RedisCommand("pexpiretime", 2, "readonly fast", ONE_KEY, _ttl),
     RedisCommand("persist", 2, "write fast", ONE_KEY, _persist),
-    RedisCommand("rename", 3, "write", TWO_KEYS, _rename),
+    RedisCommand("rename", 3, "write", TWO_KEYS, _rename, access="rw w"),
     RedisCommand("renamenx", 3, "write fast", TWO_KEYS, _renamenx),
-    RedisCommand("copy", -3, "write denyoom", TWO_KEYS, _copy, check=_check_copy),
+    RedisCommand("copy", -3, "write denyoom", TWO_KEYS, _copy, check=_check_copy, access="r rw"),
     RedisCommand("memory|usage", -3, "readonly", (2, 2, 1), _memory_usage),
     RedisCommand("object|encoding", 3, "readonly", (2, 2, 1), _object_encoding),
 ]

@@ -15,13 +15,15 @@ from raftcache.gateway.redis.execution.command_table import (
     ONE_KEY,
     CommandCall,
     DeferredReply,
+    Needs,
     RedisCommand,
 )
+from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, EncodedReply, keyword, refusal, text
-from raftcache.gateway.redis.state.subscriptions import KEYSPACE_PREFIX, PATTERN, PLAIN, SHARDED, TOO_MANY, encode_push
+from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED, TOO_MANY, encode_push
 from raftcache.statemachine.model.limits import KvLimits, check_value
 
 NAME_BYTES_MAX: Final = 1024
@@ -48,10 +50,6 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
     _check_names(names)
     if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
         return env.pacer.deferred_reply(_add_subscriptions(client, kind, names))
-    # Keyspace events reveal all keys, so they need the permission of a scan.
-    env.gateway.authorizer.require_range(
-        client.connection.login, "redis.subscribe", client.namespace, b"", None, reads=True, writes=False
-    )
 
     def entered(done: Callable[[object], None], reply: object) -> None:
         client.services.pubsub.keyspace_subscriptions -= 1
@@ -185,7 +183,7 @@ def _query_subscribers(
     env = client.env
 
     def add_up(done: Callable[[object], None], responses: list[bytes | RaftCacheError]) -> None:
-        env.pacer.run(_sum_subscribers(responses, reply), done)
+        env.pacer.run(_sum_subscribers(client, responses, reply), done)
 
     if client.mode == "cluster":
         return DeferredReply(
@@ -200,9 +198,11 @@ def _query_subscribers(
     )
 
 
-def _sum_subscribers(responses: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, int]], object]) -> Steps:
+def _sum_subscribers(
+    client: RedisClient, responses: list[bytes | RaftCacheError], reply: Callable[[dict[bytes, int]], object]
+) -> Steps:
     """Adds up the nodes' subscriber counts by name, yielding after each page, and returns what `reply` builds from the
-    totals.
+    totals. It leaves out the names that the client's user may not see.
     """
     totals: dict[bytes, int] = {}
     for response in responses:
@@ -213,7 +213,8 @@ def _sum_subscribers(responses: list[bytes | RaftCacheError], reply: Callable[[d
         for page in unpack(response):
             parts = unpack(page)
             for name, count in zip(parts[::2], parts[1::2], strict=True):
-                totals[name] = totals.get(name, 0) + int(count)
+                if client.access.may_see_channel(name):
+                    totals[name] = totals.get(name, 0) + int(count)
             yield
     return reply(totals)
 
@@ -231,7 +232,7 @@ def _pubsub_numsub(kind: bytes, client: RedisClient, arguments: list[bytes]) -> 
     """Runs PUBSUB NUMSUB or SHARDNUMSUB, which gives the number of subscribers of each named channel."""
     names = arguments[2:]
     return _query_subscribers(
-        client, [kind, b"", *names], lambda totals: [part for name in names for part in (name, totals[name])]
+        client, [kind, b"", *names], lambda totals: [part for name in names for part in (name, totals.get(name, 0))]
     )
 
 
@@ -252,7 +253,13 @@ def _config_set(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs CONFIG SET notify-keyspace-events, which sets on all nodes which keyspace events are published. The deferred
     reply is OK.
     """
-    return DeferredReply(lambda done: client.services.notifier.set_event_flags(text(arguments[3]), partial(done, "OK")))
+    flags = text(arguments[3])
+
+    def on_set(done: Callable[[object], None]) -> None:
+        client.access.record_change("redis.config|set", f"notify-keyspace-events {flags}", None)
+        done("OK")
+
+    return DeferredReply(lambda done: client.services.notifier.set_event_flags(flags, partial(on_set, done)))
 
 
 def _no_keys(arguments: list[bytes]) -> list[bytes]:
@@ -275,8 +282,12 @@ def _subscription_commands(kind: bytes) -> list[RedisCommand[RedisClient]]:
             serve=partial(serve, kind),
             in_multi="now",
             paced=True,
+            needs=needs,
         )
-        for verb, arity, serve in [("subscribe", -2, _subscribe), ("unsubscribe", -1, _unsubscribe)]
+        for verb, arity, serve, needs in [
+            ("subscribe", -2, _subscribe, Needs.PSUBSCRIBE if kind == PATTERN else Needs.SUBSCRIBE),
+            ("unsubscribe", -1, _unsubscribe, Needs.USER),
+        ]
     ]
 
 
@@ -285,7 +296,15 @@ def _publish_command(kind: bytes) -> RedisCommand[RedisClient]:
     flags, positions = "pubsub loading stale fast may_replicate", ONE_KEY if kind == SHARDED else NO_KEYS
     run, serve = partial(_publish_after_commit, kind), partial(_publish, kind)
     return RedisCommand(
-        text(kind) + "publish", 3, flags, positions, run, check=_check_message, find_keys=_no_keys, serve=serve
+        text(kind) + "publish",
+        3,
+        flags,
+        positions,
+        run,
+        check=_check_message,
+        find_keys=_no_keys,
+        serve=serve,
+        needs=Needs.PUBLISH,
     )
 
 
@@ -297,12 +316,46 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     *_subscription_commands(SHARDED),
     _publish_command(PLAIN),
     _publish_command(SHARDED),
-    RedisCommand("pubsub|channels", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_channels, PLAIN)),
     RedisCommand(
-        "pubsub|shardchannels", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_channels, SHARDED)
+        "pubsub|channels",
+        -2,
+        _FLAGS,
+        check=_check_pubsub_names,
+        serve=partial(_pubsub_channels, PLAIN),
+        needs=Needs.USER,
     ),
-    RedisCommand("pubsub|numsub", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_numsub, PLAIN)),
-    RedisCommand("pubsub|shardnumsub", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_numsub, SHARDED)),
-    RedisCommand("pubsub|numpat", 2, _FLAGS, serve=lambda client, _: _query_subscribers(client, [PATTERN, b"*"], len)),
-    RedisCommand("config|set", -4, "admin noscript loading stale", check=_check_config_set, serve=_config_set),
+    RedisCommand(
+        "pubsub|shardchannels",
+        -2,
+        _FLAGS,
+        check=_check_pubsub_names,
+        serve=partial(_pubsub_channels, SHARDED),
+        needs=Needs.USER,
+    ),
+    RedisCommand(
+        "pubsub|numsub", -2, _FLAGS, check=_check_pubsub_names, serve=partial(_pubsub_numsub, PLAIN), needs=Needs.USER
+    ),
+    RedisCommand(
+        "pubsub|shardnumsub",
+        -2,
+        _FLAGS,
+        check=_check_pubsub_names,
+        serve=partial(_pubsub_numsub, SHARDED),
+        needs=Needs.USER,
+    ),
+    RedisCommand(
+        "pubsub|numpat",
+        2,
+        _FLAGS,
+        serve=lambda client, _: _query_subscribers(client, [PATTERN, b"*"], len),
+        needs=Needs.USER,
+    ),
+    RedisCommand(
+        "config|set",
+        -4,
+        "admin noscript loading stale",
+        check=_check_config_set,
+        serve=_config_set,
+        needs=Needs.OPERATE,
+    ),
 ]

@@ -4,32 +4,42 @@ A SCAN cursor is the position of the next key in slot order, which sorts keys by
 key order instead, and only the keys that begin with its pattern's literal prefix. Every page is a linearizable read,
 but the pages have no common snapshot.
 
+A user who may read only some keys of the database sees only those. A cursor holds the hash of a key, so the replies to
+such a user, cursors included, depend on none of the other keys.
+
 Caveat: as in the gRPC scan, the shards are those of this node's routing table, which may be stale.
 """
 
 import re
+from collections.abc import Callable, Generator
 from functools import partial
 from random import Random
 from typing import Final
 
+from raftcache.auth.permissions import KeyRange, PrefixSet, prefix_end
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.fanout import draw_key, page_of
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, fan_out, shards_served
-from raftcache.gateway.redis.execution.command_table import RedisCommand, parse_integer
+from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, ShardOperations, fan_out, shards_served
+from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer
 from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
 from raftcache.ids import ShardId
-from raftcache.statemachine.indexes.slot_index import HASH_BITS
+from raftcache.shard.request import Reply
+from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import SLOT_COUNT
-from raftcache.statemachine.operations import ListKeys, PickKey, Scan
+from raftcache.statemachine.operations import ListKeys, PickKey, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX
 
 SCAN_PAGES_MAX: Final = 32
 """The maximum number of pages that one SCAN reads, whatever its COUNT. It then returns the keys that it has found, even
 if there are none.
+"""
+SCAN_WINDOW_SLOTS: Final = 256
+"""The most slots that one SCAN covers for a user who may read only some keys. So it passes over at most a 64th of the
+other keys, and stops at a position that says nothing about them.
 """
 
 
@@ -62,6 +72,55 @@ def _namespace(client: RedisClient) -> int:
     `NamespaceNotFound` if this node does not know that database's namespace yet.
     """
     return client.env.gateway.routes.namespace(client.namespace)
+
+
+def readable_keys(client: RedisClient) -> PrefixSet:
+    """Returns the keys of the client's selected database that its user may read."""
+    return client.access.permissions.in_namespace(client.namespace).readable
+
+
+def _readable_parts(client: RedisClient, prefix: bytes) -> list[tuple[ShardId, KeyRange]]:
+    """Returns, for each shard that the client's commands cover, each range of the keys that begin with `prefix` and that
+    its user may read.
+    """
+    ranges = readable_keys(client).intersect(prefix, prefix_end(prefix))
+    return [(shard, each) for shard in shards_served(client) for each in ranges]
+
+
+def _read_in_key_order(
+    client: RedisClient,
+    parts: list[tuple[ShardId, KeyRange]],
+    page_keys: int,
+    on_page: Callable[[ScanResult], bool],
+    *,
+    count_only: bool = False,
+) -> Generator[ShardOperations, list[Reply], bool]:
+    """Reads the keys of `parts` in pages of at most `page_keys`, one page per round, for as long as `on_page` returns
+    True. Returns whether it has read them all.
+    """
+    namespace = _namespace(client)
+    for shard, (lo, hi) in parts:
+        begin, more = lo, True
+        while more:
+            scan = Scan(begin, hi, page_keys, keys_only=True, count_only=count_only, namespace=namespace)
+            replies = yield [(shard, scan)]
+            page = page_of(replies[0])
+            if not on_page(page):
+                return False
+            begin, more = page.next_key, page.more
+    return True
+
+
+def count_readable_keys(client: RedisClient) -> FanoutRounds:
+    """Counts the keys of the client's database that its user may read, one page per round, and returns their number."""
+    counts: list[int] = []
+
+    def add(page: ScanResult) -> bool:
+        counts.append(page.count)
+        return True
+
+    yield from _read_in_key_order(client, _readable_parts(client, b""), PAGE_KEYS_MAX, add, count_only=True)
+    return sum(counts)
 
 
 def _keys_per_page(pattern: GlobPattern) -> int:
@@ -97,7 +156,8 @@ def _scan(client: RedisClient, arguments: list[bytes]) -> object:
     if keyword(options[b"TYPE"]).lower() != b"string":
         return [b"0", []]
     pattern = GlobPattern(options[b"MATCH"])
-    return fan_out(client, "redis.scan", partial(_scan_rounds, client, cursor, pattern, count))
+    rounds = _scan_rounds if readable_keys(client).everything else _filtered_scan_rounds
+    return fan_out(client, partial(rounds, client, cursor, pattern, count))
 
 
 def _scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: int) -> FanoutRounds:
@@ -121,6 +181,53 @@ def _scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: 
     return [b"%d" % (ranges[-1][0] if ranges else 0), found.keys]
 
 
+def _filtered_scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: int) -> FanoutRounds:
+    """Returns the reply of SCAN for a user who may read only some keys. If that user has at most a page of keys with
+    the pattern's prefix, a new scan returns them all at once.
+    """
+    if cursor == 0:
+        keys: list[bytes] = []
+
+        def add(page: ScanResult) -> bool:
+            keys.extend([entry.key for entry in page.entries])
+            return len(keys) <= _keys_per_page(pattern)
+
+        parts = _readable_parts(client, _key_prefix(client, pattern))
+        if (yield from _read_in_key_order(client, parts, _keys_per_page(pattern), add)):
+            return [b"0", [key for key in keys if pattern.matches(key)]]
+    return (yield from _scan_window_rounds(client, cursor, pattern, min(count, SCAN_PAGES_MAX * PAGE_KEYS_MAX)))
+
+
+def _scan_window_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: int) -> FanoutRounds:
+    """Reads from `cursor` on until it has passed `count` keys that the user may read, or `SCAN_WINDOW_SLOTS` slots.
+    Returns the reply of SCAN, whose cursor is just behind one of those keys or at the start of a slot.
+    """
+    namespace, ranges, found = _namespace(client), _remaining_ranges(client, cursor), _FoundKeys(client)
+    if not ranges:
+        return [b"0", []]
+    readable, (lo, end, shard) = readable_keys(client), ranges.pop()
+    hi = min(end, ((lo >> HASH_BITS) + SCAN_WINDOW_SLOTS) << HASH_BITS)
+    reached, page_keys, waits = lo, count + 1, 0
+    try:
+        while lo < hi:
+            replies = yield [(shard, ListKeys(lo, hi, min(page_keys, _keys_per_page(pattern)), namespace))]
+            page, keys = page_of(replies[0]), []
+            for key in [entry.key for entry in page.entries if readable.contains(entry.key)]:
+                # Keys with the same cursor belong in one reply.
+                if count > 0 or cursor_of(key) < reached:
+                    count, reached = count - 1, cursor_of(key) + 1
+                    keys.append(key)
+            found.add([key for key in keys if pattern.matches(key)])
+            # A replica makes no progress while it builds its index.
+            waits += int.from_bytes(page.next_key, "big") == lo
+            if count <= 0 or waits == SCAN_PAGES_MAX:
+                return [b"%d" % reached, found.keys]
+            lo, page_keys = int.from_bytes(page.next_key, "big"), min(2 * page_keys, PAGE_KEYS_MAX)
+    finally:
+        found.release()
+    return [b"%d" % (hi if hi < end else ranges[-1][0] if ranges else 0), found.keys]
+
+
 def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, ShardId]]:
     """Returns the cursor ranges that a SCAN from `cursor` has still to read, as `(lo, hi, shard)` with `hi` excluded.
     The next range to read is last.
@@ -137,27 +244,26 @@ def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, 
 
 def _keys(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs KEYS. Returns a deferred reply that collects the keys which match the pattern from the shards."""
-    pattern = GlobPattern(arguments[1])
-    prefix = pattern.prefix[: client.env.gateway.kv_limits.key_bytes_max]
-    return fan_out(client, "redis.keys", partial(_keys_rounds, client, prefix, pattern))
+    return fan_out(client, partial(_keys_rounds, client, GlobPattern(arguments[1])))
 
 
-def _keys_rounds(client: RedisClient, prefix: bytes, pattern: GlobPattern) -> FanoutRounds:
-    """Reads the keys that begin with `prefix` from each shard, one page per round, and returns those that match
-    `pattern`.
+def _key_prefix(client: RedisClient, pattern: GlobPattern) -> bytes:
+    """Returns the bytes with which every key that matches `pattern` begins, cut to the length of the longest key."""
+    return pattern.prefix[: client.env.gateway.kv_limits.key_bytes_max]
+
+
+def _keys_rounds(client: RedisClient, pattern: GlobPattern) -> FanoutRounds:
+    """Reads the keys that begin with the pattern's prefix and that the user may read, one page per round, and returns
+    those that match `pattern`.
     """
-    namespace, found, stem = _namespace(client), _FoundKeys(client), prefix.rstrip(b"\xff")
-    end = stem[:-1] + bytes([stem[-1] + 1]) if stem else None
+    parts, found = _readable_parts(client, _key_prefix(client, pattern)), _FoundKeys(client)
+
+    def add(page: ScanResult) -> bool:
+        found.add([entry.key for entry in page.entries if pattern.matches(entry.key)])
+        return True
+
     try:
-        for shard in shards_served(client):
-            begin, more = prefix, True
-            while more:
-                replies = yield [
-                    (shard, Scan(begin, end, _keys_per_page(pattern), keys_only=True, namespace=namespace))
-                ]
-                page = page_of(replies[0])
-                found.add([entry.key for entry in page.entries if pattern.matches(entry.key)])
-                begin, more = page.next_key, page.more
+        yield from _read_in_key_order(client, parts, _keys_per_page(pattern), add)
     finally:
         found.release()
     return found.keys
@@ -165,7 +271,24 @@ def _keys_rounds(client: RedisClient, prefix: bytes, pattern: GlobPattern) -> Fa
 
 def _random_key(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs RANDOMKEY. Returns a deferred reply that draws a key of the client's database from the shards."""
-    return fan_out(client, "redis.randomkey", partial(_random_key_rounds, client))
+    rounds = _random_key_rounds if readable_keys(client).everything else _random_readable_key_rounds
+    return fan_out(client, partial(rounds, client))
+
+
+def _random_readable_key_rounds(client: RedisClient) -> FanoutRounds:
+    """Returns a key that the client's user may read, or None if there is none. It is drawn from the first page of a
+    random shard and prefix, so that the other keys have no influence on it.
+    """
+    random, parts = Random(client.env.gateway.clock.monotonic_ns()), _readable_parts(client, b"")
+    keys: list[bytes] = []
+
+    def add(page: ScanResult) -> bool:
+        keys.extend([entry.key for entry in page.entries])
+        return not keys
+
+    random.shuffle(parts)
+    yield from _read_in_key_order(client, parts, PAGE_KEYS_MAX, add)
+    return random.choice(keys) if keys else None
 
 
 def _random_key_rounds(client: RedisClient) -> FanoutRounds:
@@ -188,7 +311,7 @@ def _count_in_slot(client: RedisClient, arguments: list[bytes]) -> object:
     slot = parse_integer(arguments[2])
     if not 0 <= slot < SLOT_COUNT:
         raise CommandError("ERR Invalid slot")
-    return fan_out(client, "redis.cluster|countkeysinslot", partial(_slot_keys_rounds, client, slot, None))
+    return fan_out(client, partial(_slot_keys_rounds, client, slot, None))
 
 
 def _keys_in_slot(client: RedisClient, arguments: list[bytes]) -> object:
@@ -198,22 +321,25 @@ def _keys_in_slot(client: RedisClient, arguments: list[bytes]) -> object:
     slot, keys_max = parse_integer(arguments[2]), parse_integer(arguments[3])
     if not 0 <= slot < SLOT_COUNT or keys_max < 0:
         raise CommandError("ERR Invalid slot or number of keys")
-    return fan_out(client, "redis.cluster|getkeysinslot", partial(_slot_keys_rounds, client, slot, keys_max))
+    return fan_out(client, partial(_slot_keys_rounds, client, slot, keys_max))
 
 
 def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> FanoutRounds:
-    """Reads one slot page by page. Returns up to `keys_max` of its keys or, if `keys_max` is None, the number of all
-    its keys.
+    """Reads one slot page by page. Returns up to `keys_max` of its keys that the user may read or, if `keys_max` is
+    None, their number.
     """
     namespace, shard, found = _namespace(client), client.env.gateway.routes.slot_owners()[slot], _FoundKeys(client)
     lo, hi, count = slot << HASH_BITS, (slot + 1) << HASH_BITS, 0
+    readable = readable_keys(client)
+    page_keys = keys_max if keys_max and readable.everything else PAGE_KEYS_MAX
     try:
         while lo < hi and (keys_max is None or count < keys_max):
-            replies = yield [(shard, ListKeys(lo, hi, keys_max or PAGE_KEYS_MAX, namespace))]
+            replies = yield [(shard, ListKeys(lo, hi, page_keys, namespace))]
             page = page_of(replies[0])
-            lo, count = int.from_bytes(page.next_key, "big"), count + page.count
+            keys = [entry.key for entry in page.entries if readable.contains(entry.key)]
+            lo, count = int.from_bytes(page.next_key, "big"), count + len(keys)
             if keys_max:
-                found.add([entry.key for entry in page.entries])
+                found.add(keys)
     finally:
         found.release()
     return count if keys_max is None else found.keys[:keys_max]
@@ -222,12 +348,12 @@ def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> F
 _FLAGS: Final = "readonly"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("scan", -2, _FLAGS, check=_check_patterns, serve=_scan, in_multi="between"),
-    RedisCommand("keys", 2, _FLAGS, check=_check_patterns, serve=_keys, in_multi="between"),
-    RedisCommand("randomkey", 1, _FLAGS, serve=_random_key, in_multi="between"),
+    RedisCommand("scan", -2, _FLAGS, check=_check_patterns, serve=_scan, in_multi="between", needs=Needs.SOME_READ),
+    RedisCommand("keys", 2, _FLAGS, check=_check_patterns, serve=_keys, in_multi="between", needs=Needs.SOME_READ),
+    RedisCommand("randomkey", 1, _FLAGS, serve=_random_key, in_multi="between", needs=Needs.SOME_READ),
 ]
 SLOT_COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("cluster|countkeysinslot", 3, _FLAGS, serve=_count_in_slot, in_multi="between"),
-    RedisCommand("cluster|getkeysinslot", 4, _FLAGS, serve=_keys_in_slot, in_multi="between"),
+    RedisCommand("cluster|countkeysinslot", 3, _FLAGS, serve=_count_in_slot, in_multi="between", needs=Needs.SOME_READ),
+    RedisCommand("cluster|getkeysinslot", 4, _FLAGS, serve=_keys_in_slot, in_multi="between", needs=Needs.SOME_READ),
 ]
 """The commands on the keys of one slot, which only the cluster port has."""

@@ -9,20 +9,30 @@ A refusal that Redis does not have ends the script without effect, even inside `
 
 SCRIPT LOAD and SCRIPT FLUSH go to all nodes, because behind a load balancer the following EVALSHA may reach any of
 them.
+
+Each user has its own part of the cache and its own Lua process. A script can use the keys and channels that its user can
+use, whether it has declared them or not.
 """
 
-import hashlib
-from collections import OrderedDict
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import BatchTooLarge, RaftCacheError
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.command_table import (
+    STEP_ARGUMENTS_MAX,
+    CommandCall,
+    CommandTable,
+    DeferredReply,
+    Needs,
+    RedisCommand,
+    parse_integer,
+)
+from raftcache.gateway.redis.execution.key_rights import UNCHECKED, KeyRights, decode_key_rights
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Lookahead, Mispredicted, Transcript
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -36,15 +46,17 @@ from raftcache.gateway.redis.lua.speculation import (
     ScriptGroup,
     Speculator,
 )
+from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, is_error, keyword, refusal, text
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
+from raftcache.gateway.redis.state.script_cache import ScriptCache, sha1_hex
 from raftcache.node.relay import Relay
+from raftcache.statemachine.model.limits import KvLimits
 
-SCRIPT_CACHE_BYTES_MAX: Final = 32 << 20
-"""The size of a node's script cache, enough for about 25,000 scripts of 1 KiB. The least recently used are evicted
-first; after NOSCRIPT, clients send the source again.
-"""
-SCRIPT_OVERHEAD_BYTES: Final = 256
+RIGHTS_CACHED_MAX: Final = 256
+"""The most decoded `KeyRights` that a leader caches. Beyond that, all are forgotten."""
+CACHED_RIGHTS_BYTES_MAX: Final = 16 << 10
+"""Encoded `KeyRights` that are longer are decoded for each script, and not cached."""
 
 _EVALS: Final[list[bytes]] = [b"EVAL", b"EVAL_RO"]
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
@@ -57,16 +69,16 @@ class _ScriptBridge:
     """
 
     def __init__(
-        self, table: CommandTable, view: SlotView, source: bytes, allowed: set[bytes] | None, *, writes: bool
+        self, table: CommandTable, view: SlotView, source: bytes, rights: KeyRights | None, *, writes: bool
     ) -> None:
         """Creates the object that runs the `redis.call`s of one run of the Lua script `source`, with the commands of
-        `table` on the keys in `view`. `allowed` holds the keys that the script may use, or is None for all keys of the
-        slot. `writes` says whether it may write.
+        `table` on the keys in `view`. `rights` are those of the script's user, or None while access control is
+        off. `writes` says whether it may write.
         """
         self._table = table
         self._view = view
         self._source = source
-        self._allowed = allowed
+        self._rights = rights
         self._writes = writes
         self._refusal: RaftCacheError | None = None
 
@@ -86,7 +98,7 @@ class _ScriptBridge:
             self._refusal = self._refusal or refusal(f"ERR raftcache does not support {text(request[1])} in a script")
             return []
         if request[0] != b"call":
-            return [_sha1(self._source if request[0] == b"name" else request[1])]
+            return [sha1_hex(self._source if request[0] == b"name" else request[1])]
         if self._refusal is not None:
             return []
         try:
@@ -134,9 +146,27 @@ class _ScriptBridge:
             raise CommandError("ERR This Redis command is not allowed from script")
         if command.writes and not self._writes:
             raise CommandError("ERR Write commands are not allowed from read-only scripts.")
-        for key in command.keys(arguments):
-            if self._allowed is not None and key not in self._allowed:
-                raise refusal(f"NOPERM The script uses '{text(key)}', which is not among its KEYS")
+        if self._rights is not None and command.run is not None:
+            self._check_rights(self._rights, command, arguments)
+
+    def _check_rights(self, rights: KeyRights, command: RedisCommand[Any], arguments: list[bytes]) -> None:
+        """Raises `CommandError`, with Redis' words followed by the user and the missing right, unless `rights` allow
+        the script to call `command` with these arguments.
+        """
+        if command.needs is Needs.KEYS:
+            what = "access at least one of the keys mentioned in the command arguments"
+            forbidden = rights.forbidden_on_keys(command, arguments, command.keys(arguments))
+        elif command.needs is Needs.PUBLISH:
+            what = "publish to the channel mentioned in the command"
+            forbidden = rights.forbidden_on_channel(arguments[1])
+        else:
+            what = "run this command or subcommand"
+            forbidden = "" if command.needs is Needs.USER else "run this command in a script"
+        if forbidden:
+            self._view.forbidden = forbidden
+            raise CommandError(
+                f"ERR The user executing the script can't {what}: user {rights.user} may not {forbidden}"
+            )
 
 
 class ScriptCommands:
@@ -153,25 +183,52 @@ class ScriptCommands:
         self._interpreter = interpreter
         self._speculator = speculator
         self._table = table
-        self._cache: OrderedDict[bytes, bytes] = OrderedDict()
-        """The cached script sources by their SHA-1, the least recently used first."""
-        self._cache_bytes = 0
-        self._loads = Broadcast(gateway, relay, b"redis.script_load", sync_handler(self._add_to_cache))
-        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", sync_handler(self._clear_cache))
+        self._cache = ScriptCache()
+        self._decoded_rights: dict[bytes, KeyRights] = {}
+        """A cache of the rights that recent leader calls have carried, by their encoding."""
+        self._loads = Broadcast(gateway, relay, b"redis.script_load", sync_handler(self._on_loaded))
+        self._flushes = Broadcast(gateway, relay, b"redis.script_flush", sync_handler(self._on_flushed))
 
     def commands(self) -> list[RedisCommand[RedisClient]]:
         """Returns the definitions of the scripting commands for the command table."""
         writing, reading = "noscript stale may_replicate movablekeys", "readonly noscript stale movablekeys"
-        return [
-            RedisCommand("eval", -3, writing, run=self._eval, find_keys=_eval_keys, rewrite=self._cache_eval),
-            RedisCommand("eval_ro", -3, reading, run=self._eval, find_keys=_eval_keys, rewrite=self._cache_eval),
-            RedisCommand("evalsha", -3, writing, run=_noscript, find_keys=_eval_keys, rewrite=self._evalsha_to_eval),
-            RedisCommand("evalsha_ro", -3, reading, run=_noscript, find_keys=_eval_keys, rewrite=self._evalsha_to_eval),
-            RedisCommand("script|load", 3, "noscript stale", serve=self._load, rewrite=self._cache_load),
-            RedisCommand("script|exists", -3, "noscript", serve=self._exists),
-            RedisCommand("script|flush", -2, "noscript", serve=self._flush),
-            RedisCommand("script|kill", 2, "noscript", serve=_kill),
+        commands: list[RedisCommand[RedisClient]] = [
+            RedisCommand(
+                "script|load",
+                3,
+                "noscript stale",
+                check=_check_load,
+                on_accepted=self._cache_load,
+                serve=self._load,
+                needs=Needs.SCRIPTS,
+            ),
+            RedisCommand("script|exists", -3, "noscript", serve=self._exists, needs=Needs.SCRIPTS),
+            RedisCommand("script|flush", -2, "noscript", serve=self._flush, needs=Needs.SCRIPTS),
+            RedisCommand("script|kill", 2, "noscript", serve=_kill, needs=Needs.SCRIPTS),
         ]
+        for suffix, flags in [("", writing), ("_ro", reading)]:
+            commands += [
+                RedisCommand(
+                    f"eval{suffix}",
+                    -3,
+                    flags,
+                    run=self._eval,
+                    check=_check_eval,
+                    find_keys=_eval_keys,
+                    on_accepted=self._cache_eval,
+                    needs=Needs.EVAL,
+                ),
+                RedisCommand(
+                    f"evalsha{suffix}",
+                    -3,
+                    flags,
+                    run=_noscript,
+                    find_keys=_eval_keys,
+                    rewrite=self._evalsha_to_eval,
+                    needs=Needs.EVAL,
+                ),
+            ]
+        return commands
 
     def _eval(self, view: SlotView, arguments: list[bytes]) -> object:
         """Runs EVAL or EVAL_RO at the slot's leader, on the keys of `view`. Returns the script's reply if a speculative
@@ -186,21 +243,32 @@ class ScriptCommands:
             transcript = lookahead.transcripts.popleft()[1]
         elif lookahead.speculates and (speculative := self._speculate(view, code)) is not None:
             return speculative
-        # The client's node has authorized only the declared keys.
-        allowed = set(_eval_keys(arguments)) if self._gateway.authorizer.enabled else None
         writes = len(arguments[0]) == len(b"EVAL") and b"no-writes" not in flags
-        bridge = _ScriptBridge(self._table, view, arguments[1], allowed, writes=writes)
+        bridge = _ScriptBridge(self._table, view, arguments[1], self._rights_of(view.call), writes=writes)
         if transcript is None:
-            self._speculator.count_ordinary_run(code)
+            self._speculator.count_ordinary_run(view.call.user, code)
             return DeferredReply(
                 partial(self._start_script, bridge, view.call, [code, b"%d" % view.call.protocol, *arguments[2:]])
             )
         if bridge.replay(transcript):
             return EncodedReply(transcript.result)
-        self._speculator.back_off(code)
+        self._speculator.back_off(view.call.user, code)
         lookahead.speculates = False
         lookahead.transcripts.clear()
         raise Mispredicted
+
+    def _rights_of(self, call: LeaderCall) -> KeyRights | None:
+        """Returns the rights under which the scripts of `call` run, or None if access control is off."""
+        if call.rights == UNCHECKED:
+            return None
+        rights = self._decoded_rights.get(call.rights)
+        if rights is None:
+            rights = decode_key_rights(call.rights)
+            if len(self._decoded_rights) >= RIGHTS_CACHED_MAX:
+                self._decoded_rights.clear()
+            if len(call.rights) <= CACHED_RIGHTS_BYTES_MAX:
+                self._decoded_rights[call.rights] = rights
+        return rights
 
     def _start_script(
         self, bridge: _ScriptBridge, call: LeaderCall, request: list[bytes], done: Callable[[object], None]
@@ -209,7 +277,7 @@ class ScriptCommands:
         the Lua process, and `done` gets its reply or error.
         """
         self._interpreter.run(
-            ScriptRun(request, call.sender, call.deadline_ns, bridge.respond, partial(bridge.end, done))
+            ScriptRun(request, call.sender, call.deadline_ns, bridge.respond, partial(bridge.end, done), call.user)
         )
 
     def _speculate(self, view: SlotView, code: bytes) -> DeferredReply | None:
@@ -217,9 +285,9 @@ class ScriptCommands:
         `code`, and to the scripts directly behind it in its batch. Returns None if that script should get an ordinary
         run.
         """
-        if not self._speculator.accepts(code):
+        if not self._speculator.accepts(view.call.user, code):
             return None
-        group = ScriptGroup(view.call.deadline_ns)
+        group = ScriptGroup(view.call.user, view.call.deadline_ns)
         scripts: list[list[bytes]] = []
         most = max(1, SCRIPTS_MAX >> min(view.lookahead.given_up, 16))
         for arguments, protocol in view.lookahead.commands_from(view.call, view.position, most):
@@ -241,13 +309,13 @@ class ScriptCommands:
             code, keys = _split_shebang(arguments[1])[0], _eval_keys(arguments)
         except CommandError:
             return False
-        if size > SCRIPT_BYTES_MAX or not self._speculator.accepts(code):
+        if size > SCRIPT_BYTES_MAX or not self._speculator.accepts(view.call.user, code):
             return False
         for key in keys:
             if key not in group.keys:
                 item = view.peek(key, VALUE_BYTES_MAX)
                 if item is not None and len(item.value) > VALUE_BYTES_MAX:
-                    self._speculator.back_off(code)
+                    self._speculator.back_off(view.call.user, code)
                     return False
                 group.add_key(key, None if item is None else item.value, 0 if item is None else item.expiry.left_ms)
         group.add_script([code, b"3" if protocol == 3 else b"2", *arguments[2:]], size)
@@ -272,69 +340,54 @@ class ScriptCommands:
 
     # --- The script cache ---------------------------------------------------------------------------------------------
 
-    def _add_to_cache(self, source: bytes) -> bytes:
-        """Caches a script's source as the most recently used, evicts old ones beyond the limit, and returns its
-        SHA-1.
+    def _on_loaded(self, message: bytes) -> bytes:
+        """Caches a script that some node has broadcast after a SCRIPT LOAD, as a packed list of the user's id and the
+        source. The response is empty.
         """
-        name = _sha1(source)
-        if name not in self._cache:
-            self._cache[name] = source
-            self._cache_bytes += len(source) + SCRIPT_OVERHEAD_BYTES
-        self._cache.move_to_end(name)
-        while self._cache_bytes > SCRIPT_CACHE_BYTES_MAX:
-            self._cache_bytes -= len(self._cache.popitem(last=False)[1]) + SCRIPT_OVERHEAD_BYTES
-        return name
-
-    def _clear_cache(self, message: bytes) -> bytes:
-        """Empties this node's script cache, because some node has broadcast a SCRIPT FLUSH. The message is ignored, and
-        the response is empty.
-        """
-        self._cache, self._cache_bytes = OrderedDict(), 0
+        user, source = unpack(message)
+        self._cache.add(int(user), source)
         return b""
 
-    def _check_size(self, source: bytes) -> None:
-        """Raises `BatchTooLarge` if a Lua script's source is larger than `limits.transaction_bytes_max`."""
-        if len(source) > (bytes_max := self._gateway.kv_limits.transaction_bytes_max):
-            raise BatchTooLarge(f"the script has {len(source)} bytes; limits.transaction_bytes_max allows {bytes_max}")
-
-    def _cache_eval(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
-        """Checks the size of an EVAL's script, and caches it on the client's node for later EVALSHAs. Returns the
-        arguments unchanged.
+    def _on_flushed(self, user: bytes) -> bytes:
+        """Removes the cached scripts of the user with this decimal id, because some node has broadcast that user's
+        SCRIPT FLUSH. The response is empty.
         """
-        self._check_size(arguments[1])
-        self._add_to_cache(arguments[1])
-        return arguments
+        self._cache.flush(int(user))
+        return b""
 
-    def _cache_load(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
-        """Checks the size of a SCRIPT LOAD's script and, inside MULTI, caches it at once. Returns the arguments
-        unchanged.
+    def _cache_eval(self, client: RedisClient, arguments: list[bytes]) -> None:
+        """Caches the script of an EVAL on the client's node, for later EVALSHAs of its user."""
+        self._cache.add(_user_of(client), arguments[1])
+
+    def _cache_load(self, client: RedisClient, arguments: list[bytes]) -> None:
+        """Caches the script of a SCRIPT LOAD inside MULTI at once, because an EVALSHA in the same transaction needs the
+        source when it is queued.
         """
-        self._check_size(arguments[2])
         if client.transaction.open:
-            # An EVALSHA in the same MULTI needs the text when it is queued.
-            self._add_to_cache(arguments[2])
-        return arguments
+            self._cache.add(_user_of(client), arguments[2])
 
     def _evalsha_to_eval(self, client: RedisClient, arguments: list[bytes]) -> list[bytes]:
         """Returns the arguments of the EVAL that an EVALSHA stands for, with the source from the cache.
 
         Raises: `CommandError` (NOSCRIPT) if the script is not cached. Inside MULTI it returns the arguments unchanged
-        instead, so that EXEC reports the error.
+        instead, so that EXEC reports the error. `PermissionDenied` takes the place of NOSCRIPT if the user could not
+        run it anyway.
         """
         name = keyword(arguments[1]).lower()
-        if name in self._cache:
-            self._cache.move_to_end(name)
-            return [keyword(arguments[0]).replace(b"SHA", b""), self._cache[name], *arguments[2:]]
+        source = self._cache.get(_user_of(client), name)
+        if source is not None:
+            return [keyword(arguments[0]).replace(b"SHA", b""), source, *arguments[2:]]
         if client.transaction.open:
             # The error belongs among the replies of EXEC.
             return arguments
-        if len(name) == 40:
-            _eval_keys(arguments)  # Redis checks their number first, if the name can be one.
+        # Redis checks the number of keys first, if the name can be a SHA-1.
+        keys = _eval_keys(arguments)[:STEP_ARGUMENTS_MAX] if len(name) == 40 else []
+        client.access.require(CommandCall(self._table.find(arguments), arguments, keys), client.namespace)
         raise CommandError(_NOSCRIPT)
 
     def _load(self, client: RedisClient, arguments: list[bytes]) -> object:
         """Runs SCRIPT LOAD: checks that the script compiles, caches it on all nodes, and replies with its SHA-1."""
-        source = arguments[2]
+        source, user = arguments[2], _user_of(client)
         request = [_split_shebang(source)[0]]
         deadline_ns = self._gateway.clock.monotonic_ns() + client.env.settings.deadline_ms * NS_PER_MS
 
@@ -343,24 +396,45 @@ class ScriptCommands:
                 done(outcome)
                 return
             try:
-                self._loads.send(source, lambda _: done(_sha1(source)))
+                self._loads.send(pack([b"%d" % user, source]), lambda _: done(sha1_hex(source)))
             except RaftCacheError as error:
                 done(error)
 
         def start(done: Callable[[object], None]) -> None:
-            self._interpreter.run(ScriptRun(request, client.id, deadline_ns, lambda _: [], partial(compiled, done)))
+            self._interpreter.run(
+                ScriptRun(request, client.id, deadline_ns, lambda _: [], partial(compiled, done), user)
+            )
 
         return DeferredReply(start)
 
     def _exists(self, client: RedisClient, arguments: list[bytes]) -> object:
-        """Runs SCRIPT EXISTS. Returns 1 for each SHA-1 whose script is in this node's cache, and 0 for the others."""
-        return [int(keyword(name).lower() in self._cache) for name in arguments[2:]]
+        """Runs SCRIPT EXISTS. Returns 1 for each SHA-1 whose script this node has cached for the user, and otherwise 0."""
+        user = _user_of(client)
+        return [int(self._cache.get(user, keyword(name).lower()) is not None) for name in arguments[2:]]
 
     def _flush(self, client: RedisClient, arguments: list[bytes]) -> object:
-        """Runs SCRIPT FLUSH, which empties the script caches of all nodes. The deferred reply is OK."""
+        """Runs SCRIPT FLUSH, which removes the user's scripts from the caches of all nodes. The deferred reply is OK."""
         if [keyword(option) for option in arguments[2:]] not in ([], [b"SYNC"], [b"ASYNC"]):
             raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
-        return DeferredReply(lambda done: self._flushes.send(b"", lambda _: done("OK")))
+        return DeferredReply(lambda done: self._flushes.send(b"%d" % _user_of(client), lambda _: done("OK")))
+
+
+def _user_of(client: RedisClient) -> int:
+    """Returns the id of the user whose part of the script cache the client uses."""
+    return client.access.permissions.user_id
+
+
+def _check_eval(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `BatchTooLarge` if the source in an EVAL is larger than `limits.transaction_bytes_max`."""
+    if len(arguments[1]) > (bytes_max := limits.transaction_bytes_max):
+        raise BatchTooLarge(
+            f"the script has {len(arguments[1])} bytes; limits.transaction_bytes_max allows {bytes_max}"
+        )
+
+
+def _check_load(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `BatchTooLarge` if the source in a SCRIPT LOAD is larger than `limits.transaction_bytes_max`."""
+    _check_eval(arguments[1:], limits)
 
 
 def _noscript(view: SlotView, arguments: list[bytes]) -> object:
@@ -405,8 +479,3 @@ def _split_shebang(source: bytes) -> tuple[bytes, list[bytes]]:
         if flag not in _FLAGS:
             raise CommandError(f"ERR Unexpected flag in script shebang: {text(flag)}")
     return newline + code, flags
-
-
-def _sha1(data: bytes) -> bytes:
-    """Returns the SHA-1 of `data` in lower-case hexadecimal, the form in which Redis names scripts."""
-    return hashlib.sha1(data, usedforsecurity=False).hexdigest().encode()

@@ -1,13 +1,13 @@
-"""The commands about the connection and the server, which clients send when they connect and which tools use: HELLO,
+"""The commands about the connection and the server, which clients send when they connect and which tools use:
 PING, CLIENT, CONFIG GET, COMMAND and others. INFO is in `info`.
 """
 
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.gateway.redis.commands.info import REDIS_VERSION
+from raftcache.gateway.redis.commands.info import visible_clients, visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import RedisCommand, parse_integer, wrong_arity
+from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer, wrong_arity
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal, text, verbatim
@@ -21,52 +21,6 @@ SETTING_PATTERN_BYTES_MAX: Final = 128
 """CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
 
 # --- The connection ---------------------------------------------------------------------------------------------------
-
-
-def _hello(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs HELLO, which switches the connection to RESP2 or RESP3 and takes the options AUTH and SETNAME. Returns the
-    map that describes the server.
-    """
-    protocol, name = client.protocol, client.name
-    if len(arguments) > 1:
-        protocol = parse_integer(arguments[1], "ERR Protocol version is not an integer or out of range")
-        if protocol not in (2, 3):
-            raise CommandError("NOPROTO unsupported protocol version")
-    at = 2
-    while at < len(arguments):
-        option = keyword(arguments[at])
-        if option == b"AUTH" and at + 2 < len(arguments):
-            _auth(client, arguments[at : at + 3])
-            at += 3
-        elif option == b"SETNAME" and at + 1 < len(arguments):
-            name = _check_printable(arguments[at + 1], "Client names")
-            at += 2
-        else:
-            raise CommandError(f"ERR Syntax error in HELLO option '{text(arguments[at])}'")
-    client.protocol, client.name = protocol, name
-    return {
-        b"server": b"redis",
-        b"version": REDIS_VERSION.encode(),
-        b"proto": protocol,
-        b"id": client.id,
-        b"mode": client.mode.encode(),
-        b"role": b"master",
-        b"modules": [],
-    }
-
-
-def _auth(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs AUTH like a Redis without a password, whose only user, `default`, accepts any password."""
-    if len(arguments) > 3:
-        raise CommandError(SYNTAX_ERROR)
-    if len(arguments) == 2:
-        raise CommandError(
-            "ERR AUTH <password> called without any password configured for the default user. "
-            "Are you sure your configuration is correct?"
-        )
-    if arguments[1] != b"default":
-        raise CommandError("WRONGPASS invalid username-password pair or user is disabled.")
-    return "OK"
 
 
 def _ping(caller: object, arguments: list[bytes]) -> object:
@@ -96,7 +50,7 @@ def _reset(client: RedisClient, arguments: list[bytes]) -> object:
 
 def _set_name(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs CLIENT SETNAME, which sets the name under which CLIENT LIST shows the connection."""
-    client.name = _check_printable(arguments[2], "Client names")
+    client.name = check_printable(arguments[2], "Client names")
     return "OK"
 
 
@@ -105,17 +59,17 @@ def _set_info(client: RedisClient, arguments: list[bytes]) -> object:
     attribute = keyword(arguments[2]).lower()
     if attribute not in (b"lib-name", b"lib-ver"):
         raise CommandError(f"ERR Unrecognized option '{text(arguments[2])}'")
-    client.lib_info[attribute] = _check_printable(arguments[3], text(attribute))
+    client.lib_info[attribute] = check_printable(arguments[3], text(attribute))
     return "OK"
 
 
-def _check_names(arguments: list[bytes], limits: KvLimits) -> None:
+def check_names(arguments: list[bytes], limits: KvLimits) -> None:
     """Raises `InvalidRequest` if a client name or attribute among the arguments is longer than 1,024 bytes."""
     if len(max(arguments, key=len)) > 1024:
         raise refusal("ERR Client names and attributes cannot be longer than 1024 bytes.")
 
 
-def _check_printable(name: bytes, what: str) -> bytes:
+def check_printable(name: bytes, what: str) -> bytes:
     """Returns `name` if it has only printable ASCII characters and no spaces. Raises: `CommandError`, which calls it
     `what`, otherwise.
     """
@@ -160,7 +114,7 @@ def _describe_client(client: ClientState) -> str:
         "tot-mem": connection.held_bytes,
         "events": "rw" if connection.buffered_bytes() else "r",
         "cmd": client.last_command,
-        "user": "default",
+        "user": client.access.user_name(),
         "redir": -1,
         "resp": client.protocol,
         "lib-name": client.lib_info.get(b"lib-name", b"").decode(),
@@ -170,8 +124,10 @@ def _describe_client(client: ClientState) -> str:
 
 
 def _client_list(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs CLIENT LIST, which describes the clients of this node, optionally filtered by ID or TYPE."""
-    clients, words = list(client.services.connected.values()), [keyword(word) for word in arguments[2:]]
+    """Runs CLIENT LIST, which describes the clients of this node, optionally filtered by ID or TYPE. A user without
+    the privilege `monitor` sees only its own.
+    """
+    clients, words = visible_clients(client), [keyword(word) for word in arguments[2:]]
     if len(words) > 1 and words[0] == b"ID":
         wanted = {parse_integer(word, "ERR Invalid client ID") for word in words[1:]}
         clients = [each for each in clients if each.id in wanted]
@@ -200,7 +156,7 @@ def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs CONFIG GET. The deferred reply has those settings that match the patterns, out of the few Redis settings
     which clients and tools ask for, such as `maxmemory`.
     """
-    bytes_max, policy = client.services.databases.memory_limit(client.database)
+    bytes_max, policy = visible_memory_limit(client)
     settings = {
         "appendfsync": "always",
         "appendonly": "yes",
@@ -287,35 +243,38 @@ _FLAGS: Final = "loading stale"
 _NOSCRIPT_FLAGS: Final = "noscript loading stale"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("hello", -1, _NOSCRIPT_FLAGS, check=_check_names, serve=_hello, in_multi="between"),
-    RedisCommand("auth", -2, _NOSCRIPT_FLAGS, serve=_auth),
-    RedisCommand("ping", -1, "fast", run=_ping, serve=_ping_client),
-    RedisCommand("echo", 2, "fast", run=_ping, serve=_ping),
-    RedisCommand("quit", -1, _NOSCRIPT_FLAGS, serve=_quit, in_multi="now"),
-    RedisCommand("reset", 1, _NOSCRIPT_FLAGS, serve=_reset, in_multi="now"),
-    RedisCommand("client|id", 2, _NOSCRIPT_FLAGS, serve=lambda client, _: client.id),
-    RedisCommand("client|getname", 2, _NOSCRIPT_FLAGS, serve=lambda client, _: client.name or None),
-    RedisCommand("client|setname", 3, _NOSCRIPT_FLAGS, check=_check_names, serve=_set_name),
-    RedisCommand("client|setinfo", 4, _NOSCRIPT_FLAGS, check=_check_names, serve=_set_info),
-    RedisCommand("client|no-evict", 3, _NOSCRIPT_FLAGS, serve=_no_evict),
+    RedisCommand("ping", -1, "fast", run=_ping, serve=_ping_client, needs=Needs.USER),
+    RedisCommand("echo", 2, "fast", run=_ping, serve=_ping, needs=Needs.USER),
+    RedisCommand("quit", -1, _NOSCRIPT_FLAGS, serve=_quit, in_multi="now", needs=Needs.NOTHING),
+    RedisCommand("reset", 1, _NOSCRIPT_FLAGS, serve=_reset, in_multi="now", needs=Needs.NOTHING),
+    RedisCommand("client|id", 2, _NOSCRIPT_FLAGS, serve=lambda client, _: client.id, needs=Needs.USER),
+    RedisCommand("client|getname", 2, _NOSCRIPT_FLAGS, serve=lambda client, _: client.name or None, needs=Needs.USER),
+    RedisCommand("client|setname", 3, _NOSCRIPT_FLAGS, check=check_names, serve=_set_name, needs=Needs.USER),
+    RedisCommand("client|setinfo", 4, _NOSCRIPT_FLAGS, check=check_names, serve=_set_info, needs=Needs.USER),
+    RedisCommand("client|no-evict", 3, _NOSCRIPT_FLAGS, serve=_no_evict, needs=Needs.USER),
     RedisCommand(
-        "client|info", 2, _NOSCRIPT_FLAGS, serve=lambda client, _: verbatim(_describe_client(client), client.protocol)
+        "client|info",
+        2,
+        _NOSCRIPT_FLAGS,
+        serve=lambda client, _: verbatim(_describe_client(client), client.protocol),
+        needs=Needs.USER,
     ),
-    RedisCommand("client|list", -2, _NOSCRIPT_FLAGS, serve=_client_list),
-    RedisCommand("config|get", -3, _NOSCRIPT_FLAGS, serve=_config_get),
+    RedisCommand("client|list", -2, _NOSCRIPT_FLAGS, serve=_client_list, needs=Needs.USER),
+    RedisCommand("config|get", -3, _NOSCRIPT_FLAGS, serve=_config_get, needs=Needs.USER),
     RedisCommand(
         "time",
         1,
         _FLAGS,
         run=lambda view, _: _time(view.now_ms),
         serve=lambda client, _: _time(client.env.gateway.clock.wall_ms()),
+        needs=Needs.USER,
     ),
-    RedisCommand("role", 1, _NOSCRIPT_FLAGS, serve=lambda client, _: [b"master", 0, []]),
-    RedisCommand("wait", 3, "noscript", serve=_wait),
-    RedisCommand("command", -1, _FLAGS, serve=_command_info),
-    RedisCommand("command|info", -2, _FLAGS, serve=_command_info),
-    RedisCommand("command|count", 2, _FLAGS, serve=lambda client, _: len(client.table.commands)),
-    RedisCommand("command|list", 2, _FLAGS, serve=_command_list),
-    RedisCommand("command|docs", -2, _FLAGS, serve=lambda client, _: {}),
-    RedisCommand("command|getkeys", -4, _FLAGS, serve=_command_keys),
+    RedisCommand("role", 1, _NOSCRIPT_FLAGS, serve=lambda client, _: [b"master", 0, []], needs=Needs.USER),
+    RedisCommand("wait", 3, "noscript", serve=_wait, needs=Needs.USER),
+    RedisCommand("command", -1, _FLAGS, serve=_command_info, needs=Needs.USER),
+    RedisCommand("command|info", -2, _FLAGS, serve=_command_info, needs=Needs.USER),
+    RedisCommand("command|count", 2, _FLAGS, serve=lambda client, _: len(client.table.commands), needs=Needs.USER),
+    RedisCommand("command|list", 2, _FLAGS, serve=_command_list, needs=Needs.USER),
+    RedisCommand("command|docs", -2, _FLAGS, serve=lambda client, _: {}, needs=Needs.USER),
+    RedisCommand("command|getkeys", -4, _FLAGS, serve=_command_keys, needs=Needs.USER),
 ]

@@ -21,9 +21,10 @@ from raftcache.gateway.redis.execution.command_table import (
     wrong_arity,
 )
 from raftcache.gateway.redis.execution.slot_view import DEFAULT_EXPIRY, SlotView
-from raftcache.gateway.redis.protocol.replies import OK, CommandError, array, refusal
+from raftcache.gateway.redis.protocol.replies import OK, CommandError, array, keyword, refusal
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_value
 
+_READING_OPTIONS: Final = frozenset([b"GET", b"NX", b"XX"])
 _FLOAT: Final = re.compile(rb"(?i)[+-]?(?:(?:\d{1,2000}(?:\.\d{0,2000})?|\.\d{1,2000})(?:e[+-]?\d{1,3})?|inf|infinity)")
 
 
@@ -44,6 +45,14 @@ def _set(view: SlotView, arguments: list[bytes]) -> object:
         return previous if options.get else None
     view.put(key, value, expiry)
     return previous if options.get else "OK"
+
+
+def _set_reads(arguments: list[bytes]) -> bool:
+    """Returns whether a SET has the option GET, NX or XX, with which its reply tells something about the key."""
+    for at in range(3, len(arguments)):  # noqa: SIM110 - a generator would cost every SET more
+        if keyword(arguments[at]) in _READING_OPTIONS:
+            return True
+    return False
 
 
 def _setnx(view: SlotView, arguments: list[bytes]) -> object:
@@ -188,15 +197,27 @@ def _check_setrange(arguments: list[bytes], limits: KvLimits) -> None:
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("get", 2, "readonly fast", ONE_KEY, _get, native_op=native_ops.GET),
-    RedisCommand("set", -3, "write denyoom", ONE_KEY, _set, check=_check_value, native_op=native_ops.SET),
-    RedisCommand("setex", 4, "write denyoom", ONE_KEY, _set, check=_check_setex, native_op=native_ops.SET),
-    RedisCommand("psetex", 4, "write denyoom", ONE_KEY, _set, check=_check_setex, native_op=native_ops.SET),
+    RedisCommand(
+        "set",
+        -3,
+        "write denyoom",
+        ONE_KEY,
+        _set,
+        check=_check_value,
+        native_op=native_ops.SET,
+        access="w",
+        reads_if=_set_reads,
+    ),
+    RedisCommand("setex", 4, "write denyoom", ONE_KEY, _set, check=_check_setex, native_op=native_ops.SET, access="w"),
+    RedisCommand("psetex", 4, "write denyoom", ONE_KEY, _set, check=_check_setex, native_op=native_ops.SET, access="w"),
     RedisCommand("getset", 3, "write denyoom fast", ONE_KEY, _set, check=_check_value, native_op=native_ops.SET),
     RedisCommand("setnx", 3, "write denyoom fast", ONE_KEY, _setnx, check=_check_value, native_op=native_ops.SETNX),
     RedisCommand("getdel", 2, "write fast", ONE_KEY, _getdel, native_op=native_ops.GETDEL),
     RedisCommand("getex", -2, "write fast", ONE_KEY, _getex),
     RedisCommand("mget", -2, "readonly fast", ALL_KEYS, _mget, split=SplitRule(b"GET", array)),
-    RedisCommand("mset", -3, "write denyoom", PAIRS, _mset, check=_check_pairs, split=SplitRule(b"SET", lambda _: OK)),
+    RedisCommand(
+        "mset", -3, "write denyoom", PAIRS, _mset, check=_check_pairs, split=SplitRule(b"SET", lambda _: OK), access="w"
+    ),
     RedisCommand("msetnx", -3, "write denyoom", PAIRS, _msetnx, check=_check_pairs),
     RedisCommand("incr", 2, "write denyoom fast", ONE_KEY, _incr, native_op=native_ops.INCR),
     RedisCommand("decr", 2, "write denyoom fast", ONE_KEY, _incr, native_op=native_ops.INCR),

@@ -11,6 +11,8 @@ Rules of this file:
 - After a WATCH that failed where Redis' would not, EXEC does nothing, because the client may not have waited for the
   error. If a retry may succeed, EXEC replies nil, as for a changed key. Otherwise it replies EXECABORT, so that the
   client does not retry for ever.
+- EXEC checks the user's rights again, because a revocation, a SELECT or an AUTH may have come in between. As in Redis, a
+  command that is no longer allowed gets NOPERM, and the others run.
 
 Caveat: WATCH misses a TTL that was changed and changed back, and a key whose creation and deletion are both concurrent
 with the EXEC.
@@ -24,7 +26,7 @@ from typing import Final
 from raftcache.errors import InvalidRequest, PermissionDenied
 from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
-from raftcache.gateway.redis.execution.command_table import ALL_KEYS, CommandCall, DeferredReply, RedisCommand
+from raftcache.gateway.redis.execution.command_table import ALL_KEYS, CommandCall, DeferredReply, Needs, RedisCommand
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -40,6 +42,10 @@ from raftcache.gateway.redis.state.multi import MultiState, execabort_error
 from raftcache.statemachine.model.slots import slot_of
 
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
+_RIGHTS_CHANGED: Final = (
+    "NOPERM ACLs rules changed between the moment the transaction was accumulated and the EXEC call. "
+    "This command is no longer allowed for the following reason: "
+)
 
 
 def watch_calls(keys: list[bytes]) -> list[CommandCall]:
@@ -102,19 +108,32 @@ class _RunningExec:
         must run before those behind it.
 
         The indexes of commands on keys are appended to `positions`, and those of all other commands to
-        `_local_commands`.
+        `_local_commands`. A command that the user may no longer run gets its error instead.
         """
         while self._next < len(self._calls):
             command = self._calls[self._next].command
-            if command.serve is None:
-                positions.append(self._next)
-            else:
-                self._local_commands.append(self._next)
+            if not self._maybe_refuse(self._next):
+                if command.serve is None:
+                    positions.append(self._next)
+                else:
+                    self._local_commands.append(self._next)
             self._next += 1
             if command.in_multi == "between":
                 break
             yield
         return None
+
+    def _maybe_refuse(self, position: int) -> bool:
+        """Stores NOPERM as the reply of the queued command at `position` if the client's user may not run it in the
+        database that is selected now. Returns whether it did.
+        """
+        client = self._client
+        try:
+            client.access.require(self._calls[position], client.namespace)
+        except PermissionDenied as error:
+            self._store_reply(position, encode(CommandError(f"{_RIGHTS_CHANGED}{error.message}"), 2), wrote=False)
+            return True
+        return False
 
     def _on_keys_done(self, positions: list[int], multi_slot: MultiSlotRequest) -> None:
         """Handles the slots' replies to the transaction's commands at `positions`. It ends EXEC if a watched key has
@@ -145,12 +164,14 @@ class _RunningExec:
         # Continue later, because thousands of such commands in a row would overflow the stack.
         self._client.env.loop.call_soon(self.proceed)
 
-    def _store_reply(self, position: int, reply: bytes) -> None:
+    def _store_reply(self, position: int, reply: bytes, *, wrote: bool = True) -> None:
         """Stores the encoded reply of the queued command at `position`, or an error if the reply of EXEC would become
-        too large.
+        too large. `wrote` is False if the command has not run.
         """
         if not self._client.connection.lost:
-            reply = self._replies[position] = self._reply_limit.fit(reply, wrote=self._calls[position].command.writes)
+            reply = self._replies[position] = self._reply_limit.fit(
+                reply, wrote=wrote and self._calls[position].command.writes
+            )
             self._held_bytes += len(reply)
             self._client.charge(len(reply))
 
@@ -215,6 +236,10 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
         return _watch_aborted_reply(client)
     if transaction.watched and transaction.namespace != client.namespace:
         raise CommandError(_OTHER_DATABASE)
+    try:
+        client.access.require(CommandCall(_WATCH, [], list(transaction.watched)), client.namespace)
+    except PermissionDenied as denied:
+        raise execabort_error(denied) from None
     if transaction.watched or client.strict:
         if reason := transaction.why_not_atomic(with_watched=True):
             raise CommandError(reason)
@@ -284,9 +309,9 @@ _WATCH: Final[RedisCommand[RedisClient]] = RedisCommand(
 )
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("multi", 1, _FLAGS, serve=_multi, in_multi="now"),
-    RedisCommand("exec", 1, "noscript loading stale", serve=_exec, in_multi="now"),
-    RedisCommand("discard", 1, _FLAGS, serve=_discard, in_multi="now"),
-    RedisCommand("unwatch", 1, _FLAGS, serve=_unwatch),
+    RedisCommand("multi", 1, _FLAGS, serve=_multi, in_multi="now", needs=Needs.USER),
+    RedisCommand("exec", 1, "noscript loading stale", serve=_exec, in_multi="now", needs=Needs.USER),
+    RedisCommand("discard", 1, _FLAGS, serve=_discard, in_multi="now", needs=Needs.USER),
+    RedisCommand("unwatch", 1, _FLAGS, serve=_unwatch, needs=Needs.USER),
     _WATCH,
 ]

@@ -7,7 +7,7 @@ earlier writes stay.
 from typing import Final
 
 _NAMES: Final = """
-acl bgrewriteaof bgsave bitcount bitfield bitfield_ro bitop bitpos blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax
+bgrewriteaof bgsave bitcount bitfield bitfield_ro bitop bitpos blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax
 bzpopmin debug dump failover fcall fcall_ro function geoadd geodist geohash geopos georadius georadius_ro
 georadiusbymember georadiusbymember_ro geosearch geosearchstore getbit hdel hexists hget hgetall hincrby hincrbyfloat
 hkeys hlen hmget hmset hrandfield hscan hset hsetnx hstrlen hvals lastsave latency lcs lindex linsert llen lmove lmpop

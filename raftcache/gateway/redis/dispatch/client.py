@@ -9,7 +9,7 @@ A command with many arguments is started in steps, and later commands wait for i
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from raftcache.errors import Overloaded, RaftCacheError
 from raftcache.gateway.caller import BUG
@@ -17,7 +17,14 @@ from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
-from raftcache.gateway.redis.execution.command_table import CommandCall, CommandTable, DeferredReply, slots_of
+from raftcache.gateway.redis.execution.command_table import (
+    CommandCall,
+    CommandTable,
+    DeferredReply,
+    Needs,
+    RedisCommand,
+    slots_of,
+)
 from raftcache.gateway.redis.execution.limits import check_reply_bytes, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.execution.slot_sizes import check_multi_slot_write
@@ -115,20 +122,35 @@ class RedisClient(ClientState):
         """The exclusive command that waits for the earlier commands to finish."""
 
     def reset(self) -> None:
-        """Restores the state of a new connection, as the command RESET does."""
+        """Restores the state of a new connection, as the command RESET does. That signs the client out."""
         self.protocol, self.name, self.database, self.namespace = 2, b"", 0, namespace_of_database(0)
         self.consistency, self.transaction = Consistency.LINEARIZABLE, MultiState()
         self.unsubscribe_all()
+        self.access.sign_out()
 
     def unsubscribe_all(self) -> None:
         """Ends all pub/sub subscriptions of this client."""
         self.services.pubsub.unsubscribe_all(self)
 
+    def refresh_access(self) -> bool:
+        """Checks the client's credentials and subscriptions again, and ends its connection if they were revoked. Returns
+        False if its password must be checked first; the connection then gets a turn when that is done.
+        """
+        if not self.access.refresh():
+            return False
+        if self.access.revoked:
+            self.unsubscribe_all()
+            self.connection.quit()
+        elif self.subscriptions:
+            self.env.pacer.start(self.services.pubsub.check_subscriptions(self))
+        return True
+
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:
         """Returns whether the client may start another command now. It may not while a command that must run alone,
-        such as SELECT or EXEC, is unfinished, or while too many commands or bytes are in flight.
+        such as SELECT or EXEC, is unfinished, while its password is being checked or messages wait for that, or while
+        too many commands or bytes are in flight.
         """
         limiter = self.env.limiter
         if self._running_count and (
@@ -137,6 +159,8 @@ class RedisClient(ClientState):
             or self.held_bytes > PIPELINE_BYTES_MAX
         ):
             return False
+        if self.access.checking or self.withheld:
+            return False
         return self._exclusive is None and len(self._pending) < IN_FLIGHT_MAX
 
     def start_command(self, arguments: list[bytes], now_ns: int) -> None:
@@ -144,31 +168,35 @@ class RedisClient(ClientState):
         later.
         """
         pending = self._add_pending(now_ns, command_memory(arguments))
-        if len(arguments) > AT_ONCE_MAX:
-            self._exclusive = pending
-            self.env.pacer.run(self._begin_in_steps(arguments, pending), partial(self._on_begun, arguments[0], pending))
-            return
         try:
-            steps = self._begin(self._validate(arguments, pending), pending)
+            command = self.table.find(arguments)
+            pending.method, self.last_command = command.method, command.name
+            if command.needs is not Needs.NOTHING:
+                self.access.admit(command.method)
+            if len(arguments) > AT_ONCE_MAX:
+                self._exclusive = pending
+                paced = self._begin_in_steps(command, arguments, pending)
+                self.env.pacer.run(paced, partial(self._on_begun, arguments[0], pending))
+                return
+            steps = self._begin(self._validate(command, arguments), pending)
             if steps is not None:
                 run_at_once(steps)
         except (CommandError, RaftCacheError) as error:
             self._on_begun(arguments[0], pending, error)
 
-    def _begin_in_steps(self, arguments: list[bytes], pending: PendingReply) -> Steps:
+    def _begin_in_steps(self, command: RedisCommand[Any], arguments: list[bytes], pending: PendingReply) -> Steps:
         """Validates and starts a command with many arguments, and yields after each group of arguments."""
-        command = self.table.find(arguments)
         if command.paced:
             call = CommandCall(command, arguments, [])
             for at in range(1, len(arguments), AT_ONCE_MAX):
-                part = self._validate([arguments[0], *arguments[at : at + AT_ONCE_MAX]], pending)
+                part = self._validate(command, [arguments[0], *arguments[at : at + AT_ONCE_MAX]])
                 call.keys += part.keys
                 for command_filter in self.filters:
                     # The filter has seen this part alone. It must also see it together with the first part.
                     command_filter(self, CommandCall(command, arguments, call.keys[:1] + part.keys[:1]))
                 yield
         else:
-            call = self._validate(arguments, pending)
+            call = self._validate(command, arguments)
             yield
         steps = self._begin(call, pending)
         if steps is not None:
@@ -217,25 +245,20 @@ class RedisClient(ClientState):
         """Returns a request, not started yet, that runs `calls` for this client in the slots of their keys."""
         return MultiSlotRequest(self, self.slot_queues, self.table, calls, done)
 
-    def _validate(self, arguments: list[bytes], pending: PendingReply) -> CommandCall:
-        """Looks up the command, checks its arguments, the client's permission and the node's load, and returns it with
-        its keys.
+    def _validate(self, command: RedisCommand[Any], arguments: list[bytes]) -> CommandCall:
+        """Checks the arguments of a command, the rights of the client's user and the node's load, and returns the
+        command with its keys.
 
         Raises: `CommandError` or `RaftCacheError` if the command is rejected.
         """
-        gateway, limiter = self.env.gateway, self.env.limiter
-        command = self.table.find(arguments)
-        pending.method, self.last_command = command.method, command.name
+        gateway, limiter, on_accepted = self.env.gateway, self.env.limiter, command.on_accepted
         if command.rewrite is not None:
             arguments = command.rewrite(self, arguments)
             command = self.table.find(arguments)
         call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.kv_limits))
+        self.access.require(call, self.transaction.selected or self.namespace)
         if len(call.keys) > 1 and command.split is None and len(slots_of([call])) > 1:
             raise refusal(CROSSSLOT)
-        authorizer, login = gateway.authorizer, self.connection.login
-        if not authorizer.permissions(login, command.method).all_keys:
-            for key in call.keys:
-                authorizer.require_key(login, command.method, self.namespace, key, reads=True, writes=command.writes)
         for command_filter in self.filters:
             command_filter(self, call)
         # Only commands on keys are refused. If MULTI or EXEC were, the commands between them would run singly or stay
@@ -244,6 +267,8 @@ class RedisClient(ClientState):
             raise limiter.overloaded_error()
         if command.serve is None and gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
             raise Overloaded("requests in flight have reached limits.in_flight_bytes_max")
+        if on_accepted is not None:
+            on_accepted(self, arguments)
         return call
 
     def _on_multi_slot_done(self, pending: PendingReply, multi_slot: MultiSlotRequest) -> None:

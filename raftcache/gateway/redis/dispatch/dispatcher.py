@@ -315,6 +315,8 @@ class Dispatcher:
             expected,
             slot_request.commands,
             hash((self._env.relay.node, client.id)) & 0xFFFF_FFFF,
+            client.access.script_user,
+            client.access.script_rights,
         )
         attempt = self._attempts.begin(slot_request, shard, self._waited_ns(deadline_ns))
         try:
@@ -422,6 +424,8 @@ class Dispatcher:
             return
         self._env.stats.hits += result.hits
         self._env.stats.misses += result.misses
+        if result.forbidden:
+            self._gateway.authorizer.deny(slot_request.client.connection.login, "redis.eval", result.forbidden)
         if result.messages:
             self._services.pubsub.publish_in_background(result.messages)
         self._succeed(slot_request, result.replies)
@@ -452,7 +456,7 @@ class Dispatcher:
             if not slot_request.in_doubt:
                 _release_sequence(slot_request)
         if isinstance(error, NamespaceNotFound) and not slot_request.in_doubt:
-            error = self._services.databases.refresh(slot_request.client.namespace)
+            error = self._services.refresh_database(slot_request.client)
         if native and isinstance(error, InvalidRequest):
             slot_request.native_op = None
             self.send(slot_request)

@@ -32,15 +32,10 @@ the Redis reply.
 """
 
 
-def fan_out(client: RedisClient, method: str, begin: Callable[[], FanoutRounds]) -> DeferredReply:
+def fan_out(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredReply:
     """Prepares a Redis command that reads from several shards, such as SCAN or DBSIZE, and returns the deferred reply
     that runs it. `begin` creates the command's generator, which yields rounds of reads.
-
-    The client must be authorized to read its whole database under the name `method`. Raises: `PermissionDenied`.
     """
-    client.env.gateway.authorizer.require_range(
-        client.connection.login, method, client.namespace, b"", None, reads=True, writes=False
-    )
     return DeferredReply(lambda done: RedisFanout(client, begin, done, client.env.settings.deadline_ms).attempt())
 
 
@@ -145,7 +140,7 @@ class RedisFanout:
         """
         if isinstance(error, NamespaceNotFound):
             self._abandon()
-            error = self._client.services.databases.refresh(self._client.namespace)
+            error = self._client.services.refresh_database(self._client)
         if not is_transient(error):
             self._finish(error)
         elif self._gateway.clock.monotonic_ns() >= self._deadline_ns:

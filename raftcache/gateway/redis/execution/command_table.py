@@ -11,6 +11,7 @@ takes longer returns `Pacer.deferred_reply`. The module `limits` bounds all othe
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
+from enum import Enum
 from typing import Any, Final, Generic, TypeVar
 
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -37,7 +38,46 @@ STEP_ARGUMENTS_MAX: Final = 10_000
 function.
 """
 
+READ: Final = 1
+"""The bit in `RedisCommand.key_access` which says that the reply or the effect reveals something of the key."""
+WRITE: Final = 2
+"""The bit in `RedisCommand.key_access` which says that the command may change the key."""
+
+_KEY_ACCESS: Final[dict[str, int]] = {"r": READ, "w": WRITE, "rw": READ | WRITE}
 _INTEGER: Final = re.compile(rb"0|-?[1-9]\d{0,18}")
+
+
+class Needs(Enum):
+    """The right that a user needs for a Redis command while access control is on."""
+
+    NOTHING = "nothing"
+    """The command works before the client has signed in."""
+    USER = "user"
+    """Every user may run the command. It must show and change only what is that user's own."""
+    KEYS = "keys"
+    """The user must have the rights that `RedisCommand.key_access` lists for the command's keys."""
+    SOME_READ = "some read"
+    """The user must be allowed to read some keys of the selected database. The command must leave out the others."""
+    WRITE_DATABASE = "write database"
+    """The user must be allowed to write all keys of the selected database."""
+    WRITE_ALL_DATABASES = "write all databases"
+    """The user must be allowed to write all keys of all databases."""
+    PUBLISH = "publish"
+    """The user must be allowed to publish to the channel that is the first argument."""
+    SUBSCRIBE = "subscribe"
+    """The user must be allowed to subscribe to the channels that are the arguments."""
+    PSUBSCRIBE = "psubscribe"
+    """The user must be allowed to subscribe to every channel that the patterns in the arguments can match."""
+    SCRIPTS = "scripts"
+    """The user must have the privilege `scripts`."""
+    EVAL = "eval"
+    """The user must have the privilege `scripts`, some right in the selected database, and the rights for the declared
+    keys. Each command that the script calls is checked too.
+    """
+    OPERATE = "operate"
+    """The user must have the privilege `operate`."""
+    ADMIN = "admin"
+    """The user must be an administrator. This holds for a command without keys that declares nothing else."""
 
 
 @dataclass(slots=True)
@@ -94,19 +134,30 @@ class RedisCommand(Generic[AnyClient]):
         check: Callable[[list[bytes], KvLimits], None] | None = None,
         find_keys: Callable[[list[bytes]], list[bytes]] | None = None,
         rewrite: Callable[[AnyClient, list[bytes]], list[bytes]] | None = None,
+        on_accepted: Callable[[AnyClient, list[bytes]], None] | None = None,
         serve: Callable[[AnyClient, list[bytes]], object] | None = None,
         in_multi: str = "after",
         paced: bool = False,
+        needs: Needs | None = None,
+        access: str = "",
+        reads_if: Callable[[list[bytes]], bool] | None = None,
     ) -> None:
         self.name = name
         """The name in lower case. A subcommand is written as `client|id`."""
         self.method = f"redis.{name}"
-        """The name under which metrics and the authorization hook see the command, such as `redis.get`."""
+        """The name under which metrics and the audit log see the command, such as `redis.get`."""
         self.arity = arity
         """The number of arguments including the name. A negative arity `-n` means at least `n`."""
         self.flags = flags.split()
         self.writes = "write" in self.flags or "may_replicate" in self.flags
         self.key_positions = positions
+        self.needs: Needs = needs or (Needs.KEYS if positions[0] else Needs.ADMIN)
+        self.key_access: list[int] = [_KEY_ACCESS[each] for each in (access or ("rw" if self.writes else "r")).split()]
+        """What the command does to each of its keys in order, as the bits `READ` and `WRITE`. The last entry holds for
+        all further keys. It is given as `access`, such as `"r rw"`. By default a command that writes also reads.
+        """
+        self.reads_if = reads_if
+        """Returns whether these arguments make a command that otherwise only writes read its keys too."""
         self.run = run
         """Executes the command on the keys of one slot, and returns its reply."""
         self.native_op = native_op
@@ -119,8 +170,10 @@ class RedisCommand(Generic[AnyClient]):
         """Returns the keys of a command whose keys have no fixed positions, such as EVAL."""
         self.rewrite = rewrite
         """Returns the arguments to run instead, using what only the client's node knows. For example, it turns EVALSHA
-        into EVAL.
+        into EVAL. It runs before the user's rights are checked, and must store nothing.
         """
+        self.on_accepted = on_accepted
+        """Called on the client's node when the command has passed all checks, before it is queued or run."""
         self.serve = serve
         """Executes the command on the client's node, and returns its reply."""
         self.in_multi = in_multi
@@ -221,10 +274,12 @@ class CommandTable:
 
 
 def _unknown_command(arguments: list[bytes]) -> CommandError:
-    """Returns Redis' error "unknown command", which quotes the name and the first 128 bytes of the arguments."""
+    """Returns Redis' error "unknown command", which quotes the name and the first 128 bytes of the arguments.
+    It stops at an option AUTH, as MIGRATE has one, because a password follows.
+    """
     shown = b""
     for argument in arguments[1:]:
-        if len(shown) >= 128:
+        if len(shown) >= 128 or keyword(argument) in (b"AUTH", b"AUTH2"):
             break
         shown += b"'%b' " % argument[: 128 - len(shown)]
     rest = shown.decode("utf-8", "surrogateescape")

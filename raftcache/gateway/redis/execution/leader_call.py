@@ -23,7 +23,7 @@ CONTENDED: Final = {"redis": "contended"}
 CALL_HEAD_BYTES: Final = 512
 """An upper bound on the bytes that an encoded leader call, or its commit, takes without any command."""
 
-_HEAD: Final = struct.Struct("<IHIBQ?QQQQ")
+_HEAD: Final = struct.Struct("<IHIBQ?QQQQI")
 _RESULT_HEAD: Final = struct.Struct("<III")
 
 
@@ -50,6 +50,10 @@ class LeaderCall:
     """A number that identifies the client's connection. The leader runs the scripts of different connections in
     turn.
     """
+    user: int = 0
+    """The id of the client's user. The scripts of different users run in different processes."""
+    rights: bytes = b""
+    """The encoded `KeyRights` against which the commands of scripts are checked. Without them, scripts can use no key."""
 
 
 @dataclass(slots=True)
@@ -69,23 +73,25 @@ class LeaderResult:
     hits: int = 0
     """The number of keys that reading commands found. `misses` counts those that they did not find."""
     misses: int = 0
+    forbidden: str = ""
+    """The right for lack of which a command of a script was refused, or "". The client's node audits the refusal."""
 
 
 def encode_leader_result(result: LeaderResult) -> bytes:
     """Serializes the replies of Redis commands that ran at a slot's leader, for the node that sent the commands."""
     head = _RESULT_HEAD.pack(len(result.replies), result.hits, result.misses)
     head += result.refusal.encode("utf-8", "surrogateescape")
-    return pack([head, *result.replies, *result.messages])
+    return pack([head, result.forbidden.encode(), *result.replies, *result.messages])
 
 
 def decode_leader_result(data: bytes) -> LeaderResult:
     """Parses a leader's response to a list of Redis commands, as `encode_leader_result` has made it. Raises:
     `ValueError` or `struct.error` if it is malformed.
     """
-    head, *parts = unpack(data)
+    head, forbidden, *parts = unpack(data)
     count, hits, misses = _RESULT_HEAD.unpack_from(head)
     refusal = head[_RESULT_HEAD.size :].decode("utf-8", "surrogateescape")
-    return LeaderResult(parts[:count], parts[count:], refusal, hits, misses)
+    return LeaderResult(parts[:count], parts[count:], refusal, hits, misses, forbidden.decode())
 
 
 def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:
@@ -108,10 +114,10 @@ def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:
             f"the commands on one slot have {size} bytes; limits.transaction_bytes_max allows {bytes_max}"
         )
     stamp = call.stamp or SessionStamp(0, 0, 0)
-    numbers = (stamp.session, stamp.sequence, stamp.first_unacked, call.sender)
+    numbers = (stamp.session, stamp.sequence, stamp.first_unacked, call.sender, call.user)
     left_ns = max(0, call.deadline_ns - now_ns)
     head = _HEAD.pack(call.shard, call.slot, call.namespace, call.protocol, left_ns, call.is_retry, *numbers)
-    return pack([head, pack(call.watch_versions), struct.pack(f"<{len(counts)}I", *counts), *arguments])
+    return pack([head, call.rights, pack(call.watch_versions), struct.pack(f"<{len(counts)}I", *counts), *arguments])
 
 
 def encoded_command_bytes(arguments: list[bytes]) -> int:
@@ -126,13 +132,26 @@ def decode_leader_call(data: bytes, now_ns: int) -> LeaderCall:
     Raises: `ValueError` or `struct.error` if it is malformed.
     """
     parts = unpack(data)
-    head, expected, counts = parts[:3]
-    shard, slot, namespace, protocol, left_ns, repeated, session, sequence, first_unacked, sender = _HEAD.unpack(head)
+    head, rights, expected, counts = parts[:4]
+    shard, slot, namespace, protocol, left_ns, repeated, session, sequence, first_unacked, sender, user = _HEAD.unpack(
+        head
+    )
     stamp = SessionStamp(session, sequence, first_unacked, REDIS_SERVER) if session else None
-    commands, at = [], 3
+    commands, at = [], 4
     for count in struct.unpack(f"<{len(counts) // 4}I", counts):
         commands.append(parts[at : at + count])
         at += count
     return LeaderCall(
-        shard, slot, namespace, protocol, now_ns + left_ns, repeated, stamp, unpack(expected), commands, sender
+        shard,
+        slot,
+        namespace,
+        protocol,
+        now_ns + left_ns,
+        repeated,
+        stamp,
+        unpack(expected),
+        commands,
+        sender,
+        user,
+        rights,
     )

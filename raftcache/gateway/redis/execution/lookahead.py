@@ -52,12 +52,15 @@ class Lookahead:
 
     def commands_from(self, call: LeaderCall, position: int, most: int) -> list[tuple[list[bytes], int]]:
         """Returns up to `most` commands of the batch in order, beginning with the one at `position` in `call`. Each is
-        paired with the RESP version of its client. No earlier call may be passed afterwards.
+        paired with the RESP version of its client. They end before the first call of another user. No earlier call may
+        be passed afterwards.
         """
         while self._calls[0] is not call:
             self._calls.popleft()
         found: list[tuple[list[bytes], int]] = []
         for each in self._calls:
+            if each.user != call.user:
+                break
             for place in range(position, min(len(each.commands), position + most - len(found))):
                 found.append((each.commands[place], each.protocol))  # noqa: PERF401 - most calls have one command
             if len(found) == most:

@@ -22,7 +22,7 @@ class RunningCall:
 
     def __init__(self, gateway: Gateway, call: LeaderCall, done: RelayCallback) -> None:
         self.call = call
-        self.meter = CostMeter(gateway, commands_memory(call.commands) + CALL_OVERHEAD_BYTES)
+        self.meter = CostMeter(gateway, commands_memory(call.commands) + len(call.rights) + CALL_OVERHEAD_BYTES)
         self.alone = call.is_retry
         """Whether the call must be the only one of its batch: it is a retry, or was in a batch that was refused."""
         self.view: SlotView | None = None
@@ -72,7 +72,9 @@ class RunningCall:
     def end(self, view: SlotView) -> None:
         """Ends a run that has no further command: adds the effect of `view` to its batch, and encodes `response`."""
         view.merge()
-        self.response = encode_leader_result(LeaderResult(self.replies, view.messages, "", view.hits, view.misses))
+        self.response = encode_leader_result(
+            LeaderResult(self.replies, view.messages, "", view.hits, view.misses, view.forbidden)
+        )
         self.view, self.replies = None, []
 
     def reset(self) -> None:

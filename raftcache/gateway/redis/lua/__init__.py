@@ -1,4 +1,4 @@
-"""Runs Lua scripts in a sandboxed child process, which the kernel kills at the CPU limit.
+"""Runs Lua scripts in a sandboxed child process for each user, which the kernel kills at the CPU limit.
 
 - `interpreter`: queues the node's scripts, and serves their requests from the event loop.
 - `speculation`: runs many scripts in one round trip to the process, on predicted replies.

@@ -1,4 +1,4 @@
-"""Runs Lua scripts, one at a time, in a child process that starts with the first script.
+"""Runs the Lua scripts of each user, one at a time, in a child process that starts with that user's first script.
 
 No time limit could be enforced inside the node, because Lua's hooks do not interrupt a string pattern, a sort or the
 compiler. Lua 5.1 also has known crashes, and gets no more fixes. A process can be killed, which costs only one script.
@@ -10,8 +10,11 @@ The price is a round trip over a socket for each command that a script calls, wh
 
 Each message is a list of byte strings in the format of `pack`. The messages of the process have their length in front.
 
-The event loop spends about `SLICE_NS` on scripts, and then does its other work. Connections are served in turn, one
-script each, so a pipeline of slow scripts does not keep the process from other clients.
+The event loop spends about `SLICE_NS` on scripts, and then does its other work. A user's connections are served in
+turn, one script each, so a pipeline of slow scripts does not keep the process from other clients.
+
+Users share no process, so not even a flaw in Lua lets a script see or change those of another user. The processes of
+several users work at the same time, so a slow script of one does not hold up the others.
 """
 
 import signal
@@ -31,6 +34,10 @@ SLICE_NS: Final[int] = 2 * NS_PER_MS
 """The longest time that one event-loop iteration spends on scripts, so that the loop's lag stays below 5 ms."""
 STUCK_NS: Final[int] = 1_000 * NS_PER_MS
 """How long after its deadline a script's process is killed, however little CPU time it has used."""
+RUNNING_MAX: Final = 4
+"""The most scripts that run at the same time, each for another user. Each may take `redis.script_memory_bytes`."""
+PROCESSES_MAX: Final = 32
+"""The most Lua processes of a node. Beyond that, the one that has been idle longest is ended."""
 EXIT_NO_MEMORY: Final = 3
 """The exit status of the Lua process when a script exceeds its memory limit."""
 
@@ -53,10 +60,24 @@ class ScriptRun:
     """
     done: Callable[[EncodedReply | RaftCacheError], None]
     """Called once with the script's encoded reply, or with the error that ended it."""
+    user: int = 0
+    """The id of the user in whose process the script runs."""
+
+
+class _UserScripts:
+    """The scripts of one user that wait or run."""
+
+    def __init__(self) -> None:
+        self.by_sender: OrderedDict[int, deque[ScriptRun]] = OrderedDict()
+        """The scripts by client connection, in the order in which the connections are served. The limit on waiting
+        requests bounds their number.
+        """
+        self.process: LuaProcess | None = None
+        """The process to which the first script has been sent, or None if that script has not begun."""
 
 
 class LuaInterpreter:
-    """Runs a node's Lua scripts one at a time in a child process, with limits on CPU time and memory. It blocks the
+    """Runs a node's Lua scripts in one child process per user, with limits on CPU time and memory. It blocks the
     event loop only for short slices.
     """
 
@@ -71,7 +92,7 @@ class LuaInterpreter:
         message_bytes_max: int,
         turn_ns: int = SLICE_NS,
     ) -> None:
-        """Creates the runner of a node's Lua scripts; its child process starts with the first script. Each script may
+        """Creates the runner of a node's Lua scripts; it starts no process yet. Each script may
         use `cpu_ms` and `memory_bytes`, and `message_bytes_max` limits what it passes to a command or returns.
 
         It calls `schedule` when it has work. The owner must then call `turn`, which works for about `turn_ns`
@@ -84,66 +105,96 @@ class LuaInterpreter:
         self._cpu_ms = cpu_ms
         self._memory_bytes = memory_bytes
         self._message_bytes_max = message_bytes_max
-        self._child: LuaProcess | None = None
-        self._scripts: OrderedDict[int, deque[ScriptRun]] = OrderedDict()
-        """The waiting scripts by client connection, in the order in which the connections are served. The limit on
-        waiting requests bounds their number."""
-        self._begun = False
-        """Whether the first waiting script has been sent to the process."""
+        self._users: OrderedDict[int, _UserScripts] = OrderedDict()
+        """The users that have scripts waiting or running, in the order in which they are served."""
+        self._idle: OrderedDict[int, LuaProcess] = OrderedDict()
+        """The processes that run no script, by user, the least recently used first."""
+        self._running_count = 0
 
     def run(self, script: ScriptRun) -> None:
         """Queues a Lua script to run in a later event-loop iteration. `script.done` is called exactly once, with its
         reply or error.
         """
-        self._scripts.setdefault(script.sender, deque()).append(script)
+        scripts = self._users.get(script.user)
+        if scripts is None:
+            scripts = _UserScripts()
+            self._users[script.user] = scripts
+        scripts.by_sender.setdefault(script.sender, deque()).append(script)
         self._schedule()
 
     def turn(self) -> None:
         """Runs the queued scripts until they are done or the time budget of this event-loop iteration is spent."""
-        if not self._scripts:
+        if not self._users:
             return
         self._budget.restart()
-        while self._scripts:
-            sender, scripts = next(iter(self._scripts.items()))
-            try:
-                outcome = self._step(scripts[0], self._clock.monotonic_ns())
-            except Exception as error:  # noqa: BLE001 - the supervisor of scripts: the next one gets a new process
-                process, self._child = self._child, None
-                outcome = self._translate_error(error, 0 if process is None else process.end())
-            if outcome is not None:
-                self._begun = False
-                script = scripts.popleft()
-                if scripts:
-                    self._scripts.move_to_end(sender)
-                else:
-                    del self._scripts[sender]
-                script.done(outcome)
+        while self._users:
+            user, scripts = next(iter(self._users.items()))
+            self._users.move_to_end(user)
+            if scripts.process is not None or self._running_count < RUNNING_MAX:
+                self._serve(user, scripts)
             if self._budget.spent():
                 break
-        if self._scripts:
+        if self._users:
             self._schedule()
 
-    def _step(self, script: ScriptRun, now_ns: int) -> EncodedReply | RaftCacheError | None:
-        """Starts `script` if necessary, and handles at most one message from the Lua process. Returns the script's
-        reply or error, or None if it is still running.
+    def _serve(self, user: int, scripts: _UserScripts) -> None:
+        """Advances the first of the `scripts` of `user` by one step, and passes on its outcome if it has ended."""
+        sender, queue = next(iter(scripts.by_sender.items()))
+        try:
+            outcome = self._step(scripts, queue[0], self._clock.monotonic_ns())
+        except Exception as error:  # noqa: BLE001 - the supervisor of scripts: the next one gets a new process
+            failed = self._take_process(scripts)
+            outcome = self._translate_error(error, 0 if failed is None else failed.end())
+        if outcome is None:
+            return
+        process = self._take_process(scripts)
+        if process is not None:
+            self._idle[user] = process
+        script = queue.popleft()
+        if queue:
+            scripts.by_sender.move_to_end(sender)
+        else:
+            del scripts.by_sender[sender]
+        if not scripts.by_sender:
+            del self._users[user]
+        script.done(outcome)
+
+    def _take_process(self, scripts: _UserScripts) -> LuaProcess | None:
+        """Notes that the first of `scripts` is no longer running, and returns its process, or None if it had not begun."""
+        process, scripts.process = scripts.process, None
+        if process is not None:
+            self._running_count -= 1
+        return process
+
+    def _process_of(self, user: int) -> LuaProcess:
+        """Returns the idle process of `user`, or starts a new one. Raises: `OSError`; `InvalidRequest` without Lua."""
+        if user in self._idle:
+            return self._idle.pop(user)
+        if len(self._idle) + self._running_count >= PROCESSES_MAX:
+            self._idle.popitem(last=False)[1].end()
+        return LuaProcess(
+            cpu_ms=self._cpu_ms, memory_bytes=self._memory_bytes, message_bytes_max=self._message_bytes_max
+        )
+
+    def _step(self, scripts: _UserScripts, script: ScriptRun, now_ns: int) -> EncodedReply | RaftCacheError | None:
+        """Starts `script`, the first of `scripts`, if necessary, and handles at most one message from its Lua process.
+        Returns the script's reply or error, or None if it is still running.
         """
-        late = now_ns >= script.deadline_ns
-        if late and not self._begun:
+        late, process = now_ns >= script.deadline_ns, scripts.process
+        if late and process is None:
             return DeadlineExpired("the deadline passed while other scripts ran")
         if now_ns >= script.deadline_ns + STUCK_NS:
             raise DeadlineExpired("the process that runs scripts did not respond")
-        if self._child is None:
-            self._child = LuaProcess(
-                cpu_ms=self._cpu_ms, memory_bytes=self._memory_bytes, message_bytes_max=self._message_bytes_max
-            )
-        if not self._begun:
-            self._begun = True
-            self._child.send(script.request)
-        message = self._child.receive()
+        if process is None:
+            process = self._process_of(script.user)
+            scripts.process = process
+            self._running_count += 1
+            process.send(script.request)
+        message = process.receive()
         if message is not None:
             if message[0] == b"reply":
                 return DeadlineExpired("the deadline passed while the script ran") if late else EncodedReply(message[1])
-            self._child.send([] if late and message[0] == b"call" else script.respond(message))
+            process.send([] if late and message[0] == b"call" else script.respond(message))
         return None
 
     def _translate_error(self, error: Exception, status: int) -> RaftCacheError:

@@ -22,7 +22,8 @@ Rules of this file:
 - The scripts of a group use one slot, and each is predicted to see the writes of those before it.
 - A run is given up if it needs anything but a predicted command on a known key, fails, or is long. The later scripts of
   its group are then not run.
-- One message is in flight. The groups that are added meanwhile are the next.
+- A message has the scripts of one user, and each user has one message in flight. The groups that are added meanwhile
+  are the next.
 - A message has the CPU limit of one script. If the process is killed, all its scripts get an ordinary run, which finds
   the one that is to blame.
 """
@@ -69,9 +70,11 @@ _SENDER: Final = -1
 
 
 class ScriptGroup:
-    """Consecutive Lua scripts of one slot that are to run speculatively, with the values of their keys."""
+    """Consecutive Lua scripts of one slot and user that are to run speculatively, with the values of their keys."""
 
-    def __init__(self, deadline_ns: int) -> None:
+    def __init__(self, user: int, deadline_ns: int) -> None:
+        self.user = user
+        """The id of the user whose scripts these are."""
         self.deadline_ns = deadline_ns
         """The monotonic time by which the first script must have ended."""
         self.keys: set[bytes] = set()
@@ -118,61 +121,71 @@ class Speculator:
         """
         self._interpreter = interpreter
         self._schedule = schedule
-        self._waiting: deque[tuple[ScriptGroup, OnTranscripts]] = deque()
+        self._waiting: dict[int, deque[tuple[ScriptGroup, OnTranscripts]]] = {}
+        """The groups that wait for a message, by user. Invariant: no queue is empty."""
         self._waiting_bytes = 0
-        self._in_flight = False
+        self._in_flight: set[int] = set()
+        """The users that have a message in flight."""
         self._backoffs: dict[int, int] = {}
-        """How many more ordinary runs each script gets before the next speculative one, by the hash of its source."""
+        """How many more ordinary runs each script gets before a speculative one, by its source's hash plus its user."""
 
-    def accepts(self, source: bytes) -> bool:
-        """Returns whether the script `source` should get a speculative run. It should not if a recent one has failed,
+    def accepts(self, user: int, source: bytes) -> bool:
+        """Returns whether the user's script `source` should get a speculative run. It should not if a recent one has failed,
         or if the waiting scripts and their values have reached `WAITING_BYTES_MAX`.
         """
-        return self._waiting_bytes < WAITING_BYTES_MAX and not (self._backoffs and hash(source) in self._backoffs)
+        return self._waiting_bytes < WAITING_BYTES_MAX and not (
+            self._backoffs and hash(source) + user in self._backoffs
+        )
 
-    def back_off(self, source: bytes) -> None:
-        """Records that a speculative run of the script `source` has failed, so that its next `BACKOFF_RUNS` runs are
+    def back_off(self, user: int, source: bytes) -> None:
+        """Records that a speculative run of the user's script `source` has failed, so that its next `BACKOFF_RUNS` runs are
         ordinary ones.
         """
         if len(self._backoffs) >= BACKOFFS_MAX:
             self._backoffs.clear()
-        self._backoffs[hash(source)] = BACKOFF_RUNS
+        self._backoffs[hash(source) + user] = BACKOFF_RUNS
 
-    def count_ordinary_run(self, source: bytes) -> None:
-        """Counts one ordinary run of the script `source` towards the end of its backoff, if it has one."""
-        left = self._backoffs.pop(hash(source), 0) - 1
+    def count_ordinary_run(self, user: int, source: bytes) -> None:
+        """Counts one ordinary run of the user's script `source` towards the end of its backoff, if it has one."""
+        left = self._backoffs.pop(hash(source) + user, 0) - 1
         if left > 0:
-            self._backoffs[hash(source)] = left
+            self._backoffs[hash(source) + user] = left
 
     def add(self, group: ScriptGroup, done: OnTranscripts) -> None:
         """Queues a group of scripts for the next message. `done` is called exactly once, in a later step."""
-        self._waiting.append((group, done))
+        self._waiting.setdefault(group.user, deque()).append((group, done))
         self._waiting_bytes += group.size
         self._schedule()
 
     def flush(self) -> None:
-        """Passes the oldest waiting groups to the interpreter as one message, unless one is in flight."""
-        if self._in_flight or not self._waiting:
-            return
+        """Passes a message to the interpreter for each user that has waiting groups and no message in flight."""
+        if self._waiting:
+            for user in [each for each in self._waiting if each not in self._in_flight]:
+                self._send(user, self._waiting[user])
+
+    def _send(self, user: int, waiting: deque[tuple[ScriptGroup, OnTranscripts]]) -> None:
+        """Passes the oldest of the groups in `waiting`, which are those of `user`, to the interpreter as one message."""
         request = [b"", b"speculate"]
         sent: list[tuple[ScriptGroup, OnTranscripts]] = []
         scripts = size = 0
-        deadline_ns = self._waiting[0][0].deadline_ns
-        while self._waiting and scripts < SCRIPTS_MAX and size < MESSAGE_BYTES:
-            sent.append(self._waiting.popleft())
+        deadline_ns = waiting[0][0].deadline_ns
+        while waiting and scripts < SCRIPTS_MAX and size < MESSAGE_BYTES:
+            sent.append(waiting.popleft())
             group = sent[-1][0]
             request += group.parts()
             scripts, size = scripts + len(group.sources), size + group.size
             deadline_ns = min(deadline_ns, group.deadline_ns)
         self._waiting_bytes -= size
-        self._in_flight = True
-        self._interpreter.run(ScriptRun(request, _SENDER, deadline_ns, _abort, partial(self._on_response, sent)))
+        self._in_flight.add(user)
+        if not waiting:
+            del self._waiting[user]
+        self._interpreter.run(ScriptRun(request, _SENDER, deadline_ns, _abort, partial(self._on_response, sent), user))
 
     def _on_response(
         self, sent: list[tuple[ScriptGroup, OnTranscripts]], outcome: EncodedReply | RaftCacheError
     ) -> None:
         """Gives each group of a message the transcripts of its scripts. After an error there are none."""
-        self._in_flight = False
+        self._in_flight.remove(sent[0][0].user)
         if self._waiting:
             self._schedule()
         transcripts = _decode_transcripts(outcome.data) if isinstance(outcome, EncodedReply) else []
@@ -183,7 +196,7 @@ class Speculator:
                 place = at + len(found)
                 transcript = transcripts[place] if place < len(transcripts) else None
                 if transcript is None:
-                    self.back_off(source)
+                    self.back_off(group.user, source)
                     break
                 found.append(transcript)
             at += len(group.sources)

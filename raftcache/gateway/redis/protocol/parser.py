@@ -20,6 +20,10 @@ COMMAND_BYTES_MAX: Final = 64 << 20
 ARGUMENT_BYTES_MAX: Final = 20 << 20
 """The maximum size of one argument, which is copied in one step. It is above the largest value, so that a value that is
 merely too large gets an error on a connection that stays open."""
+UNAUTHENTICATED_ARGUMENTS_MAX: Final = 10
+"""The maximum number of arguments of one command before the client has signed in, as in Redis."""
+UNAUTHENTICATED_BYTES_MAX: Final = 16 << 10
+"""The maximum size of one argument or line before the client has signed in, as in Redis."""
 STEP_ARGUMENTS: Final = 1024
 """After this many arguments of one command, `RespParser.next` returns, so that its caller can check the time budget."""
 STEP_BYTES: Final = 1 << 20
@@ -49,6 +53,8 @@ class RespParser:
     """
 
     def __init__(self) -> None:
+        self.unauthenticated = False
+        """Whether the client has yet to sign in, so that only small commands are accepted."""
         self.waiting_bytes = 0
         """The bytes that were fed and that parsing has not reached yet: the total size of `_reads`."""
         self._reads: deque[bytes] = deque()
@@ -88,7 +94,7 @@ class RespParser:
             if first != _ARRAY:
                 line = self._read_line()
                 return None if line is None else _parse_inline(line)
-            count = self._read_length(_ARRAY, ARGUMENTS_MAX)
+            count = self._read_length(_ARRAY, UNAUTHENTICATED_ARGUMENTS_MAX if self.unauthenticated else ARGUMENTS_MAX)
             if count == _INCOMPLETE:
                 return None
             self._missing = count
@@ -99,11 +105,12 @@ class RespParser:
         one step of a long command, or None if more bytes must arrive.
         """
         missing_min, size_max = self._missing - STEP_ARGUMENTS, self._size + STEP_BYTES
+        bytes_max = UNAUTHENTICATED_BYTES_MAX if self.unauthenticated else ARGUMENT_BYTES_MAX
         while self._missing:
             if self._missing <= missing_min or self._size > size_max:
                 return []
             if self._length == _INCOMPLETE:
-                self._length = self._read_length(_BULK, min(ARGUMENT_BYTES_MAX, COMMAND_BYTES_MAX - self._size))
+                self._length = self._read_length(_BULK, min(bytes_max, COMMAND_BYTES_MAX - self._size))
             if self._length == _INCOMPLETE:
                 return None
             end = self._at + self._length
@@ -144,15 +151,20 @@ class RespParser:
             self._at = at + 2
             return length
         line = self._read_line()
-        return _INCOMPLETE if line is None else _parse_length(line, type_byte, length_max)
+        return (
+            _INCOMPLETE
+            if line is None
+            else _parse_length(line, type_byte, length_max, unauthenticated=self.unauthenticated)
+        )
 
     def _read_line(self) -> bytes | None:
         """Consumes and returns the next line without its LF, or returns None if it is incomplete. Raises:
         `CommandError` if it is too long.
         """
-        while (end := self._buffer.find(b"\n", self._at, self._at + LINE_BYTES_MAX)) < 0:
+        bytes_max = UNAUTHENTICATED_BYTES_MAX if self.unauthenticated else LINE_BYTES_MAX
+        while (end := self._buffer.find(b"\n", self._at, self._at + bytes_max)) < 0:
             size = len(self._buffer) - self._at
-            if size >= LINE_BYTES_MAX:
+            if size >= bytes_max:
                 raise _protocol_error("too big inline request")
             if not self._fill(size + 1):
                 return None
@@ -200,10 +212,11 @@ def _ends_line(buffer: bytes, at: int) -> bool:
     return buffer[at] == 0x0D and buffer[at + 1] == 0x0A
 
 
-def _parse_length(line: bytes, type_byte: int, length_max: int) -> int:
+def _parse_length(line: bytes, type_byte: int, length_max: int, *, unauthenticated: bool) -> int:
     """Returns the number in a header line such as `$5` or `*3`. An array of negative length counts as empty.
 
-    Raises: `CommandError` if the line is malformed or the number exceeds `length_max`.
+    Raises: `CommandError` if the line is malformed or the number exceeds `length_max`. `unauthenticated` says that
+    this is the limit for a client that has not signed in.
     """
     if type_byte == _BULK and not line.startswith(b"$"):
         raise _protocol_error(f"expected '$', got '{text(line[:1])}'")
@@ -213,6 +226,8 @@ def _parse_length(line: bytes, type_byte: int, length_max: int) -> int:
     if not _LENGTH.fullmatch(line):
         raise _protocol_error(f"invalid {what} length")
     length = int(line[1:])
+    if length > length_max and unauthenticated:
+        raise _protocol_error(f"unauthenticated {what} length")
     if length > length_max:
         raise _protocol_error(f"invalid {what} length (at most {length_max})")
     return length

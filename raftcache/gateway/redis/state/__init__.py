@@ -2,6 +2,7 @@
 
 Of one client:
 - `client_socket`: its network connection, as far as commands can see and close it.
+- `access`: its user, and the checks of its commands against that user's rights.
 - `client_state`: its protocol, database and subscriptions, and the queue of its replies.
 - `multi`: the keys that it has watched and the commands that it has queued since MULTI.
 
@@ -12,6 +13,7 @@ Of the node:
 - `subscriptions`: pub/sub subscriptions and the delivery of messages.
 - `notifications`: keyspace events.
 - `topology`: the cluster in the terms of a Redis Cluster.
+- `script_cache`: the sources of each user's Lua scripts.
 - `broadcast`: sends a message to all nodes, for pub/sub, the topology and the script cache.
 - `stats`: the counters that INFO reports.
 """

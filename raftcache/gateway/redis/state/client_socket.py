@@ -11,10 +11,7 @@ from raftcache.auth.login import Login
 
 
 class ClientSocket(asyncio.Protocol):
-    """A Redis client's network connection as commands see it: its addresses and buffers, and the ways to close it.
-
-    It implements `Peer` for the authorization hook.
-    """
+    """A Redis client's network connection as commands see it: its addresses and buffers, and the ways to close it."""
 
     def __init__(self, now_ns: int) -> None:
         self.address = ""
@@ -23,7 +20,6 @@ class ClientSocket(asyncio.Protocol):
         self.login = Login(self.address)
         """The credentials that the client has given."""
         self.descriptor = -1
-        self.cluster = ""
         self.opened_ns: int = now_ns
         self.active_ns = now_ns
         """The monotonic time of the client's last command or, while the connection closes, of its last input."""
@@ -38,13 +34,6 @@ class ClientSocket(asyncio.Protocol):
         """The asyncio transport, or None while the socket is not open. Its type is `Any` because uvloop's transports
         are not subclasses of asyncio's.
         """
-
-    @property
-    def metadata(self) -> dict[str, str | bytes]:
-        """Returns the caller's metadata for the authorization hook, which is empty because Redis commands carry
-        none.
-        """
-        return {}
 
     def is_open(self) -> bool:
         """Returns whether the socket is open, so that replies can still reach the client."""

@@ -1,8 +1,10 @@
 """The state of one Redis client, and the queue that returns its replies in the order of its commands."""
 
+from collections import deque
 from typing import Final
 
 from raftcache.gateway.redis.protocol.replies import is_error
+from raftcache.gateway.redis.state.access import ClientAccess
 from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -11,6 +13,8 @@ from raftcache.shard.request import Consistency
 
 WRITE_BYTES_MAX: Final = 1 << 20
 """Replies are joined into one write to the socket only up to this size, because joining copies them."""
+RELEASED_AT_ONCE_MAX: Final = 4096
+"""The most withheld messages that are sent in one event-loop iteration. It is more than arrive in one."""
 
 
 class PendingReply:
@@ -37,6 +41,7 @@ class ClientState:
     def __init__(self, env: RedisEnv, connection: ClientSocket, number: int) -> None:
         self.env: RedisEnv = env
         self.connection = connection
+        self.access: ClientAccess = ClientAccess(env, connection)
         self.id = number
         self.protocol: int = 2
         self.name: bytes = b""
@@ -54,6 +59,8 @@ class ClientState:
         """
         self.subscriptions_bytes = 0
         """The part of `held_bytes` that the subscriptions take."""
+        self.withheld: deque[tuple[str, bytes, bytes]] = deque()
+        """The pub/sub messages that wait until the client's rights are known, each as the arguments of `push_message`."""
 
         self.held_bytes = 0
         """The bytes of the client's running commands, its unwritten replies and its subscriptions."""
@@ -83,6 +90,31 @@ class ClientState:
         pending.reply = reply = b"" if self.connection.lost else data
         self._pending.append(pending)
         self.charge(len(reply))
+
+    def push_message(self, namespace: str, name: bytes, data: bytes) -> bool:
+        """Sends the encoded pub/sub message `data`, and returns True, unless the client may not get it. It is a keyspace
+        event about the key `name` in `namespace` or, if `namespace` is "", was published to the channel `name`.
+
+        While the client's rights are not known, the message waits in `withheld`.
+        """
+        if self.withheld or not self.access.is_current():
+            self.withheld.append((namespace, name, data))
+            self.charge(len(data))
+        elif self.access.may_receive(namespace, name):
+            self.push(data)
+        else:
+            return False
+        return True
+
+    def release_withheld(self) -> None:
+        """Sends the next few withheld messages that the client may get, and drops the others among them. The client's
+        rights must be known.
+        """
+        for _ in range(min(len(self.withheld), RELEASED_AT_ONCE_MAX)):
+            namespace, name, data = self.withheld.popleft()
+            self.charge(-len(data))
+            if self.access.may_receive(namespace, name):
+                self.push(data)
 
     def charge(self, size: int) -> None:
         """Adds `size` bytes, which may be negative, to the memory that is counted for this client."""
@@ -137,5 +169,12 @@ def _grpc_code(error: bytes) -> str:
     """Returns the gRPC status name for an encoded Redis error, because the Redis and gRPC servers share their
     metrics.
     """
-    codes = {b"-UNCERTAIN": "UNKNOWN", b"-TRYAGAIN": "UNAVAILABLE", b"-OOM": "RESOURCE_EXHAUSTED"}
+    codes = {
+        b"-UNCERTAIN": "UNKNOWN",
+        b"-TRYAGAIN": "UNAVAILABLE",
+        b"-OOM": "RESOURCE_EXHAUSTED",
+        b"-NOAUTH": "UNAUTHENTICATED",
+        b"-WRONGPASS": "UNAUTHENTICATED",
+        b"-NOPERM": "PERMISSION_DENIED",
+    }
     return codes.get(error.partition(b" ")[0], "INVALID_ARGUMENT")

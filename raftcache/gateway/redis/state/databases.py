@@ -5,7 +5,7 @@ of other clients. Database 0 is not the default namespace, because a flush gives
 the default namespace is fixed.
 """
 
-from functools import partial
+from collections.abc import Callable
 from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
@@ -31,6 +31,10 @@ def namespace_of_database(database: int) -> str:
     as `redis-0`.
     """
     return f"redis-{database}"
+
+
+DATABASE_NAMESPACES: Final[list[str]] = [namespace_of_database(number) for number in range(DATABASES)]
+"""The names of the namespaces of all Redis databases, by database number."""
 
 
 class Databases:
@@ -59,30 +63,38 @@ class Databases:
             if namespace_of_database(number) in listed
         }
 
-    def memory_limit(self, database: int) -> tuple[int, str]:
+    def memory_limit(self, database: int | None) -> tuple[int, str]:
         """Returns the database's size limit in bytes (0 for none) and its eviction policy, as Redis' `maxmemory` and
-        `maxmemory-policy`.
+        `maxmemory-policy`. For None it returns those that a new database gets.
         """
-        namespace = self.existing().get(database) or self._defaults.apply_to(Namespace())
+        stored = None if database is None else self.existing().get(database)
+        namespace = stored or self._defaults.apply_to(Namespace())
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
 
-    def refresh(self, name: str) -> RaftCacheError:
-        """Starts fetching the current state of a Redis database's namespace `name` from the cluster's metadata, and
-        creates it if it is missing. Call it after `NamespaceNotFound`, which means that the database is new or was
-        flushed.
+    def refresh(self, name: str, on_created: Callable[[RaftCacheError | None], None] | None) -> RaftCacheError:
+        """Starts fetching the current state of a Redis database's namespace `name` from the cluster's metadata. Call it
+        after `NamespaceNotFound`, which means that the database is new or was flushed.
 
-        Returns the retryable error to report until that has finished.
+        A missing namespace is created only if `on_created` is given, which then gets the error of that attempt or None.
+        Returns the retryable error to report until all this has finished.
         """
+        is_missing = [False]
 
         def ensure(old: NamespaceList) -> NamespaceList:
-            return old if name in old.by_name else old.with_new(name, self._defaults)
+            is_missing[0] = name not in old.by_name
+            return old.with_new(name, self._defaults) if is_missing[0] and on_created is not None else old
+
+        def on_updated(failure: RaftCacheError | None) -> None:
+            self._on_refreshed(name, failure)
+            if is_missing[0] and on_created is not None:
+                on_created(failure)
 
         if name not in self._refreshing:
             self._refreshing.add(name)
             try:
-                self.catalog.update(ensure, partial(self._on_refreshed, name))
+                self.catalog.update(ensure, on_updated)
             except RaftCacheError as error:
-                self._on_refreshed(name, error)
+                on_updated(error)
         return Unavailable(
             f"namespace {name} is not ready: {self._refresh_errors.get(name) or 'it is new or was flushed'}"
         )

@@ -30,6 +30,8 @@ class MultiState:
         self.watched: dict[bytes, bytes] = {}
         """The version tag that each watched key had at WATCH. All keys are in `namespace`, and in one slot."""
         self.namespace = ""
+        self.selected = ""
+        """The namespace of the database that the last queued SELECT will switch to, or "" if none is queued."""
         self.watch_failure: RaftCacheError | None = None
         """The error of a WATCH that has failed, or None. After one, EXEC runs nothing."""
         self.sizes = SlotSizes()

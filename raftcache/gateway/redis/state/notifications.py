@@ -15,13 +15,14 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
 from raftcache.gateway.redis.state.client_state import ClientState
-from raftcache.gateway.redis.state.databases import Databases
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.redis.state.subscriptions import KEYSPACE_PREFIX, PLAIN, PubSub
+from raftcache.gateway.redis.state.subscriptions import PLAIN, PubSub
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
 from raftcache.statemachine.tables.changes import ChangeKind
@@ -186,10 +187,11 @@ class KeyspaceNotifier:
         """
         deliver = self._pubsub.deliver
         for database, key, event in events:
+            subject = (DATABASE_NAMESPACES[database], key)
             if "K" in flags:
-                yield from deliver(PLAIN, b"__keyspace@%d__:%b" % (database, key), event, KEYSPACE_PREFIX, [0])
+                yield from deliver(PLAIN, b"__keyspace@%d__:%b" % (database, key), event, subject, [0])
             if "E" in flags:
-                yield from deliver(PLAIN, b"__keyevent@%d__:%b" % (database, event), key, KEYSPACE_PREFIX, [0])
+                yield from deliver(PLAIN, b"__keyevent@%d__:%b" % (database, event), key, subject, [0])
         return None
 
     def _on_delivered(self, size: int, result: object) -> None:

@@ -1,5 +1,8 @@
 """Defines `RedisServices`, through which Redis commands reach the state that all clients of a node share."""
 
+from functools import partial
+
+from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import Databases
 from raftcache.gateway.redis.state.env import RedisEnv
@@ -22,3 +25,17 @@ class RedisServices:
         self.topology: RedisTopology = RedisTopology(env)
         self.pubsub: PubSub = PubSub(env)
         self.notifier: KeyspaceNotifier = KeyspaceNotifier(env, self.pubsub, self.databases, self.connected)
+        env.gateway.authorizer.subscribe(self._on_rights_changed)
+
+    def _on_rights_changed(self) -> None:
+        """Gives every connection a turn, in which it checks its credentials and subscriptions again."""
+        for client in self.connected.values():
+            client.connection.request_turn()
+
+    def refresh_database(self, client: ClientState) -> RaftCacheError:
+        """Starts fetching the namespace of the client's database after `NamespaceNotFound`, and returns the retryable
+        error to report meanwhile. It creates a missing namespace if the client's user has a right in it.
+        """
+        name, access = client.namespace, client.access
+        audit = partial(access.record_change, "redis.create_database", f"namespace {name}")
+        return self.databases.refresh(name, audit if access.has_right_in(name) else None)

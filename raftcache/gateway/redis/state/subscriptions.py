@@ -6,6 +6,8 @@ Rules of this file:
 - A publisher never waits for a subscriber. A subscriber that falls `BACKLOG_BYTES_MAX` behind is disconnected.
 - Messages and keyspace events wait in one queue. They are delivered in steps (see `pacing`), one pattern or subscriber
   at a time.
+- A subscriber gets only what its user may read at that moment. One that has lost the right to a subscription is
+  disconnected, as in Redis.
 """
 
 from collections import deque
@@ -15,6 +17,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.errors import Overloaded, RaftCacheError
+from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
 from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, literal_prefix
@@ -29,8 +32,6 @@ PLAIN: Final = b""
 PATTERN: Final = b"p"
 SHARDED: Final = b"s"
 
-KEYSPACE_PREFIX: Final = b"__key"
-"""The start of the names of all channels that carry keyspace events."""
 BACKLOG_BYTES_MAX: Final = 32 << 20
 """A subscriber with more unsent bytes than this is disconnected. It is Redis' default `client-output-buffer-limit` for
 subscribers.
@@ -101,10 +102,28 @@ class PubSub:
         """Ends all subscriptions of `client`. It gets no further message, and its table entries are removed in the
         background.
         """
+        if client.withheld:
+            client.charge(-sum([len(each[2]) for each in client.withheld]))
+            client.withheld.clear()
         if client.subscriptions:
             subscriptions, client.subscriptions = client.subscriptions, {}
             _charge_subscription(client, -client.subscriptions_bytes)
             self._env.pacer.start(self._remove_all(client, subscriptions))
+
+    def check_subscriptions(self, client: ClientState) -> Steps:
+        """Disconnects `client` if its user may not have one of its subscriptions. It yields after each."""
+        access = client.access
+        for kind, names in list(client.subscriptions.items()):
+            for name in list(names):
+                allowed = access.usable and access.may_subscribe(name, is_pattern=kind == PATTERN)
+                if not allowed and name in client.subscriptions.get(kind, {}):
+                    reason = "the subscriber has lost the right to one of its subscriptions"
+                    self._env.limiter.on_refused(client.connection.address, "", reason)
+                    self.unsubscribe_all(client)
+                    client.connection.quit()
+                    return None
+                yield
+        return None
 
     def _remove_all(self, client: ClientState, subscriptions: dict[bytes, dict[bytes, None]]) -> Steps:
         """Removes a client's ended `subscriptions` (names by kind) from the node's lookup tables, and yields after each
@@ -212,7 +231,7 @@ class PubSub:
         receivers = [0]
         for message in unpack(messages):
             kind, channel, text = unpack(message)
-            yield from self.deliver(kind, channel, text, b"", receivers)
+            yield from self.deliver(kind, channel, text, ("", channel), receivers)
         return b"%d" % receivers[0]
 
     def enqueue(self, delivery: Steps, size: int, done: Callable[[object], None]) -> None:
@@ -266,27 +285,33 @@ class PubSub:
         self._queued_bytes += size
         self._env.gateway.in_flight.bytes += size
 
-    def deliver(self, kind: bytes, channel: bytes, text: bytes, pattern_prefix: bytes, receivers: list[int]) -> Steps:
+    def deliver(
+        self, kind: bytes, channel: bytes, text: bytes, subject: tuple[str, bytes], receivers: list[int]
+    ) -> Steps:
         """Sends a message to this node's subscribers, yielding between steps, and adds their number to `receivers[0]`.
 
-        Pattern subscriptions get the message only if their pattern begins with `pattern_prefix`.
+        `subject` is what a subscriber must be allowed to read: the namespace and key of a keyspace event, or "" and the
+        channel. Only patterns that begin with `KEYSPACE_PREFIX` get keyspace events.
         """
-        yield from self._push_to_subscribers(kind, channel, [kind + b"message", channel, text], receivers)
+        pattern_prefix = KEYSPACE_PREFIX if subject[0] else b""
+        yield from self._push_to_subscribers(kind, channel, [kind + b"message", channel, text], subject, receivers)
         for length in list(self._patterns) if kind == PLAIN else []:
             if length > len(channel):
                 continue
             for pattern in list(self._patterns.get(length, {}).get(channel[:length], {}).values()):
                 if pattern.glob.startswith(pattern_prefix) and pattern.matches(channel):
                     yield from self._push_to_subscribers(
-                        PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], receivers
+                        PATTERN, pattern.glob, [b"pmessage", pattern.glob, channel, text], subject, receivers
                     )
                 yield
         yield
         return None
 
-    def _push_to_subscribers(self, kind: bytes, name: bytes, parts: list[object], receivers: list[int]) -> Steps:
-        """Pushes the message `parts` to each subscriber of the channel or pattern `name`, and adds their number to
-        `receivers[0]`. It yields after each, and disconnects those that are too far behind.
+    def _push_to_subscribers(
+        self, kind: bytes, name: bytes, parts: list[object], subject: tuple[str, bytes], receivers: list[int]
+    ) -> Steps:
+        """Pushes the message `parts` to each subscriber of the channel or pattern `name` that may read `subject` (see
+        `deliver`), and adds their number to `receivers[0]`. It yields after each, and disconnects those that are too far behind.
         """
         encoded: dict[int, bytes] = {}
         for client in list(self._subscribers[kind].get(name, {})):
@@ -301,8 +326,8 @@ class PubSub:
                 continue
             if client.protocol not in encoded:
                 encoded[client.protocol] = encode_push(parts, client.protocol)
-            client.push(encoded[client.protocol])
-            receivers[0] += 1
+            if client.push_message(subject[0], subject[1], encoded[client.protocol]):
+                receivers[0] += 1
             yield
         return None
 

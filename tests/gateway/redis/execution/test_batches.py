@@ -91,7 +91,9 @@ def test_slow_scripts_do_not_delay_the_commit_of_those_before_them() -> None:
     leader, slow = servers.nodes.lead(), script("redis.call('ping') " + COUNT, "n")
     interpreter = servers.by_node[leader]._interpreter
     wires = servers.send_together([INCR], ["MULTI", slow, slow, "EXEC"], run=False)
-    while not any(scripts[0].request[0] == slow[1] for scripts in interpreter._scripts.values()):
+    while not any(
+        scripts[0].request[0] == slow[1] for user in interpreter._users.values() for scripts in user.by_sender.values()
+    ):
         assert leader.scheduler.step()
     leader.clock.advance_ns(BATCH_NS)
     assert (1, [2, 3]) == (wires[0].replies(1)[-1], wires[1].replies(4)[-1])

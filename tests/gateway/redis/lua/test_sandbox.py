@@ -110,7 +110,7 @@ def test_a_process_that_was_killed_is_replaced(wire: Wire) -> None:
     """A Lua process that was killed is replaced, and the client does not notice."""
     wire.call(script(COUNT, "killed"))
     server = next(server for node, server in wire.servers.by_node.items() if node.leads())
-    os.kill(server._interpreter._child._process.pid, signal.SIGKILL)
+    os.kill(server._interpreter._idle[0]._process.pid, signal.SIGKILL)
     assert 2 == wire.call(script(COUNT, "killed"))
 
 
@@ -199,7 +199,7 @@ def test_the_process_has_no_secrets_and_opens_nothing(monkeypatch: pytest.Monkey
 def test_only_a_node_that_runs_scripts_has_a_process(wire: Wire) -> None:
     """The other nodes start no Lua process."""
     wire.call(script("return 1"))
-    assert 1 == sum(server._interpreter._child is not None for server in wire.servers.by_node.values())
+    assert 1 == sum(len(server._interpreter._idle) for server in wire.servers.by_node.values())
 
 
 def test_without_lupa_only_scripts_fail(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -149,10 +149,10 @@ def test_a_long_value_is_not_sent_ahead(servers: RedisServers, trips: list[bool]
 def test_the_values_that_wait_for_speculative_runs_are_bounded(servers: RedisServers, trips: list[bool]) -> None:
     """Beyond the limit a script gets an ordinary run, and below it a speculative one again."""
     speculator, wire = servers.by_node[servers.nodes.lead()]._speculator, servers.connect()
-    group = ScriptGroup(1 << 62)
+    group = ScriptGroup(0, 1 << 62)
     group.add_script([b"return 1", b"2", b"0"], WAITING_BYTES_MAX)
     speculator.add(group, lambda _: None)
-    assert not speculator.accepts(COUNT.encode())
+    assert not speculator.accepts(0, COUNT.encode())
     servers.nodes.run()
     assert (1, [True, True]) == (wire.call(script(COUNT, "n")), trips)
 
@@ -173,4 +173,4 @@ def test_a_run_that_is_given_up_does_not_affect_the_other_slots(servers: RedisSe
     """The scripts behind it in the message still get their own transcripts, and so no backoff."""
     given_up = script("return redis.call('strlen', KEYS[1])", "a")
     assert ([0, 1], 1) == (servers.together([given_up], [script(LIMITER, "b")]), sum(trips))
-    assert servers.by_node[servers.nodes.lead()]._speculator.accepts(LIMITER.encode())
+    assert servers.by_node[servers.nodes.lead()]._speculator.accepts(0, LIMITER.encode())

@@ -1,0 +1,108 @@
+"""The commands with which a client signs in and asks who it is: AUTH, HELLO and ACL. No reply repeats a password."""
+
+from collections.abc import Callable
+from typing import Final
+
+from raftcache.auth.authorizer import DEFAULT_USER
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.commands.info import REDIS_VERSION
+from raftcache.gateway.redis.commands.server import check_names, check_printable
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import (
+    DeferredReply,
+    Needs,
+    RedisCommand,
+    parse_integer,
+    wrong_arity,
+)
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, text
+
+_HELLO_NOAUTH: Final = (
+    "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO AUTH <user> <pass> option "
+    "can be used to authenticate the client and select the RESP protocol version at the same time"
+)
+
+
+def _auth(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs AUTH with a password or token, and optionally a user name before it. Without one, the user is `default`."""
+    if len(arguments) > 3:
+        raise CommandError(SYNTAX_ERROR)
+    user = arguments[1] if len(arguments) == 3 else DEFAULT_USER.encode()
+    return _sign_in(client, user, arguments[-1], lambda: "OK")
+
+
+def _sign_in(client: RedisClient, user: bytes, secret: bytes, on_success: Callable[[], object]) -> DeferredReply:
+    """Returns a deferred reply that signs the client in, and is then what `on_success` returns, or else the error."""
+
+    def start(done: Callable[[object], None]) -> None:
+        def on_signed_in(error: CommandError | RaftCacheError | None) -> None:
+            done(error or on_success())
+
+        client.access.sign_in(user, secret, on_signed_in)
+
+    return DeferredReply(start)
+
+
+def _hello(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs HELLO, which switches the connection to RESP2 or RESP3 and takes the options AUTH and SETNAME. Returns the
+    map that describes the server. If it fails, it changes nothing.
+    """
+    protocol, name = client.protocol, client.name
+    credentials: list[bytes] = []
+    if len(arguments) > 1:
+        protocol = parse_integer(arguments[1], "ERR Protocol version is not an integer or out of range")
+        if protocol not in (2, 3):
+            raise CommandError("NOPROTO unsupported protocol version")
+    at = 2
+    while at < len(arguments):
+        option = keyword(arguments[at])
+        if option == b"AUTH" and at + 2 < len(arguments):
+            credentials = arguments[at + 1 : at + 3]
+            at += 3
+        elif option == b"SETNAME" and at + 1 < len(arguments):
+            name = check_printable(arguments[at + 1], "Client names")
+            at += 2
+        else:
+            # What follows the credentials may be the rest of a password with a space in it.
+            raise CommandError(f"ERR Syntax error in HELLO option '{'AUTH' if credentials else text(arguments[at])}'")
+    if credentials:
+        return _sign_in(client, credentials[0], credentials[1], lambda: _greet(client, protocol, name))
+    if not client.access.signed_in:
+        raise CommandError(_HELLO_NOAUTH)
+    return _greet(client, protocol, name)
+
+
+def _greet(client: RedisClient, protocol: int, name: bytes) -> object:
+    """Gives the client the RESP version and the name that its HELLO has asked for, and returns the reply of HELLO."""
+    client.protocol, client.name = protocol, name
+    return {
+        b"server": b"redis",
+        b"version": REDIS_VERSION.encode(),
+        b"proto": protocol,
+        b"id": client.id,
+        b"mode": client.mode.encode(),
+        b"role": b"master",
+        b"modules": [],
+    }
+
+
+def _acl(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs ACL WHOAMI, which returns the name of the client's user. Raises: `CommandError`, which names raftcache's own
+    commands, for any other subcommand.
+    """
+    if keyword(arguments[1]) != b"WHOAMI":
+        raise CommandError(
+            "ERR ACL has only WHOAMI here: manage access with `raftcache user`, `raftcache role` and `raftcache token`"
+        )
+    if len(arguments) > 2:
+        raise wrong_arity("acl|whoami")
+    return client.access.user_name().encode()
+
+
+_FLAGS: Final = "noscript loading stale"
+
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand("hello", -1, _FLAGS, check=check_names, serve=_hello, in_multi="between", needs=Needs.NOTHING),
+    RedisCommand("auth", -2, _FLAGS, serve=_auth, in_multi="between", needs=Needs.NOTHING),
+    RedisCommand("acl", -2, "loading stale", serve=_acl, needs=Needs.USER),
+]

@@ -1,0 +1,75 @@
+"""What one user may do with the keys of one database and with pub/sub channels.
+
+The client's node checks each command against these rights. A script can use keys that it does not declare, so its leader
+call carries the rights to the slot's leader, which checks each `redis.call` in the same way. The leader never looks the
+user up, because its copy of the users and roles may be older or newer.
+"""
+
+from typing import Any, Final
+
+from raftcache.auth.permissions import PrefixSet
+from raftcache.gateway.redis.execution.command_table import READ, WRITE, RedisCommand
+from raftcache.gateway.redis.protocol.packing import pack, unpack
+
+KEYSPACE_PREFIX: Final = b"__key"
+"""The start of the names of all channels that carry keyspace events."""
+UNCHECKED: Final = b"*"
+"""What a leader call carries in place of encoded `KeyRights` while access control is off."""
+
+
+class KeyRights:
+    """The keys of one namespace that a user may read and write, and the channels to which the user may publish."""
+
+    def __init__(
+        self, user: str, namespace: str, *, readable: PrefixSet, writable: PrefixSet, publishable: PrefixSet
+    ) -> None:
+        self.user = user
+        self.namespace = namespace
+        self.readable = readable
+        self.writable = writable
+        self.publishable = publishable
+        self._all_keys: bool = readable.everything and writable.everything
+
+    def forbidden_on_keys(self, command: RedisCommand[Any], arguments: list[bytes], keys: list[bytes]) -> str:
+        """Returns "" if the user may do what `command` with these `arguments` does to `keys`. Otherwise it returns the
+        missing right, as words that complete "user NAME may not ...".
+        """
+        if self._all_keys:
+            return ""
+        last, reads_if = len(command.key_access) - 1, command.reads_if
+        reads_all = reads_if is not None and reads_if(arguments)
+        for place, key in enumerate(keys):
+            access = command.key_access[min(place, last)]
+            if access & WRITE and not self.writable.contains(key):
+                return f"write this key in namespace '{self.namespace}'"
+            if (reads_all or access & READ) and not self.readable.contains(key):
+                return f"read this key in namespace '{self.namespace}'"
+        return ""
+
+    def forbidden_on_channel(self, channel: bytes) -> str:
+        """Returns "" if the user may publish to `channel`. Otherwise it returns the missing right, as words that
+        complete "user NAME may not ...".
+        """
+        if channel.startswith(KEYSPACE_PREFIX):
+            return "publish to the channels of keyspace events, which no user may"
+        return "" if self.publishable.contains(channel) else "publish to this channel"
+
+    def encode(self) -> bytes:
+        """Serializes the rights for a leader call."""
+        sets = [pack(each.prefixes) for each in (self.readable, self.writable, self.publishable)]
+        return pack([self.user.encode(), self.namespace.encode(), *sets])
+
+
+def decode_key_rights(data: bytes) -> KeyRights:
+    """Parses what `KeyRights.encode` has made. No bytes stand for no rights.
+
+    Raises: `ValueError` or `struct.error` if `data` is malformed.
+    """
+    user, namespace, readable, writable, publishable = unpack(data or pack([b"", b"", pack([]), pack([]), pack([])]))
+    return KeyRights(
+        user.decode(),
+        namespace.decode(),
+        readable=PrefixSet(unpack(readable)),
+        writable=PrefixSet(unpack(writable)),
+        publishable=PrefixSet(unpack(publishable)),
+    )

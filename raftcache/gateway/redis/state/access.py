@@ -1,0 +1,322 @@
+"""Who one Redis client is, and what it may do. This module asks the node's `Authorizer`, and words its refusals as Redis
+does.
+
+Rules of this file:
+- Before its next command, a connection calls `refresh` if rights may have changed. It starts no command while its
+  password is being checked, so switching access control on causes no error for a client whose password is right.
+- A command is admitted when it starts. The commands of a transaction are checked again when EXEC runs them.
+- Each message to a subscriber is checked when it is delivered.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftcache.auth.audit import AuditKind
+from raftcache.auth.authorizer import DEFAULT_USER, Authorizer, TableState
+from raftcache.auth.hashing import SECRET_BYTES_MAX
+from raftcache.auth.login import Login
+from raftcache.auth.permissions import Permissions
+from raftcache.auth.roles import NAME_LENGTH_MAX, Privilege, Role
+from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, Unavailable
+from raftcache.gateway.redis.execution.command_table import CommandCall, Needs
+from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX, UNCHECKED, KeyRights
+from raftcache.gateway.redis.protocol.patterns import literal_prefix
+from raftcache.gateway.redis.protocol.replies import CommandError
+from raftcache.gateway.redis.state.client_socket import ClientSocket
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
+from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.ids import NO_USER
+
+RETRY_SECONDS: Final = 0.1
+"""How long a connection waits before it asks again for a check of its password, if too many checks were waiting."""
+
+_WRONGPASS: Final = "WRONGPASS invalid username-password pair or user is disabled."
+_ON_KEYS: Final = "this user has no permissions to access one of the keys used as arguments"
+_ON_CHANNELS: Final = "this user has no permissions to access one of the channels used as arguments"
+_NOBODY: Final[Permissions] = Permissions("", NO_USER, Role())
+
+OnSignedIn = Callable[[CommandError | RaftCacheError | None], None]
+"""A callback that gets None if a client has signed in, and otherwise the error to reply with."""
+
+
+class ClientAccess:
+    """Signs one Redis client in and out, and checks its commands and messages against the rights of its user."""
+
+    def __init__(self, env: RedisEnv, connection: ClientSocket) -> None:
+        self.permissions: Permissions = _NOBODY
+        """What the client may do, as of its last command or the last `refresh`."""
+        self.signed_in = False
+        """Whether the client's credentials are valid, or none are needed."""
+        self.usable = False
+        """Whether the client is signed in, and this node can rely on its copy of the users and roles."""
+        self.revoked = False
+        """Whether credentials with which the client had signed in have become invalid. Its connection must end."""
+        self.checking = False
+        """Whether a password that the client gave earlier is being checked. No command starts meanwhile."""
+        self.script_rights = b""
+        """The encoded `KeyRights` under which the client's last script was admitted, or no bytes before its first."""
+        self.script_user: int = 0
+        """The id of the user as whom the client's last script was admitted."""
+        self._env = env
+        self._authorizer: Authorizer = env.gateway.authorizer
+        self._connection = connection
+        self._generation = -1
+        """The `Authorizer.generation` at the last `refresh`, or -1 if the client has given other credentials since."""
+        self._unchecked = False
+        """Whether `permissions` dates from a time when access control was off."""
+        self._key_rights: KeyRights | None = None
+        """A cache of the part of `permissions` that concerns the database that was used last."""
+        self._encoded_rights: KeyRights | None = None
+        """The rights of which `script_rights` is the encoding."""
+        self._on_signed_in: OnSignedIn | None = None
+        """The callback of the AUTH or HELLO that waits for the check of its password."""
+
+    # --- Who is the client? -------------------------------------------------------------------------------------------
+
+    def is_current(self) -> bool:
+        """Returns whether neither the client's credentials nor anybody's rights have changed since `refresh`."""
+        return self._generation == self._authorizer.generation
+
+    def refresh(self) -> bool:
+        """Finds out whether the client is signed in and what it may do now, and returns True. Returns False if its
+        password must be checked first; the connection then gets a turn when that is done.
+        """
+        if self.checking:
+            return False
+        authorizer, login = self._authorizer, self._connection.login
+        if not authorizer.is_ready(login):
+            self.checking = True
+            authorizer.when_ready(login, self._on_checked)
+            return False
+        self._generation = authorizer.generation
+        self._load_permissions()
+        return True
+
+    def _on_checked(self) -> None:
+        """Lets the connection continue after the check of its password, or after a delay if the check was refused."""
+        if self._authorizer.is_ready(self._connection.login):
+            self._resume()
+        else:
+            self._env.loop.call_later(RETRY_SECONDS, self._resume)
+
+    def _resume(self) -> None:
+        """Gives the connection, which has waited for the check of its password, a turn in which it calls `refresh`."""
+        self.checking = False
+        self._connection.request_turn()
+
+    def _load_permissions(self) -> None:
+        """Sets `signed_in`, `usable`, `revoked` and `permissions` by the client's credentials, which must be ready."""
+        authorizer, login = self._authorizer, self._connection.login
+        had_proved_identity = self.signed_in and not self._unchecked
+        self.signed_in = self.usable = authorizer.is_signed_in(login)
+        if not self.signed_in:
+            self.revoked = self.revoked or had_proved_identity
+            self._adopt(_NOBODY)
+            return
+        try:
+            self._adopt(authorizer.permissions(login, "redis.auth"))
+        except Unavailable:
+            self.usable = False
+
+    def _adopt(self, permissions: Permissions) -> None:
+        """Checks the client's commands against `permissions` from now on."""
+        self.permissions, self._key_rights = permissions, None
+        self._unchecked = not self._authorizer.enabled
+
+    def sign_in(self, user: bytes, secret: bytes, done: OnSignedIn) -> None:
+        """Checks a user name with a password or token, and makes them the client's credentials if they are valid or
+        access control is off. A failure changes nothing. `done` is called once, possibly before this returns.
+        """
+        # What is cut off here is too long to be valid, and so is the rest.
+        name = user[: NAME_LENGTH_MAX + 1].decode("utf-8", "replace")
+        login = Login(self._connection.address, user=name, secret=secret[: SECRET_BYTES_MAX + 1])
+        self._on_signed_in = done
+        self._authorizer.when_ready(login, partial(self._finish_sign_in, login))
+
+    def _finish_sign_in(self, login: Login) -> None:
+        """Ends the waiting AUTH or HELLO, if there still is one, now that its credentials `login` have been checked."""
+        authorizer, done = self._authorizer, self._on_signed_in
+        self._on_signed_in = None
+        if done is None:
+            return
+        if authorizer.is_signed_in(login):
+            self._use(login)
+            done(None)
+        elif authorizer.is_ready(login) and authorizer.state is not TableState.MISSING:
+            done(CommandError(_WRONGPASS))
+        else:
+            done(Unavailable("this node cannot check the password at the moment"))
+
+    def abandon_sign_in(self) -> None:
+        """Fails the AUTH or HELLO that waits for the check of its password, if any, because the connection has ended."""
+        done, self._on_signed_in = self._on_signed_in, None
+        if done is not None:
+            done(Unavailable("the connection has ended"))
+
+    def sign_out(self) -> None:
+        """Forgets the client's password or token. A client with a certificate is then that certificate's user."""
+        connection = self._connection
+        self._use(Login(connection.address, certificate_names=tuple(connection.identities)))
+
+    def _use(self, login: Login) -> None:
+        """Makes `login`, which must be ready, the client's credentials."""
+        self._connection.login, self._generation, self.signed_in = login, -1, False
+        self._adopt(_NOBODY)
+        self._load_permissions()
+
+    def user_name(self) -> str:
+        """Returns the name of the client's user as ACL WHOAMI and CLIENT LIST show it: `default` if it has none."""
+        return self.permissions.user.replace(" ", "-") or DEFAULT_USER
+
+    # --- What may the client do? --------------------------------------------------------------------------------------
+
+    def admit(self, method: str) -> None:
+        """Requires that the client is signed in, before it starts the command `method`, such as `redis.get`.
+
+        Raises: `CommandError` (NOAUTH); `Unavailable` if this node cannot tell at the moment.
+        """
+        try:
+            permissions = self._authorizer.permissions(self._connection.login, method)
+        except Unauthenticated:
+            raise CommandError("NOAUTH Authentication required.") from None
+        if permissions is not self.permissions:
+            self._adopt(permissions)
+
+    def require(self, call: CommandCall, namespace: str) -> None:
+        """Requires the rights that `call` needs in the database that is stored in `namespace`.
+
+        Raises: `PermissionDenied`, with Redis' words followed by the user and the missing right.
+        """
+        command = call.command
+        needs = command.needs
+        if self._unchecked:
+            if needs is Needs.EVAL:
+                self.script_user, self.script_rights, self._encoded_rights = self.permissions.user_id, UNCHECKED, None
+        elif needs is Needs.KEYS:
+            self._require_keys(call, namespace)
+        elif needs is Needs.PUBLISH:
+            if forbidden := self._rights_in(namespace).forbidden_on_channel(call.arguments[1]):
+                raise self.deny(command.method, _ON_CHANNELS, forbidden)
+        elif needs is Needs.SUBSCRIBE or needs is Needs.PSUBSCRIBE:
+            for name in call.arguments[1:]:
+                if not self.may_subscribe(name, is_pattern=needs is Needs.PSUBSCRIBE):
+                    raise self.deny(command.method, _ON_CHANNELS, "subscribe to this channel or pattern")
+        elif forbidden := self._forbidden_command(needs, namespace):
+            raise self.deny(
+                command.method, f"this user has no permissions to run the '{command.name}' command", forbidden
+            )
+        elif needs is Needs.EVAL:
+            self._require_keys(call, namespace)
+            rights = self._rights_in(namespace)
+            if rights is not self._encoded_rights:
+                self.script_rights, self._encoded_rights = rights.encode(), rights
+            self.script_user = self.permissions.user_id
+
+    def _require_keys(self, call: CommandCall, namespace: str) -> None:
+        """Raises `PermissionDenied` unless the user may do in `namespace` what `call` does to each of its keys."""
+        if forbidden := self._rights_in(namespace).forbidden_on_keys(call.command, call.arguments, call.keys):
+            raise self.deny(call.command.method, _ON_KEYS, forbidden)
+
+    def _forbidden_command(self, needs: Needs, namespace: str) -> str:
+        """Returns "" if the user has the right `needs`, which concerns no particular key or channel, while the database
+        in `namespace` is selected. Otherwise it returns words that complete "user NAME may not ...".
+        """
+        permissions = self.permissions
+        if needs is Needs.NOTHING or needs is Needs.USER:
+            return ""
+        if needs is Needs.SOME_READ:
+            return "" if permissions.in_namespace(namespace).readable.ranges else f"read in namespace '{namespace}'"
+        if needs is Needs.WRITE_DATABASE or needs is Needs.WRITE_ALL_DATABASES:
+            for name in [namespace] if needs is Needs.WRITE_DATABASE else DATABASE_NAMESPACES:
+                if not permissions.in_namespace(name).writable.everything:
+                    return f"write all keys in namespace '{name}'"
+            return ""
+        privilege = Privilege.OPERATE if needs is Needs.OPERATE else Privilege.ADMIN
+        if needs is Needs.SCRIPTS or needs is Needs.EVAL:
+            privilege = Privilege.SCRIPTS
+        if not permissions.has(privilege):
+            return f"do this without the privilege {privilege.value}"
+        return f"use namespace '{namespace}'" if needs is Needs.EVAL and not self.has_right_in(namespace) else ""
+
+    def _rights_in(self, namespace: str) -> KeyRights:
+        """Returns what the user may do with the keys of `namespace` and with channels."""
+        rights = self._key_rights
+        if rights is None or rights.namespace != namespace:
+            permissions = self.permissions
+            allowed = permissions.in_namespace(namespace)
+            rights = KeyRights(
+                permissions.user,
+                namespace,
+                readable=allowed.readable,
+                writable=allowed.writable,
+                publishable=permissions.publishable,
+            )
+            self._key_rights = rights
+        return rights
+
+    def has_right_in(self, namespace: str) -> bool:
+        """Returns whether the user may read or write any key of `namespace`."""
+        allowed = self.permissions.in_namespace(namespace)
+        return bool(allowed.readable.ranges or allowed.writable.ranges)
+
+    def may_monitor(self) -> bool:
+        """Returns whether the user may see the counters of the whole node, and the connections of other users."""
+        return self.permissions.has(Privilege.MONITOR)
+
+    def may_subscribe(self, name: bytes, *, is_pattern: bool) -> bool:
+        """Returns whether the user may subscribe to the channel or pattern `name`. A pattern must match only channels
+        that the user may subscribe to. Keyspace events need the right to read some key, and no right on channels.
+        """
+        permissions = self.permissions
+        if name.startswith(KEYSPACE_PREFIX):
+            return any(permissions.in_namespace(each).readable.ranges for each in DATABASE_NAMESPACES)
+        subscribable = permissions.subscribable
+        if is_pattern and not subscribable.everything:
+            return subscribable.covers_prefix(literal_prefix(name))
+        return subscribable.contains(name)
+
+    def may_receive(self, namespace: str, name: bytes) -> bool:
+        """Returns whether the client may get a keyspace event about the key `name` in `namespace` or, if `namespace`
+        is "", a message that was published to the channel `name`.
+        """
+        if self._unchecked:
+            return True
+        if not self.usable:
+            return False
+        if namespace:
+            return self.permissions.in_namespace(namespace).readable.contains(name)
+        # A node that has not yet heard that access control is on lets anybody publish to those channels.
+        return not name.startswith(KEYSPACE_PREFIX) and self.permissions.subscribable.contains(name)
+
+    def may_see_channel(self, name: bytes) -> bool:
+        """Returns whether PUBSUB may tell the user about the subscribers of the channel or pattern `name`."""
+        permissions = self.permissions
+        if name.startswith(KEYSPACE_PREFIX):
+            # Such a name may hold the name of a key.
+            return permissions.all_keys
+        return permissions.subscribable.contains(name) or permissions.publishable.contains(name)
+
+    # --- The audit log ------------------------------------------------------------------------------------------------
+
+    def deny(self, method: str, redis_words: str, forbidden: str) -> PermissionDenied:
+        """Records that the command `method` was refused, and returns the error, whose message begins with
+        `redis_words`. `forbidden` completes "user NAME may not ...".
+        """
+        error = self._authorizer.deny(self._connection.login, method, forbidden)
+        return PermissionDenied(f"{redis_words}: {error.message}")
+
+    def record_change(self, action: str, detail: str, outcome: object) -> None:
+        """Writes to the audit log that the client has tried to change the cluster by `action`, such as
+        `redis.flushdb`. Any `outcome` but a `RaftCacheError` is a success.
+        """
+        authorizer, login = self._authorizer, self._connection.login
+        result = outcome.reason if isinstance(outcome, RaftCacheError) else "ok"
+        authorizer.audit.record(
+            AuditKind.CHANGE,
+            user=authorizer.user_name(login),
+            address=login.address,
+            action=action,
+            result=result,
+            detail=detail,
+        )

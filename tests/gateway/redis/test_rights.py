@@ -1,0 +1,208 @@
+"""Every command of both Redis ports with every kind of right: who may run it, and which keys it really uses."""
+
+import shlex
+from functools import partial
+
+import pytest
+
+from raftcache.auth.roles import Access, ChannelGrant, KeyGrant, Privilege, Role
+from raftcache.gateway.redis.execution.command_table import READ, WRITE, Needs, RedisCommand
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from tests.framework.auth import prefix_role
+from tests.framework.gateway.redis_servers import SecuredServers, Wire
+
+SCRIPTS = Role(privileges=(Privilege.SCRIPTS,))
+KINDS: dict[str, list[str | Role]] = {
+    "none": [],
+    "reader": [Role((KeyGrant(Access.READ, "redis-0", b"m:"),))],
+    "writer": [Role((KeyGrant(Access.WRITE, "redis-0", b"m:"),))],
+    "owner": [prefix_role(b"m:", namespace="redis-0")],
+    "subscriber": [Role(channels=(ChannelGrant(Access.READ, b"m:"),))],
+    "publisher": [Role(channels=(ChannelGrant(Access.WRITE, b"m:"),))],
+    "scripter": [SCRIPTS],
+    "reading-scripter": [prefix_role(b"m:", Access.READ), SCRIPTS],
+    "neighbour": [prefix_role(b"n:"), SCRIPTS],
+    "elsewhere": [Role((KeyGrant(Access.ADMIN, "redis-1"), KeyGrant(Access.ADMIN, "default"))), SCRIPTS],
+    "database-admin": [Role((KeyGrant(Access.ADMIN, "redis-0"),))],
+    **{role: [role] for role in ("readonly", "readwrite", "monitor", "operator", "backup", "admin")},
+}
+"""The roles of one user of each kind. The commands below use keys and channels that begin with `m:`, in database 0."""
+
+ALL = {"readwrite", "admin"}
+READERS = ALL | {"reader", "owner", "reading-scripter", "database-admin", "readonly"}
+WRITERS = ALL | {"writer", "owner", "database-admin"}
+SCRIPTERS = ALL | {"scripter", "reading-scripter", "neighbour", "elsewhere"}
+
+MATRIX: list[tuple[set[str], str]] = [
+    ({*KINDS, "anonymous"}, "AUTH a b; HELLO 2 AUTH a b; QUIT; RESET"),
+    (
+        set(KINDS),
+        "ACL WHOAMI; PING; ECHO a; TIME; ROLE; WAIT 0 0; SELECT 1; INFO; CONFIG GET *; MULTI; EXEC; DISCARD; UNWATCH;"
+        "CLIENT ID; CLIENT GETNAME; CLIENT SETNAME a; CLIENT SETINFO lib-name a; CLIENT NO-EVICT on; CLIENT INFO;"
+        "CLIENT LIST; COMMAND; COMMAND INFO get; COMMAND COUNT; COMMAND LIST; COMMAND DOCS; COMMAND GETKEYS get a;"
+        "UNSUBSCRIBE; PUNSUBSCRIBE; SUNSUBSCRIBE; PUBSUB CHANNELS; PUBSUB SHARDCHANNELS; PUBSUB NUMSUB a;"
+        "PUBSUB SHARDNUMSUB a; PUBSUB NUMPAT; CLUSTER SLOTS; CLUSTER SHARDS; CLUSTER NODES; CLUSTER INFO; CLUSTER MYID;"
+        "CLUSTER KEYSLOT a; READONLY; READWRITE; ASKING",
+    ),
+    (
+        READERS,
+        "GET K; MGET K L; STRLEN K; GETRANGE K 0 1; SUBSTR K 0 1; EXISTS K L; TOUCH K L; TYPE K; TTL K; PTTL K;"
+        "EXPIRETIME K; PEXPIRETIME K; MEMORY USAGE K; OBJECT ENCODING K; WATCH K",
+    ),
+    (
+        WRITERS,
+        "SET K 1; SET K NX; SET K 1 ex 99; SET K 1 KEEPTTL; SETEX K 99 1; PSETEX K 99999 1; MSET K 1 L 2; DEL K L;"
+        "UNLINK K L; EXPIRE K 99; PEXPIRE K 99999; EXPIREAT K 4000000000; PEXPIREAT K 4000000000000",
+    ),
+    (
+        READERS & WRITERS,
+        "SET K 1 GET; SET K 1 EX 99 nx; SET K 1 XX; GETSET K 1; SETNX K 1; MSETNX K 1 L 2; GETDEL K; GETEX K EX 99; INCR K;"
+        "DECR K; INCRBY K 1; DECRBY K 1; INCRBYFLOAT K 1; APPEND K 1; SETRANGE K 0 1; PERSIST K; RENAME K L;"
+        "RENAMENX K L; COPY K L; EXPIRE K 99 GT; PEXPIRE K 99999 NX; EXPIREAT K 4000000000 LT;"
+        "PEXPIREAT K 4000000000000 XX",
+    ),
+    (
+        READERS | {"neighbour"},
+        "SCAN 0; KEYS *; RANDOMKEY; DBSIZE; CLUSTER COUNTKEYSINSLOT 1; CLUSTER GETKEYSINSLOT 1 1",
+    ),
+    (READERS | {"neighbour", "elsewhere"}, "SUBSCRIBE __keyevent@0__:set; PSUBSCRIBE __key*"),
+    (ALL | {"database-admin"}, "FLUSHDB"),
+    (ALL, "FLUSHALL; EVAL 'return 1' 1 K; EVALSHA SHA 1 K"),
+    (ALL | {"reading-scripter"}, "EVAL_RO 'return 1' 1 K; EVALSHA_RO SHA 1 K"),
+    (ALL | {"reading-scripter", "neighbour"}, "EVAL 'return 1' 0; EVALSHA unknown 0"),
+    (SCRIPTERS, "SCRIPT LOAD 'return 1'; SCRIPT EXISTS a; SCRIPT KILL; SCRIPT FLUSH"),
+    (ALL | {"owner", "subscriber", "reading-scripter", "readonly"}, "SUBSCRIBE m:c; PSUBSCRIBE m:*; SSUBSCRIBE m:c"),
+    (ALL | {"readonly"}, "PSUBSCRIBE m*; PSUBSCRIBE *; PSUBSCRIBE m[:]*; SUBSCRIBE m:c o:c"),
+    (ALL | {"owner", "publisher"}, "PUBLISH m:c a; SPUBLISH m:c a"),
+    (set(), "PUBLISH __keyevent@0__:del K; SPUBLISH __keyspace@0__:a del"),
+    ({"operator", "admin"}, "CONFIG SET notify-keyspace-events AKE"),
+]
+"""The kinds of users that may run each group of commands. K and L are keys of one slot, and SHA names `return 1`."""
+
+CHANGING_THE_CONNECTION = (b"QUIT", b"RESET", b"SELECT", b"MULTI", b"WATCH", b"SUBSCRIBE", b"READONLY")
+WORDS = {"K": b"m:{t}1", "L": b"m:{t}2", "SHA": b"e0e1f9fabfc9d4800c877a703b823ac0578ff8db"}
+CASES = [
+    ([WORDS.get(word, word.encode()) for word in shlex.split(line)], allowed)
+    for allowed, lines in MATRIX
+    for line in lines.split(";")
+]
+
+
+@pytest.fixture(scope="module")
+def servers() -> SecuredServers:
+    servers = SecuredServers()
+    servers.by_node[servers.nodes[1]].services.topology.advertise("127.0.0.1:7404")
+    for kind, roles in KINDS.items():
+        servers.auth.add_user(kind, *roles)
+    return servers
+
+
+def refusal_of(wire: Wire, command: list[bytes]) -> str:
+    """Returns the error with which `command` is refused for want of a right, or "" if it gets any other reply."""
+    reply = wire.call(command)
+    return reply if isinstance(reply, str) and ("NOPERM" in reply or "NOAUTH" in reply) else ""
+
+
+@pytest.mark.parametrize("cluster_port", [False, True])
+def test_every_command_is_in_the_matrix(servers: SecuredServers, cluster_port: bool) -> None:
+    """A new command or subcommand fails here until `MATRIX` says who may run it."""
+    table = servers.anonymous(cluster_port=cluster_port).connection.client.table
+    commands = [each for top in table.commands.values() for each in (top, *top.subcommands.values())]
+    assert {each.name for each in commands if each.run or each.serve} == {table.find(case).name for case, _ in CASES}
+
+
+def test_a_command_that_declares_nothing_gets_the_strictest_right() -> None:
+    """Without keys it is for administrators, and with keys a writing command must be allowed to read them too."""
+    keyless, writing = RedisCommand("new", 1, "readonly"), RedisCommand("new", 2, "write", (1, 1, 1))
+    assert (Needs.ADMIN, Needs.KEYS, [READ | WRITE]) == (keyless.needs, writing.needs, writing.key_access)
+
+
+@pytest.mark.parametrize("cluster_port", [pytest.param(False, marks=pytest.mark.slow), True])
+def test_each_command_is_allowed_to_exactly_the_users_with_its_right(
+    servers: SecuredServers, cluster_port: bool
+) -> None:
+    """Every other user gets NOPERM with its name and the missing right, and a client without credentials gets NOAUTH."""
+    wires: dict[str, Wire] = {}
+    for command, allowed in CASES:
+        refusals = {}
+        for kind in ("anonymous", *KINDS):
+            if kind not in wires:
+                connect = servers.anonymous if kind == "anonymous" else partial(servers.signed_in, kind)
+                wires[kind] = connect(cluster_port=cluster_port)
+            refusals[kind] = refusal_of(wires[kind], command)
+            assert kind == "anonymous" or not refusals[kind] or f": user {kind} may not " in refusals[kind]
+            if command[0].endswith(CHANGING_THE_CONNECTION):
+                wires.pop(kind).close()
+        if b"CLUSTER" in command and not cluster_port:
+            assert {*KINDS} == {kind for kind, refusal in refusals.items() if not refusal}, "the command is disabled"
+        else:
+            assert allowed == {kind for kind, refusal in refusals.items() if not refusal}, command
+        assert not refusals["anonymous"] or refusals["anonymous"].endswith("NOAUTH Authentication required.")
+
+
+def test_a_script_needs_the_rights_of_each_command_that_it_calls(servers: SecuredServers) -> None:
+    """A command on undeclared keys, or a PUBLISH, is allowed in a script exactly if it is allowed outside."""
+    table, source = servers.anonymous().connection.client.table, b"return redis.pcall(unpack(ARGV))"
+    anchor = Role((KeyGrant(Access.READ, "*", b"own"), KeyGrant(Access.WRITE, "*", b"own")))
+    for kind in ("none", "reader", "writer", "publisher"):
+        wire = servers.signed_in(f"{kind}-in-script", *KINDS[kind], anchor, SCRIPTS)
+        for command, allowed in CASES:
+            if table.find(command).run and "noscript" not in table.find(command).flags:
+                reply = wire.call([b"EVAL", source, b"1", b"own{t}", *command])
+                assert (kind not in allowed) == ("The user executing the script can't" in str(reply)), (kind, command)
+
+
+def test_each_key_of_a_command_is_checked_for_what_is_done_to_it(servers: SecuredServers) -> None:
+    """A foreign key is found at any position, also among many; COPY only reads its source, RENAME only writes its target."""
+    wire = servers.signed_in(
+        "mixed", prefix_role(b"m:"), prefix_role(b"r:", Access.READ), prefix_role(b"w:", Access.WRITE)
+    )
+    assert [b"OK", b"OK", 0] == wire.pipeline("SET m:{t} 1", "RENAME m:{t} w:{t}", "COPY r:{t} m:{t}")
+    refused = [
+        "RENAME r:{t} m:{t}",
+        "RENAME w:{t} m:{t}",
+        "COPY w:{t} m:{t}",
+        "COPY m:{t} r:{t}",
+        "MGET m:a w:a",
+        "DEL m:a r:a",
+    ]
+    refused.append("MSET " + "m:many 1 " * 500 + "o:a 1")
+    assert ["NOPERM"] * len(refused) == [reply.split()[0] for reply in wire.pipeline(*refused)]
+    assert 0 == wire.call("EXISTS m:many")
+
+
+@pytest.mark.interpreted
+def test_commands_use_only_the_keys_that_they_declare(servers: SecuredServers, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As in CVE-2023-41053, a command could otherwise reach a key that was never checked."""
+    wire, used = servers.signed_in("admin"), list[tuple[bytes, bool]]()
+    for name in ("get", "put", "delete", "set_expiry"):
+
+        def spy(
+            view: SlotView, key: bytes, *rest: object, name: str = name, plain: object = getattr(SlotView, name)
+        ) -> object:
+            used.append((key, name != "get"))
+            return plain(view, key, *rest)
+
+        monkeypatch.setattr(SlotView, name, spy)
+    for arguments, _ in CASES:
+        command = wire.connection.client.table.find(arguments)
+        if command.needs is Needs.KEYS and command.serve is None:
+            wire.pipeline(["SET", WORDS["K"], "1", "EX", "50"], ["DEL", WORDS["L"]])
+            used.clear()
+            # Two commands together run on the view, and not as native operations.
+            wire.pipeline("MULTI", arguments, ["TYPE", WORDS["K"]], "EXEC")
+            declared = dict(zip(command.keys(arguments), command.key_access * 2, strict=False))
+            assert used[:-1], arguments
+            assert [] == [key for key, wrote in used if key not in declared or (wrote and not declared[key] & WRITE)]
+
+
+def test_a_user_who_only_writes_learns_no_value_or_ttl(servers: SecuredServers) -> None:
+    """Each command that such a user may run has the same reply, whatever the key holds."""
+    admin, writer = servers.signed_in("admin"), servers.signed_in("writer")
+    for command, allowed in CASES:
+        if allowed == WRITERS:
+            replies = []
+            for stored in (["7"], ["other text", "EX", "5000"]):
+                admin.pipeline(["SET", WORDS["K"], *stored], ["SET", WORDS["L"], *stored])
+                replies.append(writer.call(command))
+            assert replies[0] == replies[1], command

@@ -1,0 +1,105 @@
+"""What a client can take from a Redis port before it has signed in."""
+
+from dataclasses import replace
+
+import pytest
+
+from raftcache.gateway.listener import ClientListener
+from raftcache.gateway.redis.connection import SIGN_IN_TIMEOUT_NS
+from tests.framework.auth import password_of
+from tests.framework.gateway.redis_servers import SecuredServers, Wire
+
+ROOT = [b"AUTH", b"root", password_of("root")]
+
+
+@pytest.fixture(scope="module")
+def servers() -> SecuredServers:
+    return SecuredServers()
+
+
+@pytest.mark.parametrize(
+    ("data", "error"),
+    [
+        (b"*11\r\n", "unauthenticated multibulk length"),
+        (b"*2\r\n$4\r\nAUTH\r\n$16385\r\n", "unauthenticated bulk length"),
+        (b"a" * 16385, "too big inline request"),
+    ],
+    ids=["arguments", "bytes", "line"],
+)
+def test_a_large_command_ends_the_connection_when_it_is_announced(
+    servers: SecuredServers, data: bytes, error: str
+) -> None:
+    """As after CVE-2021-32675 in Redis, nothing is allocated for it. That holds again after RESET."""
+    for wire in (servers.anonymous(), servers.signed_in("root")):
+        wire.call("RESET")
+        wire.connection.data_received(data)
+        assert ([f"ERR Protocol error: {error}"], True) == (wire.replies(1), wire.closed)
+
+
+def test_a_large_command_may_follow_auth_in_the_same_packet(servers: SecuredServers) -> None:
+    """The limits are lifted before the next command is parsed."""
+    assert [b"OK", b"OK", 20] == servers.anonymous().pipeline(
+        ROOT, [b"SET", b"a", bytes(1 << 17)], "EXISTS" + " a" * 20
+    )
+
+
+def test_replies_before_signing_in_are_bounded(servers: SecuredServers) -> None:
+    """As in CVE-2025-21605, a client could otherwise fill buffers with errors that it never reads."""
+    wire = servers.anonymous()
+    wire.send(*["GET a"] * 10_000)
+    servers.until(lambda: wire.closed)
+    assert len(wire.received) < 100 << 10
+
+
+def test_a_connection_that_does_not_sign_in_in_time_is_closed(servers: SecuredServers) -> None:
+    """Commands and RESET give it no more time, and a connection that has signed in may stay idle."""
+    silent, busy, known = servers.anonymous(), servers.anonymous(), servers.signed_in("root")
+    clock, closed = servers.nodes[1].clock, []
+    for _ in range(2):
+        clock.advance_ns(SIGN_IN_TIMEOUT_NS * 3 // 5)
+        busy.pipeline("RESET", "PING")
+        for wire in (silent, busy, known):
+            wire.connection.check_timeouts(clock.monotonic_ns())
+        closed.append([wire.closed for wire in (silent, busy, known)])
+    assert [[False, False, False], [True, True, False]] == closed
+
+
+def test_a_flood_of_connections_displaces_only_those_that_have_not_signed_in() -> None:
+    """At the limit on connections, a new client can still connect and sign in."""
+    servers = SecuredServers()
+    server = servers.by_node[servers.nodes[1]]
+    limiter, listener = server.env.limiter, ClientListener(server.env.limiter, server.connect)
+    limiter.limits, limiter.listeners, wires = replace(limiter.limits, connections_max=4), [listener], []
+    for number in range(10):
+        wires.append(Wire(servers, server.connect(listener)))
+        if number in (0, 9):
+            assert b"OK" == wires[-1].call(ROOT)
+        servers.nodes.run()
+    assert [False] + [True] * 6 + [False] * 3 == [wire.closed for wire in wires]
+
+
+def test_unfinished_commands_of_strangers_take_an_eighth_of_the_memory() -> None:
+    """So they neither slow down nor evict a client that has signed in."""
+    servers = SecuredServers()
+    limiter = servers.by_node[servers.nodes[1]].env.limiter
+    limiter.limits = replace(limiter.limits, held_bytes_max=800_000)
+    known, flood = servers.signed_in("root"), [servers.anonymous() for _ in range(20)]
+    known.connection.data_received(b"*1\r\n$160000\r\n" + bytes(150_000))
+    for wire in flood:
+        wire.connection.data_received(b"*1\r\n$16000\r\n" + bytes(15_000))
+    servers.nodes.run()
+    limiter.evict_anonymous()
+    assert (6, False) == (sum(not wire.closed for wire in flood), known.closed)
+
+
+def test_an_auth_whose_connection_was_closed_no_longer_counts_as_in_flight(servers: SecuredServers) -> None:
+    """Guesses that wait for their check would otherwise use up `limits.in_flight_requests_max`."""
+    wire, limiter = servers.anonymous(), servers.by_node[servers.nodes[1]].env.limiter
+    wire.send("AUTH root guess")
+    servers.nodes.run()
+    assert 1 == limiter.in_flight
+    wire.connection.abort()
+    servers.nodes.run()
+    assert 0 == limiter.in_flight
+    servers.tick()
+    assert 0 == limiter.in_flight
