@@ -8,6 +8,7 @@ from raftcache.auth.roles import Privilege, Role
 from raftcache.gateway.redis.execution.key_rights import decode_key_rights
 from raftcache.gateway.redis.lua import interpreter
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter, ScriptRun
+from raftcache.gateway.redis.lua.speculation import ScriptGroup
 from raftcache.gateway.redis.state.script_cache import SCRIPT_CACHE_BYTES_MAX, ScriptCache, sha1_hex
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import COUNT, SecuredServers, script
@@ -39,16 +40,18 @@ def test_a_script_may_use_the_undeclared_keys_of_its_user_and_no_others(servers:
     assert ("ada", "redis.eval", "PERMISSION_DENIED") in servers.audited("refusal")
 
 
-def test_a_script_in_a_batch_does_not_get_the_rights_or_values_of_another_user(servers: SecuredServers) -> None:
+@pytest.mark.interpreted
+def test_a_script_in_a_batch_does_not_get_the_rights_or_values_of_another_user(
+    servers: SecuredServers, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A speculative run knows the declared keys of its whole group, so a group ends where the user changes."""
-    wires = [servers.signed_in("bob"), servers.signed_in("ada"), servers.signed_in("bob")]
-    speculator = servers.by_node[servers.nodes.lead()]._speculator
-    speculator._backoffs.clear()
-    pipelines = [[reading(user, "bob:{t}s")] for user in ("bob", "ada", "bob")]
+    users, groups, parts = ("bob", "ada", "bob"), [], ScriptGroup.parts
+    monkeypatch.setattr(ScriptGroup, "parts", lambda self: groups.append((self.user, self.keys)) or parts(self))
+    servers.by_node[servers.nodes.lead()]._speculator._backoffs.clear()
+    pipelines, wires = [[reading(user, "bob:{t}s")] for user in users], [servers.signed_in(user) for user in users]
     first, foreign, last = servers.together(*pipelines, wires=wires)
     assert (b"bob", True, b"bob") == (first, "can't access" in foreign, last)
-    ids = [servers.auth.authorizer.table.users[user].id for user in ("ada", "bob")]
-    assert [False, True] == [speculator.accepts(user, READ_ARGUMENT) for user in ids]
+    assert [(servers.auth.authorizer.table.users[user].id, {f"{user}:{{t}}s".encode()}) for user in users] == groups
 
 
 def test_a_script_publishes_only_to_the_channels_of_its_user(servers: SecuredServers) -> None:
