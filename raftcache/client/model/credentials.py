@@ -60,12 +60,12 @@ class Credentials:
 
     def check(self) -> None:
         """Raises `ConfigError` if the credentials are incomplete, contradictory or malformed. It calls no function."""
+        if str(self.user) != self.user or ":" in self.user or not self.user.isprintable():
+            raise ConfigError("the user must be a name such as 'ada', without a colon")
         if self.token and self.password:
             raise ConfigError("give a password or a token, not both")
         if not self.token and bool(self.user) != bool(self.password):
             raise ConfigError("a user and a password are needed together, and only one of them is given")
-        if str(self.user) != self.user or ":" in self.user or not self.user.isprintable():
-            raise ConfigError("the user must be a name such as 'ada', without a colon")
         if not self.may_change:
             self.header()
 

@@ -17,7 +17,7 @@ from raftcache.client.model import ops
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, ConditionFailed
 from raftcache.client.model.ops import Operation
 from raftcache.client.model.results import PutResult
-from raftcache.errors import BatchTooLarge, KeyTooLong, OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.errors import BatchTooLarge, KeyTooLong, OutcomeUnknown, RaftCacheError, Unauthenticated, Unavailable
 from raftcache.v1 import kv_pb2
 from tests.framework.fakes.clock import ManualClock
 
@@ -219,3 +219,15 @@ def test_a_closing_pipeline_takes_no_more_and_is_finished_with_its_last_response
     assert not state.finished()
     state.on_delivered(state.on_response(puts_ok(request)))
     assert state.finished()
+
+
+def test_a_revocation_ends_a_pipeline_with_its_own_error(state: PipelineState[AnyFuture]) -> None:
+    """A write in flight may have been applied before the revocation, and later operations raise `Unauthenticated`."""
+    (sent,) = enqueue(state, ops.put("a", b"1"))
+    state.next_request()
+    (queued,) = enqueue(state, ops.put("b", b"1"))
+    for outcome in state.on_end(CallFailure(Unauthenticated("revoked"), definite=True, retryable=False)):
+        outcome.apply()
+    assert (AmbiguousResult, Unauthenticated) == (type(sent.exception()), type(queued.exception()))
+    with pytest.raises(Unauthenticated, match="not sent: revoked"):
+        enqueue(state, ops.get("a"))

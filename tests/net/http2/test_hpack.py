@@ -183,3 +183,33 @@ def test_the_cache_of_lists_is_bounded() -> None:
     ours.decode(encoder.encode(((b"x-a", b"v" * 3_000),)))
     assert 0 < len(ours._lists) <= 8
     assert 2 == max(len(recent.entries[0].value) for recent in ours._lists)
+
+
+@pytest.mark.parametrize("never_indexed", [True, False])
+def test_repeated_credentials_are_decoded_once(never_indexed: bool) -> None:
+    """Calls that differ only in their timeout share one header list, and one with other credentials never does."""
+    theirs, ours = oracle.Encoder(), HpackDecoder(1 << 20, separates_timeouts=True)
+    kind = oracle.NeverIndexedHeaderTuple if never_indexed else oracle.HeaderTuple
+
+    def decoded(number: int, token: bytes) -> HeaderList:
+        fields = [(b":path", b"/a"), (b"grpc-timeout", b"%du" % number), kind(b"authorization", token)]
+        headers = ours.decode(theirs.encode(fields))
+        assert (number * 1000, token) == (ours.timeout_ns, dict(headers.fields)[b"authorization"])
+        return headers
+
+    first = decoded(1, b"Bearer abc")
+    assert all(decoded(number, b"Bearer abc") is first for number in range(2, 200))
+    for other in (b"Bearer abd", b"Bearer abcd", b"Bearer ab", b""):
+        assert decoded(5, other) is not first
+        assert decoded(6, b"Bearer abc") is first
+
+
+@pytest.mark.interpreted
+def test_never_indexed_credentials_are_not_huffman_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A client such as grpc-js repeats its token in every block, and only the first one pays for decoding it."""
+    theirs, ours, decoded, decode = oracle.Encoder(), HpackDecoder(1 << 20, separates_timeouts=True), [], huffman.decode
+    monkeypatch.setattr(huffman, "decode", lambda data: decoded.append(decode(data)) or decoded[-1])
+    secret = oracle.NeverIndexedHeaderTuple(b"authorization", b"Bearer abc")
+    for number in range(1, 50):
+        ours.decode(theirs.encode([(b"grpc-timeout", b"%dm" % number), secret]))
+    assert 1 == decoded.count(b"Bearer abc")
