@@ -6,8 +6,10 @@ Rules of this file:
 - A failed command does not end the shell. Ctrl-C clears the line or interrupts the running command; Ctrl-D ends the
   shell.
 - Commands do not read the shell's standard input, because the next commands come from there.
+- The history holds no line with a token, or with a URL that has a password. A typed password is asked for once.
 """
 
+import re
 import shlex
 import signal
 import sys
@@ -18,6 +20,7 @@ from pathlib import Path
 import click
 
 from raftcache.cli.toolkit import connect
+from raftcache.cli.toolkit import target as targets
 from raftcache.cli.toolkit.dev_state import state_directory
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.cli.toolkit.options import Target, keys_options
@@ -27,6 +30,8 @@ PROMPT = "raftcache> "
 HISTORY_LINES_MAX = 1_000
 EXIT_COMMANDS = (["exit"], ["quit"])
 """The lines, split into words, that end the shell."""
+SECRET_PATTERN = re.compile(r"rct_\w+_\w|:\S*@|--(password|token)[= ]")
+"""Finds a token, a URL with a password, or an attempt to give either as an option, in a line of the shell."""
 
 
 @click.command()
@@ -45,7 +50,8 @@ def shell(ctx: click.Context, target: Target, output: str) -> None:
     raftcache shell --endpoints 10.0.0.1:7400
     raftcache shell < commands.txt
     """
-    del target, output  # wrong options end the shell before its first command
+    del output  # wrong options end the shell before its first command
+    targets.typed_passwords = {(target.endpoints, target.credentials.user): target.credentials.password}
     options = _given_options(ctx)
     connect.shell_clients = {}
     ctx.call_on_close(_close_clients)
@@ -70,7 +76,7 @@ def _close_clients() -> None:
     Later commands open and close their own.
     """
     connect.close_shell_clients()
-    connect.shell_clients = None
+    connect.shell_clients = targets.typed_passwords = None
 
 
 def _given_options(ctx: click.Context) -> list[str]:
@@ -136,11 +142,21 @@ def _read_lines(options: list[str]) -> Iterator[str]:
             click.echo()
             return
         if readline is not None:
-            with suppress(OSError):
-                readline.write_history_file(history)
+            _save_history(history)
         if line.split() in EXIT_COMMANDS:
             return
         yield line
+
+
+def _save_history(history: Path) -> None:
+    """Removes the lines that hold a secret from readline's history, and writes the others to the file `history`."""
+    import readline
+
+    for position in reversed(range(readline.get_current_history_length())):
+        if SECRET_PATTERN.search(readline.get_history_item(position + 1) or ""):
+            readline.remove_history_item(position)
+    with suppress(OSError):
+        readline.write_history_file(history)
 
 
 def _set_up_readline(history: Path, options: list[str]) -> None:

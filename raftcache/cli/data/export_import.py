@@ -80,8 +80,8 @@ def import_keys(source: str, resume: str, target: Target, output: str) -> None:
     Takes what `raftcache export` writes, from FILE or standard input, and overwrites keys that exist. Lines that have expired are
     skipped. It is not atomic, and may be repeated. Here --timeout is the time for each request.
 
-    From redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/N] it copies the strings of database N with their TTLs, by default to the namespace
-    redis-N, where Redis clients find them. The password may also be in REDISCLI_AUTH. This needs the extra `redis`.
+    From redis[s]://[USER@]HOST[:PORT][/N] it copies the strings of database N with their TTLs, by default to the namespace
+    redis-N, where Redis clients find them. It asks for the password of USER, unless that is in REDISCLI_AUTH. This needs the extra `redis`.
 
     \b
     raftcache import keys.jsonl

@@ -5,11 +5,12 @@ can get it.
 """
 
 import os
+import re
 import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from threading import Event
 from typing import TYPE_CHECKING
@@ -54,15 +55,24 @@ without the lock.
 )
 @click.option("--wait", type=duration, metavar="DURATION", help="Give up after this long. Default: wait for ever.")
 @click.option("--no-wait", is_flag=True, help="Give up at once if the lock is held.")
+@click.option("--pass-credentials", is_flag=True, help="Leave the password or token in the program's environment.")
 @keys_options
 @output_option
 def lock(
-    name: str, command: tuple[str, ...], ttl: float, wait: float | None, no_wait: bool, target: Target, output: str
+    name: str,
+    command: tuple[str, ...],
+    ttl: float,
+    wait: float | None,
+    no_wait: bool,
+    pass_credentials: bool,
+    target: Target,
+    output: str,
 ) -> None:
     """Run a program under a lock. Without a program, show who holds it.
 
     The program gets the fencing token as RAFTCACHE_LOCK_TOKEN, and RAFTCACHE_GUARD for `put --guard`. If the lock is lost it gets
-    SIGTERM, then SIGKILL. The exit code is the program's, or 6: the lock is held, or 7: it was lost.
+    SIGTERM, then SIGKILL. The exit code is the program's, or 6: the lock is held, or 7: it was lost. The program does not
+    inherit RAFTCACHE_PASSWORD or RAFTCACHE_TOKEN, unless --pass-credentials is given.
 
     \b
     raftcache lock backup -- ./backup.sh
@@ -73,6 +83,10 @@ def lock(
     from raftcache.client.sync_client import Client
 
     require_cluster(target)
+    environ = dict(os.environ) if pass_credentials else _without_credentials(os.environ)
+    if target.namespace:
+        # A guard names a lock in the namespace of its write.
+        environ["RAFTCACHE_NAMESPACE"] = target.namespace
     # Not `open_client`: that one serves one thread only.
     with (
         translate_errors(writes=False),
@@ -87,7 +101,7 @@ def lock(
             with client.lock(
                 name, ttl=ttl, wait=0 if no_wait else wait, value=f"{socket.gethostname()}:{os.getpid()}"
             ) as held:
-                code = _run_program(command, name, held, ttl, target.namespace)
+                code = _run_program(command, environ, name, held, ttl)
         except LockHeld as error:
             hint = _describe_holder(error.holder) if error.holder else ""
             raise CliError(f"somebody else holds the lock {name}", code=ExitCode.PRECONDITION, hint=hint) from error
@@ -114,14 +128,23 @@ def _describe_holder(holder: "Holder") -> str:
     return f"held by {printable(holder.value) or 'a client'}: token {holder.token}, lease {holder.lease}, {holder.waiting} waiting"
 
 
-def _run_program(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: float, namespace: str) -> int:
-    """Runs `command` while the lock `name` of `namespace` is held, and returns its exit status. It forwards signals to
-    the program, and kills it if the lock is lost.
+def _without_credentials(environ: Mapping[str, str]) -> dict[str, str]:
+    """Returns a copy of `environ` without the variables that sign in to raftcache, and without the user and secret in
+    the URL of RAFTCACHE_ENDPOINTS.
+    """
+    from raftcache.client.model.credentials import SECRET_VARIABLES
+
+    kept = {name: value for name, value in environ.items() if name not in (*SECRET_VARIABLES, "RAFTCACHE_USER")}
+    if "RAFTCACHE_ENDPOINTS" in kept:
+        kept["RAFTCACHE_ENDPOINTS"] = re.sub(r"(?s)^.*@", "raftcache://", kept["RAFTCACHE_ENDPOINTS"])
+    return kept
+
+
+def _run_program(command: tuple[str, ...], environ: dict[str, str], name: str, held: "Lock[Event]", ttl: float) -> int:
+    """Runs `command` with the environment `environ` while the lock is held, and returns its exit status. It forwards
+    signals to the program, and kills it if the lock is lost.
     """
     told = {"RAFTCACHE_LOCK_TOKEN": str(held.token), "RAFTCACHE_GUARD": f"{name}:{held.token}"}
-    if namespace:
-        # A guard names a lock in the namespace of its write.
-        told["RAFTCACHE_NAMESPACE"] = namespace
     # In a process group of its own, signals reach its children too. But it could not read a terminal there.
     apart = not os.isatty(0)
     received: list[int] = []
@@ -139,7 +162,7 @@ def _run_program(command: tuple[str, ...], name: str, held: "Lock[Event]", ttl: 
         _signal_handlers([signal.SIGTSTP] if apart else [], lambda *_: None),
     ):
         try:
-            program = subprocess.Popen(command, env=os.environ | told, process_group=0 if apart else None)
+            program = subprocess.Popen(command, env=environ | told, process_group=0 if apart else None)
         except OSError as error:
             raise CliError(f"{command[0]} cannot be run: {error.strerror}", code=ExitCode.USAGE) from error
         while program.poll() is None:

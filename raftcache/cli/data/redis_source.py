@@ -14,10 +14,12 @@ from contextlib import contextmanager
 from typing import Any
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
 
+import click
 from redis import Connection, SSLConnection
 from redis.exceptions import AuthenticationError, InvalidResponse, NoPermissionError, RedisError, ResponseError
 
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.target import has_terminal
 
 DATABASES_PROBED_MAX = 1024
 """The most databases that are counted one by one if INFO is denied. Each costs two round trips; Redis has 16 by default."""
@@ -124,17 +126,20 @@ class RedisSource:
 
 @contextmanager
 def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
-    """Connects to the Redis at `url`, logs in and selects the database. `timeout` is in seconds, for each step.
+    """Connects to the Redis at `url`, logs in and selects the database. `timeout` is in seconds, for each step. The
+    password comes from REDISCLI_AUTH, or from a prompt if the URL names a user.
 
     Raises: `CliError`.
     """
     parts = _split_url(url)
-    password = unquote_to_bytes(parts.password or "") or os.environb.get(b"REDISCLI_AUTH")
+    user, password = unquote_to_bytes(parts.username or ""), os.environb.get(b"REDISCLI_AUTH")
+    if not password and user and has_terminal():
+        password = os.fsencode(click.prompt("Password for Redis", hide_input=True, err=True))
     options: dict[str, Any] = {
         "host": parts.hostname,
         "port": parts.port or 6379,
         "db": int(parts.path.lstrip("/") or 0),
-        "username": unquote_to_bytes(parts.username) if parts.username and password else None,
+        "username": user if password and user not in (b"", b"default") else None,
         "password": password,
         "protocol": 2,
         "driver_info": None,  # No CLIENT SETINFO, a failed call before Redis 7.2 (redis/redis-py#3085).
@@ -153,10 +158,9 @@ def open_source(url: str, timeout: float) -> Iterator[RedisSource]:
 
 
 def _split_url(url: str) -> SplitResult:
-    """Returns the parts of a Redis URL. Raises: `CliError` if it is malformed.
+    """Returns the parts of a Redis URL. Raises: `CliError` if it is malformed or holds a password.
 
-    redis-py's own parser takes a mistyped database for 0 and no host for localhost, and garbles a password that is not
-    UTF-8.
+    redis-py's own parser takes a mistyped database for 0 and no host for localhost.
     """
     try:
         parts = urlsplit(url)
@@ -164,7 +168,13 @@ def _split_url(url: str) -> SplitResult:
     except ValueError:
         valid = None
     if not valid or parts.query or parts.fragment:
-        raise CliError("write the URL as redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE]", code=ExitCode.USAGE)
+        raise CliError("write the URL as redis[s]://[USER@]HOST[:PORT][/DATABASE]", code=ExitCode.USAGE)
+    if parts.password:
+        raise CliError(
+            "the URL holds a password, which other users of this machine can see in the process list",
+            code=ExitCode.USAGE,
+            hint="put it into REDISCLI_AUTH, or write redis://default@HOST to be asked for it",
+        )
     return parts
 
 

@@ -24,7 +24,7 @@ class Profile:
     """The absolute paths of the PEM files `ca`, `cert` and `key`, as far as they are given, or None without TLS."""
     allow_plaintext: bool = False
     user: str = ""
-    """The name of the user who has signed in, or empty after `raftcache logout`."""
+    """The name of the user who has signed in, or empty if that is unknown."""
     password: str = field(default="", repr=False)
     token: str = field(default="", repr=False)
     token_id: str = ""

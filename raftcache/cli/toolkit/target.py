@@ -23,7 +23,7 @@ from raftcache.cli.toolkit.profiles import Profile, Profiles, load_profiles
 
 if TYPE_CHECKING:
     # The client is imported when a command runs, so that `raftcache --help` starts fast.
-    from raftcache.client.model.credentials import Credentials
+    from raftcache.client.model.credentials import Credentials, Secret
     from raftcache.client.model.options import Tls
 
 TARGET_PARAMETERS = frozenset(
@@ -34,9 +34,9 @@ TARGET_PARAMETERS = frozenset(
 NODE_TOKEN_PREFIX = b"rct_node_"
 """The beginning of the token in a node's file `admin.token`."""
 
-typed_passwords: dict[tuple[tuple[str, ...], str], str] | None = None
-"""The passwords that were typed in `raftcache shell`, by endpoints and user, so that it asks once. It is None outside
-the shell.
+typed_passwords: "dict[tuple[tuple[str, ...], str], Secret] | None" = None
+"""The passwords that `raftcache shell` was started with or has asked for, by endpoints and user, so that it asks once.
+It is None outside the shell.
 """
 
 
@@ -101,7 +101,8 @@ def build_target(ctx: click.Context, *, may_prompt: bool = True) -> Target:
     """
     profiles = load_profiles()
     target = find_target(ctx, profiles)
-    if target.profile:
+    # A node ignores the user of a certificate if the call has other credentials too.
+    if target.profile and ctx.get_parameter_source("tls_cert") is not ParameterSource.COMMANDLINE:
         saved = profiles.by_name[target.profile]
         target = replace(target, credentials=target.credentials.or_else(saved_credentials(saved)))
     return with_typed_password(target) if may_prompt else target
@@ -171,8 +172,10 @@ def with_typed_password(target: Target) -> Target:
     user = target.credentials.user
     if not user or target.credentials.password or target.credentials.token:
         return target
+    if ":" in user:
+        raise click.UsageError("--user takes only the name; the command asks for the password")
     known = {} if typed_passwords is None else typed_passwords
-    if (target.endpoints, user) not in known:
+    if not known.get((target.endpoints, user)):
         if not has_terminal():
             raise click.UsageError(
                 "the user has no password, and there is no terminal to ask on: use --password-file or RAFTCACHE_PASSWORD"

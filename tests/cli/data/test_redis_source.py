@@ -22,6 +22,16 @@ def test_a_malformed_url_is_refused(rest: str) -> None:
     assert ExitCode.USAGE == raised.value.code
 
 
+def test_a_password_on_the_command_line_is_refused() -> None:
+    """A URL with a password would show in the process list, so the command says where else to put it."""
+    result = CliRunner().invoke(main, ["import", "redis://:hunter2@localhost", "--endpoints", "127.0.0.1:1"])
+    assert (ExitCode.USAGE, True, False) == (
+        result.exit_code,
+        "REDISCLI_AUTH" in result.output,
+        "hunter2" in result.output,
+    )
+
+
 def test_a_redis_that_is_down_is_unavailable() -> None:
     """A refused connection has the exit code that tells a script to try again."""
     with socket.socket() as closed:
@@ -52,19 +62,19 @@ def received_by(listener: socket.socket) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("login", "expected"),
+    ("login", "password", "expected"),
     [
-        ("", b""),
-        ("reader@", b""),
-        (":%FF%23@", b"*2\r\n$4\r\nAUTH\r\n$2\r\n\xff#\r\n"),
-        ("%FE:p@", b"*3\r\n$4\r\nAUTH\r\n$1\r\n\xfe\r\n$1\r\np\r\n"),
+        ("", "", b""),
+        ("reader@", "", b""),
+        ("default@", "\udcff#", b"*2\r\n$4\r\nAUTH\r\n$2\r\n\xff#\r\n"),
+        ("%FE@", "p", b"*3\r\n$4\r\nAUTH\r\n$1\r\n\xfe\r\n$1\r\np\r\n"),
     ],
 )
-def test_connecting_sends_only_the_login_of_the_url(
-    monkeypatch: pytest.MonkeyPatch, login: str, expected: bytes
+def test_connecting_sends_only_the_login(
+    monkeypatch: pytest.MonkeyPatch, login: str, password: str, expected: bytes
 ) -> None:
     """A password need not be UTF-8. No CLIENT SETINFO is sent, which an old or restricted Redis counts as an error."""
-    monkeypatch.delenv("REDISCLI_AUTH", raising=False)
+    monkeypatch.setenv("REDISCLI_AUTH", password)
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as server:
         listener.settimeout(10.0)
         received = server.submit(received_by, listener)

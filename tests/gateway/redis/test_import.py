@@ -27,8 +27,10 @@ class Both:
     old: Redis
     new: Redis
 
-    def run(self, *words: str, code: ExitCode = ExitCode.OK) -> str:
-        result = CliRunner().invoke(main, [*words, "--endpoints", self.endpoint, "--timeout", "120s"])
+    def run(self, *words: str, code: ExitCode = ExitCode.OK, password: str = "p@ss") -> str:
+        result = CliRunner().invoke(
+            main, [*words, "--endpoints", self.endpoint, "--timeout", "120s"], env={"REDISCLI_AUTH": password}
+        )
         assert code == result.exit_code, (result.output, result.exception)
         return result.output
 
@@ -40,12 +42,12 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Both]:
     theirs, ours = free_port(), free_port()
     settings = {"listen.redis": f"127.0.0.1:{ours}", "redis.deadline_ms": 120_000}
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(theirs), "--save", "", "--requirepass", "p@ss"]
-    url = f"redis://:p%40ss@127.0.0.1:{theirs}/2"
+    url = f"redis://127.0.0.1:{theirs}/2"
     with (
         running(tmp_path_factory.mktemp("import"), nodes=1, shards=2, settings=settings) as cluster,
         subprocess.Popen(command, stdout=subprocess.DEVNULL) as server,
         socket.socket() as probe,
-        Redis.from_url(url, socket_timeout=None) as old,
+        Redis.from_url(url, password="p@ss", socket_timeout=None) as old,
         Redis("127.0.0.1", ours, 2, socket_timeout=None) as new,
     ):
         try:
@@ -104,8 +106,8 @@ def test_a_namespace_that_is_too_small_fails_the_import(both: Both) -> None:
 
 def url_of_user(both: Both, *rules: str) -> str:
     """Returns the URL of a new user of the source, with these ACL rules."""
-    both.old.execute_command("ACL", "SETUSER", "app", "reset", "on", ">secret", *rules)
-    return both.url.replace(":p%40ss", "app:secret")
+    both.old.execute_command("ACL", "SETUSER", "app", "reset", "on", ">p@ss", *rules)
+    return both.url.replace("//", "//app@")
 
 
 @pytest.mark.parametrize("rules", ["+@all", "+@all -@dangerous", "+@read +select", "+scan +mget +pttl +select"])
@@ -113,7 +115,7 @@ def test_a_user_who_can_only_read_imports_and_is_told_what_stays(both: Both, rul
     """INFO, MULTI, DBSIZE and TYPE are not needed. Without them the import says what it could not find out."""
     both.old.set("greeting", "hello", ex=9000)
     both.old.rpush("list", 1)
-    with Redis.from_url(both.url.removesuffix("2") + "13", socket_timeout=None) as other:
+    with Redis.from_url(both.url.removesuffix("2") + "13", password="p@ss", socket_timeout=None) as other:
         other.mset({"a": 1, "b": 2, "c": 3})
     said = both.run("import", url_of_user(both, "~*", *rules.split()))
     assert (b"hello", 9000) == (both.new.get("greeting"), round(both.new.ttl("greeting"), -3))
@@ -142,7 +144,6 @@ def test_a_far_expiry_is_cut_like_a_long_ttl_at_the_redis_port(both: Both) -> No
 
 def test_errors_do_not_show_the_password(both: Both) -> None:
     """Each failure has its exit code, and no message contains the password."""
-    url = both.url.replace("p%40ss", "secret")
-    assert "secret" not in both.run("import", url, code=ExitCode.PERMISSION) + both.run(
-        "import", url + "x", code=ExitCode.USAGE
-    )
+    said = both.run("import", both.url, code=ExitCode.PERMISSION, password="secret")
+    said += both.run("import", both.url.replace("//", "//:secret@") + "x", code=ExitCode.USAGE)
+    assert "secret" not in said
