@@ -5,6 +5,7 @@
 //   node client.mjs pipeline COUNT
 //   node client.mjs --load [--prefix PREFIX] [--first N] [--count N] [--outstanding N]
 //
+// It signs in with RAFTCACHE_TOKEN, or RAFTCACHE_USER and RAFTCACHE_PASSWORD. RAFTCACHE_CA switches TLS on.
 // Prints one JSON object a line. Exit code 0: it worked; 1: the cluster refused, with the facts on standard error.
 
 import { parseArgs } from "node:util";
@@ -128,7 +129,7 @@ async function main() {
     process.stdout.write(`${USAGE}\n`);
     return;
   }
-  const clients = values.address.split(",").map(connect);
+  const clients = values.address.split(",").map((address) => connect(address));
   const [command, ...args] = positionals;
   try {
     if (values.load) {

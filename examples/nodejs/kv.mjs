@@ -1,5 +1,6 @@
 // A minimal raftcache client. The examples in docs/using import it.
 
+import { readFileSync } from "node:fs";
 import { fileURLToPath } from "node:url";
 
 import grpc from "@grpc/grpc-js";
@@ -18,8 +19,38 @@ const { KvService } = grpc.loadPackageDefinition(definition).raftcache.v1;
 
 const DEADLINE_MS = 5_000;
 
-export function connect(address) {
-  return new KvService(address, grpc.credentials.createInsecure(), {
+function fromEnvironment() {
+  const { RAFTCACHE_TOKEN: token, RAFTCACHE_USER: user, RAFTCACHE_PASSWORD: password, RAFTCACHE_CA: ca } = process.env;
+  return { token, user, password, ca };
+}
+
+/** The `authorization` header for a token, or for a user and password. Undefined without credentials. */
+function authorization({ token, user, password }) {
+  if (token) return `Bearer ${token.trim()}`;
+  if (user && password) return `Basic ${Buffer.from(`${user}:${password}`).toString("base64")}`;
+  return undefined;
+}
+
+/** An interceptor that adds the `authorization` header to every call and stream. */
+function signIn(header) {
+  return (options, nextCall) =>
+    new grpc.InterceptingCall(nextCall(options), {
+      start(metadata, listener, next) {
+        metadata.set("authorization", header);
+        next(metadata, listener);
+      },
+    });
+}
+
+/** Connects to one node. `ca` is the path of the authority's certificate, and switches TLS on. */
+export function connect(address, { token, user, password, ca } = fromEnvironment()) {
+  const header = authorization({ token, user, password });
+  if (header && !ca && !/^(localhost|127(\.\d+){3}|\[::1\]):\d+$/.test(address)) {
+    throw new Error("the password or token would be sent to another machine unencrypted: set RAFTCACHE_CA");
+  }
+  const channel = ca ? grpc.credentials.createSsl(readFileSync(ca)) : grpc.credentials.createInsecure();
+  return new KvService(address, channel, {
+    interceptors: header ? [signIn(header)] : [],
     // Long enough for proxies, and above the server's minimum of 5 s.
     "grpc.keepalive_time_ms": 20_000,
     "grpc.keepalive_timeout_ms": 5_000,
