@@ -2,6 +2,7 @@
 
 - `main`: the root command, which finds subcommands and turns errors into exit codes.
 - `shell`: `raftcache shell`, which runs many commands in one process.
+- `login`: `raftcache login`, `logout` and `profile`, which save clusters with credentials.
 - `__main__`: makes `python -m raftcache.cli` work.
 - `data`: commands on keys, such as `get`, `put`, `scan`, `watch`, `lock` and `import`.
 - `cluster`: commands that show and change a running cluster, such as `status`, `init`, `node` and `shard`.

@@ -31,6 +31,11 @@ COMMANDS: CommandIndex = {
     "Try it": {
         "dev": ("raftcache.cli.dev.commands:dev", "Start a cluster on this machine."),
     },
+    "Sign in": {
+        "login": ("raftcache.cli.login:login", "Sign in to a cluster, and remember it for later commands."),
+        "logout": ("raftcache.cli.login:logout", "Sign out, and revoke the token that login has created."),
+        "profile": ("raftcache.cli.login:profile", "List, select and delete the clusters that login has saved."),
+    },
     "Data": {
         "get": ("raftcache.cli.data.keys:get", "Read keys."),
         "put": ("raftcache.cli.data.keys:put", "Write one key."),

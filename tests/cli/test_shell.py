@@ -5,10 +5,11 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import click
 import pytest
 
 from raftcache.cli import shell
-from raftcache.cli.toolkit import connect
+from raftcache.cli.toolkit import connect, target
 from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.client.model.results import Entry
 from tests.framework.cli.fake_admin import CLUSTER, FakeAdmin
@@ -106,3 +107,26 @@ def test_without_a_cluster_keys_are_not_completed(run: Run, monkeypatch: pytest.
     monkeypatch.setattr("raftcache.cli.toolkit.endpoints.DEFAULT_ENDPOINT", "127.0.0.1:9")
     assert [] == shell.completions("get ", "a", [])
     assert sys.stdin is not None
+
+
+def test_the_history_holds_no_secret(tmp_path: Path) -> None:
+    """Lines with a token, with a URL that has a password, or with a secret as an option are not written to the file."""
+    readline = pytest.importorskip("readline")
+    readline.clear_history()
+    kept = ["put mail ada@example.com", "status --token-file ci.token"]
+    for line in ("import redis://:hunter2@host", kept[0], "put k rct_1_hunter2", "login --password=hunter2", kept[1]):
+        readline.add_history(line)
+    shell._save_history(tmp_path / "history")
+    readline.clear_history()
+    readline.read_history_file(tmp_path / "history")
+    assert kept == [readline.get_history_item(at + 1) for at in range(readline.get_current_history_length())]
+    readline.clear_history()
+
+
+def test_a_password_is_asked_for_once(run: Run, admin: FakeAdmin, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All commands of a shell use the password that was typed at its start."""
+    prompts: list[str] = []
+    monkeypatch.setattr(target, "has_terminal", lambda: True)
+    monkeypatch.setattr(click, "prompt", lambda text, **_: prompts.append(text) or "hunter2")
+    result = run("shell", "--endpoint", admin.address, "--user", "ada", "--allow-plaintext", input="status\nstatus\n")
+    assert (0, ["Password of ada"], None) == (result.exit_code, prompts, target.typed_passwords)

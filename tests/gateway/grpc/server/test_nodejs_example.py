@@ -9,8 +9,10 @@ from typing import Any
 
 import pytest
 
+from raftcache.auth.login import Login
 from raftcache.errors import Overloaded
-from tests.framework.gateway.grpc_server import ServerHarness
+from tests.framework.auth import AuthBench, password_of, prefix_role
+from tests.framework.gateway.grpc_server import ServerHarness, serving
 from tests.framework.processes.nodejs import NODE, installed_example, needs_node
 
 pytestmark = needs_node
@@ -22,7 +24,7 @@ def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return installed_example(tmp_path_factory.mktemp("nodejs"))
 
 
-async def run(example: Path, bench: ServerHarness, *arguments: str) -> tuple[int, list[Any], list[Any]]:
+async def run(example: Path, bench: ServerHarness, *arguments: str, **environ: str) -> tuple[int, list[Any], list[Any]]:
     """Runs the client against the gRPC server; its exit code, and the JSON lines it wrote to both outputs."""
     assert NODE
     address = f"127.0.0.1:{bench.port}"
@@ -35,7 +37,7 @@ async def run(example: Path, bench: ServerHarness, *arguments: str) -> tuple[int
         cwd=example,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env=dict(os.environ) | {"NODE_NO_WARNINGS": "1"},
+        env=dict(os.environ) | {"NODE_NO_WARNINGS": "1"} | environ,
     )
     try:
         async with asyncio.timeout(60):
@@ -115,3 +117,20 @@ async def test_load_prints_what_was_acknowledged(example: Path, bench: ServerHar
     assert {f"p/{number}" for number in range(5, 55)} == {line["key"] for line in acknowledged}
     assert 50 == len(acknowledged)
     assert {line["key"] for line in acknowledged if line["attempt"] > 1} == {key.decode() for key in failed}
+
+
+@pytest.mark.slow
+async def test_calls_and_streams_sign_in(example: Path) -> None:
+    """A password and a token from the environment work as plain metadata, and the user's rights apply."""
+    auth = AuthBench()
+    auth.add_user("ada", prefix_role(b"example/"))
+    auth.authorizer.when_ready(Login("127.0.0.1:1", user="ada", secret=password_of("ada")), lambda: None)
+    auth.scheduler.run()
+    bench = await serving(auth=auth)
+    try:
+        _, (response,), _ = await run(example, bench, "pipeline", "1", RAFTCACHE_TOKEN=auth.tokens["ada"].decode())
+        password = {"RAFTCACHE_USER": "ada", "RAFTCACHE_PASSWORD": password_of("ada").decode()}
+        code, _, (refusal,) = await run(example, bench, "get", "other", **password)
+    finally:
+        await bench.stop()
+    assert ("1", 1, "PERMISSION_DENIED") == (response["got"], code, refusal["reason"])

@@ -1,0 +1,305 @@
+"""`raftcache login`, `logout` and `profile`: save a cluster with credentials, so that later commands need no options.
+
+Rules of this file:
+- A password is exchanged for a token that expires, and only the token is saved. The exception is a cluster whose access
+  control is off: it checks no password, so it must not hand out a token for one.
+- A token that `login` has created is revoked when its profile forgets it. One that the user supplied is not, because
+  others may use it.
+"""
+
+import os
+import re
+import socket
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.options import TIMEOUT, connection_options, duration, parse_seconds
+from raftcache.cli.toolkit.output import JSON, Document, format_timestamp, note, output_option, table, write_json
+from raftcache.cli.toolkit.profiles import Profile, Profiles, load_profiles, profiles_path, save_profiles
+from raftcache.cli.toolkit.target import Target, find_target, has_terminal, saved_credentials, with_typed_password
+from raftcache.errors import RaftCacheError, Unauthenticated
+
+if TYPE_CHECKING:
+    from raftcache.client.model.credentials import Secret
+
+DEFAULT_PROFILE = "default"
+"""The name of the first profile, unless the user chooses one."""
+
+
+@click.command()
+@click.option(
+    "--expires", default="30d", metavar="DURATION", show_default=True, help="How long a sign-in by password lasts."
+)
+@click.option("--namespace", metavar="NAME", help="The namespace of later commands, if not the default one.")
+@connection_options
+@output_option
+@click.pass_context
+def login(ctx: click.Context, expires: str, namespace: str | None, output: str, **options: Any) -> None:
+    """Sign in to a cluster, and remember it for later commands.
+
+    It saves the addresses, the TLS options and a token that expires as a profile, in a file that only you may read. The
+    profile becomes the current one. --profile names it; with a name that exists, you sign in to that cluster again.
+
+    \b
+    raftcache login --endpoints n1.example.com,n2.example.com --tls-ca ca.pem --user ada
+    raftcache login --profile staging --endpoints 10.0.0.1 --tls-ca ca.pem --token-file ci.token
+    raftcache login                               again, when the token has expired
+    """
+    lifetime_ms = int(parse_seconds(expires) * 1000)
+    if lifetime_ms <= 0:
+        raise click.BadParameter(f"{expires!r} is not a duration; write 8h or 30d", param_hint="--expires")
+    if options["profile"] and not re.fullmatch(r"\w[\w.:-]*", options["profile"]):
+        raise click.BadParameter("a name consists of letters, digits and . : _ -", param_hint="--profile")
+    profiles = load_profiles()
+    target = find_target(ctx, profiles, creates_profile=True)
+    name = options["profile"] or target.profile or _new_name(profiles, target)
+    known = profiles.by_name.get(target.profile)
+    if known is not None and name == target.profile:
+        # Signing in through one of a profile's nodes keeps the others.
+        target = replace(target, endpoints=tuple(dict.fromkeys((*target.endpoints, *known.endpoints))))
+    target = _with_credentials(replace(target, namespace=target.namespace if namespace is None else namespace), known)
+    saved = _sign_in(target, lifetime_ms)
+    # Read again: another command may have changed the file while this one waited for the password.
+    profiles = load_profiles()
+    replaced = profiles.by_name.get(name)
+    profiles.by_name[name], profiles.current = saved, name
+    save_profiles(profiles)
+    until = f", until {format_timestamp(saved.expires_ms)}" if saved.expires_ms else ""
+    _report(
+        output,
+        _describe(profiles, name),
+        f"saved the profile {name}: {saved.user or 'no user'} at {','.join(saved.endpoints)}{until}",
+    )
+    if replaced is not None and replaced.token != saved.token and (problem := _revoke(replaced, target.timeout)):
+        note(f"{problem.message}\n{problem.hint}")
+
+
+def _new_name(profiles: Profiles, target: Target) -> str:
+    """Returns an unused name for the profile of `target`: `default`, or else its first address, perhaps numbered."""
+    address = re.sub(r"[^\w.:-]", "", target.endpoints[0]).lstrip(":")
+    candidates = (DEFAULT_PROFILE, address, *(f"{address}-{number + 2}" for number in range(len(profiles.by_name))))
+    return next(name for name in candidates if name not in profiles.by_name)
+
+
+def _with_credentials(target: Target, known: Profile | None) -> Target:
+    """Returns `target` with complete credentials, after asking on the terminal for what is missing. `known` is the
+    cluster's saved profile, whose user is suggested. Raises: `UsageError` if there is no terminal to ask on.
+    """
+    credentials = target.credentials
+    if credentials.token or (not credentials and target.tls and target.tls.cert and not (known and known.token_id)):
+        return target
+    if not credentials.user:
+        user = known.user if known else ""
+        if has_terminal() and not (user and credentials.password):
+            user = click.prompt("User", default=user or None, err=True)
+        if not user:
+            raise click.UsageError("say who you are with --user, --token-file or --tls-cert")
+        target = replace(target, credentials=replace(credentials, user=user))
+    return with_typed_password(target)
+
+
+def _sign_in(target: Target, lifetime_ms: int) -> Profile:
+    """Lets the cluster check the credentials of `target`, and returns the profile to save. In place of a password it
+    holds a new token that is valid for `lifetime_ms`.
+
+    Raises: `Unauthenticated`, `CliError`.
+    """
+    from raftcache.admin.v1 import auth_pb2
+    from raftcache.auth.hashing import new_token
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    files = target.tls and {name: os.path.abspath(os.path.expanduser(p)) for name, p in asdict(target.tls).items() if p}
+    credentials = target.credentials
+    with AdminClient(target) as admin:
+        me = admin.call_with_retries("WhoAmI", auth_pb2.WhoAmIRequest(), auth_pb2.WhoAmIResponse)
+        profile = Profile(
+            endpoints=list(target.endpoints),
+            namespace=target.namespace,
+            tls=files,
+            allow_plaintext=target.allow_plaintext,
+            user=me.user or credentials.user,
+        )
+        if me.method == "node secret":
+            raise CliError(
+                "a node's own token is not saved: it works at that node only, and until the node restarts",
+                code=ExitCode.USAGE,
+                hint="use it with --token-file for `raftcache user add` or `raftcache user password`, then sign in as that user",
+            )
+        if me.method == "password":
+            # With a secret that is drawn here, a repeated call creates no second token.
+            description = f"raftcache login on {socket.gethostname()}"[:256]
+            request = auth_pb2.CreateTokenRequest(lifetime_ms=lifetime_ms, description=description, secret=new_token())
+            token = admin.call_with_retries("CreateToken", request, auth_pb2.CreateTokenResponse).token
+            return replace(profile, token=request.secret.decode(), token_id=token.id, expires_ms=token.expires_ms)
+    if not me.enabled:
+        note("access control is off, so the cluster has not checked your credentials")
+        if credentials.password:
+            note(
+                f"your password is in {profiles_path()}; when access control is on, `raftcache login` replaces it by a token"
+            )
+            return replace(profile, password=_text_of(credentials.password))
+    return replace(profile, token=_text_of(credentials.token or credentials.password), expires_ms=me.token.expires_ms)
+
+
+def _text_of(secret: "Secret") -> str:
+    """Returns the present value of a password or token as text. Bytes that are not UTF-8 become surrogates."""
+    value = secret() if callable(secret) else secret
+    return value if isinstance(value, str) else value.decode("utf-8", "surrogateescape")
+
+
+def _revoke(profile: Profile, timeout: float) -> CliError | None:
+    """Revokes the token of `profile` if `raftcache login` has created it. Returns an error to report if the token may
+    still be valid, and otherwise None. `timeout` is in seconds.
+    """
+    if not profile.token_id:
+        return None
+    from raftcache.admin.v1 import auth_pb2
+    from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.client.model.options import Tls
+
+    tls = None if profile.tls is None else Tls(**profile.tls)
+    credentials = saved_credentials(profile)
+    target = Target(tuple(profile.endpoints), "the profile", timeout, tls, "", credentials, profile.allow_plaintext)
+    try:
+        with AdminClient(target) as admin:
+            request = auth_pb2.RevokeTokenRequest(id=profile.token_id)
+            admin.call_with_retries("RevokeToken", request, auth_pb2.RevokeTokenResponse)
+    except (CliError, RaftCacheError) as error:
+        # A node that itself refuses the token shows that it is void. A refused certificate shows nothing.
+        if isinstance(error, Unauthenticated) and "definite" in error.metadata:
+            return None
+        return CliError(
+            f"the token {profile.token_id} is deleted here, but could not be revoked: {error.message}",
+            code=ExitCode.UNAVAILABLE,
+            hint=f"it is valid until {format_timestamp(profile.expires_ms)}, or `raftcache token revoke {profile.token_id}`",
+        )
+    return None
+
+
+_timeout_option = click.option(
+    "--timeout", type=duration, metavar="DURATION", default=TIMEOUT, show_default=True, help="Time to revoke the token."
+)
+
+
+@click.command()
+@click.option("--profile", "name", envvar="RAFTCACHE_PROFILE", metavar="NAME", help="Default: the current profile.")
+@_timeout_option
+@output_option
+def logout(name: str | None, timeout: float, output: str) -> None:
+    """Sign out, and revoke the token that login has created.
+
+    The profile keeps its addresses and TLS options, so that `raftcache login` needs only the password.
+
+    \b
+    raftcache logout
+    raftcache logout --profile staging
+    """
+    profiles = load_profiles()
+    name = name or profiles.current
+    if not name:
+        raise CliError("there is no current profile to sign out of", code=ExitCode.NOT_FOUND)
+    saved = profiles.require(name)
+    profiles.by_name[name] = replace(saved, password="", token="", token_id="", expires_ms=0)
+    save_profiles(profiles)
+    if problem := _revoke(saved, timeout):
+        raise problem
+    _report(
+        output,
+        _describe(profiles, name),
+        f"signed out of {name}" if saved.token or saved.password else f"{name} holds no password or token",
+    )
+
+
+@click.group()
+def profile() -> None:
+    """List, select and delete the clusters that login has saved.
+
+    \b
+    raftcache profile list
+    raftcache profile use staging
+    """
+
+
+@profile.command("list")
+@output_option
+def list_profiles(output: str) -> None:
+    """List the profiles. A star marks the current one.
+
+    \b
+    raftcache profile list
+    """
+    profiles = load_profiles()
+    found = [_describe(profiles, name) for name in sorted(profiles.by_name)]
+    if output == JSON:
+        write_json("profiles", {"profiles": found})
+        return
+    rows = [
+        [
+            each["name"] + (" *" if each["current"] else ""),
+            *(each[column] or "-" for column in ("user", "secret", "expires")),
+            "yes" if each["tls"] else "no",
+            ",".join(each["endpoints"]),
+        ]
+        for each in found
+    ]
+    click.echo(table(["NAME", "USER", "SECRET", "EXPIRES", "TLS", "ENDPOINTS"], rows))
+
+
+@profile.command("use")
+@click.argument("name")
+@output_option
+def use_profile(name: str, output: str) -> None:
+    """Make a profile the current one, which commands use by default.
+
+    \b
+    raftcache profile use staging
+    """
+    profiles = load_profiles()
+    profiles.require(name)
+    profiles.current = name
+    save_profiles(profiles)
+    _report(output, _describe(profiles, name), f"the current profile is {name}")
+
+
+@profile.command("delete")
+@click.argument("name")
+@_timeout_option
+@output_option
+def delete_profile(name: str, timeout: float, output: str) -> None:
+    """Sign out of a profile, and delete it.
+
+    \b
+    raftcache profile delete staging
+    """
+    profiles = load_profiles()
+    saved = profiles.require(name)
+    del profiles.by_name[name]
+    save_profiles(replace(profiles, current="" if profiles.current == name else profiles.current))
+    if problem := _revoke(saved, timeout):
+        raise problem
+    _report(output, {"name": name, "deleted": True}, f"deleted the profile {name}")
+
+
+def _describe(profiles: Profiles, name: str) -> Document:
+    """Returns what commands show of the profile `name`, as JSON. It has the kind of the secret, and not the secret."""
+    saved = profiles.by_name[name]
+    return {
+        "name": name,
+        "current": name == profiles.current,
+        "endpoints": saved.endpoints,
+        "user": saved.user,
+        "secret": "token" if saved.token else "password" if saved.password else None,
+        "expires": format_timestamp(saved.expires_ms) if saved.expires_ms else None,
+        "tls": saved.tls is not None,
+    }
+
+
+def _report(output: str, document: Document, text: str) -> None:
+    """Prints the result of a change of one profile: `document` if the format `output` is JSON, and otherwise `text`."""
+    if output == JSON:
+        write_json("profile", document)
+    else:
+        click.echo(text)

@@ -1,0 +1,150 @@
+"""`raftcache login` and the Python clients against a real node with access control on."""
+
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcache import AsyncClient, Client, PermissionDenied, Unauthenticated, cached
+from raftcache.admin.v1 import auth_pb2
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.profiles import load_profiles, profiles_path
+from raftcache.cli.toolkit.target import Target
+from raftcache.client.model.credentials import Credentials
+from raftcache.client.model.options import TRANSPORTS, Transport
+from tests.framework.cli.shell import Run
+from tests.framework.client.shared_cluster import TIMEOUT_SECONDS
+from tests.framework.processes.cluster import Node, running
+
+pytestmark = pytest.mark.slow
+
+PASSWORD = "ada's p@ss/word"
+ADA = {"RAFTCACHE_USER": "ada", "RAFTCACHE_PASSWORD": PASSWORD}
+
+
+def administer(node: Node, method: str, **fields: Any) -> Any:
+    """Calls a method of the auth service with the node's own token, and returns the response."""
+    credentials = Credentials(token=(node.data / "admin.token").read_text())
+    request, response = (getattr(auth_pb2, method + kind) for kind in ("Request", "Response"))
+    with AdminClient(Target((node.address,), "the test", TIMEOUT_SECONDS, credentials=credentials)) as admin:
+        return admin.call_with_retries(method, request(**fields), response)
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
+    """The only node of a cluster in which the user ada may read and write the keys that begin with `m:`."""
+    with running(tmp_path_factory.mktemp("login"), nodes=1, shards=2) as cluster:
+        (only,) = cluster.nodes
+        grants = [{"access": access, "namespace": "default", "prefix": b"m:"} for access in ("read", "write")]
+        administer(only, "CreateRole", name="m", rights={"keys": grants})
+        administer(only, "AddUser", name="ada", roles=["m"], password=PASSWORD.encode())
+        administer(only, "AddUser", name="root", roles=["admin"], password=b"root's password")
+        administer(only, "EnableAuth", force=True)
+        yield only
+
+
+def new_token(node: Node) -> tuple[bytes, Callable[[], object]]:
+    """Returns a new token of ada, and a function that revokes it."""
+    made = administer(node, "CreateToken", user="ada")
+    return made.secret, lambda: administer(node, "RevokeToken", id=made.token.id)
+
+
+def test_login_saves_a_token_that_logout_revokes(node: Node, run: Run) -> None:
+    """A wrong password saves nothing, the right one is never stored, and each replaced token is void."""
+    assert ExitCode.PERMISSION == run("get", "m:k", "--endpoints", node.address).exit_code
+    wrong = run("login", "--endpoints", node.address, env=ADA | {"RAFTCACHE_PASSWORD": "wrong"})
+    assert (ExitCode.PERMISSION, False) == (wrong.exit_code, profiles_path().exists())
+    assert 0 == run("login", "--endpoints", node.address, env=ADA).exit_code
+    first = load_profiles().by_name["default"]
+    assert "p@ss" not in profiles_path().read_text()
+    assert 0 == run("put", "m:k", "v").exit_code
+    denied = run("put", "other", "v")
+    assert (ExitCode.PERMISSION, True) == (denied.exit_code, "user ada may not write" in denied.output)
+    assert 0 == run("login", env={"RAFTCACHE_PASSWORD": PASSWORD}).exit_code
+    second = load_profiles().by_name["default"]
+    assert 0 == run("logout").exit_code
+    assert ExitCode.PERMISSION == run("get", "m:k").exit_code
+    for profile in (first, second):
+        assert ExitCode.PERMISSION == run("get", "m:k", env={"RAFTCACHE_TOKEN": profile.token}).exit_code
+
+
+def test_login_keeps_a_given_token_but_not_the_nodes_own(node: Node, run: Run) -> None:
+    """A token that the user supplies outlives the logout, and the node's own token is refused with advice."""
+    own = run("login", "--endpoints", node.address, "--token-file", str(node.data / "admin.token"))
+    assert (ExitCode.USAGE, False) == (own.exit_code, profiles_path().exists())
+    environ = {"RAFTCACHE_TOKEN": new_token(node)[0].decode()}
+    assert "ci: ada at" in run("login", "--endpoints", node.address, "--profile", "ci", env=environ).output
+    assert [0, 0, 0] == [each.exit_code for each in (run("scan"), run("logout"), run("scan", env=environ))]
+
+
+def test_a_program_under_a_lock_inherits_no_credentials(node: Node, run: Run, tmp_path: Path) -> None:
+    """Neither the variables nor the URL pass a secret on, unless that is asked for."""
+    token, seen = new_token(node)[0].decode(), tmp_path / "seen"
+    environ = {"RAFTCACHE_ENDPOINTS": f"raftcache://{token}@{node.address}", "RAFTCACHE_TOKEN": token}
+    program = [sys.executable, "-S", "-c", f"import os; open({str(seen)!r}, 'w').write(str(os.environ))"]
+    for options, expected in (([], 0), (["--pass-credentials"], 2)):
+        assert 0 == run("lock", "m:lock", *options, "--", *program, env=environ).exit_code
+        assert (expected, True) == (seen.read_text().count(token), node.address in seen.read_text())
+
+
+def test_a_user_with_one_prefix_can_use_the_whole_client(node: Node) -> None:
+    """Cached functions with tags, locks, scans and range deletes stay within the prefix."""
+    url, computed = f"raftcache://ada:ada's%20p%40ss%2Fword@{node.address}?cache_prefix=m:c:", []
+    with Client(url, timeout=TIMEOUT_SECONDS) as rc:
+        function = cached(rc, ttl=60, key="f", tags=["t"], fail_open=False)(lambda: computed.append(1) or len(computed))
+        assert [1, 1, None, 2] == [function(), function(), rc.invalidate_tag("t"), function()]
+        with rc.lock("m:lock") as lock:
+            rc.put("m:c:guarded", b"v", guard=lock.guard)
+        assert 3 == len(list(rc.scan(prefix="m:c:"))) == rc.delete_range(prefix="m:c:")
+        with pytest.raises(PermissionDenied):
+            rc.get("other")
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+def test_a_revocation_ends_what_a_client_has_open(node: Node, transport: Transport) -> None:
+    """A watch and a pipeline work with a token, and then raise its revocation, and a lease is lost."""
+    token, revoke = new_token(node)
+    with (
+        Client(node.address, token=token, transport=transport, timeout=TIMEOUT_SECONDS) as rc,
+        rc.watch("m:w") as watch,
+        rc.pipeline() as pipeline,
+        rc.lease("m:w", ttl=2) as lease,
+    ):
+        pipeline.put("m:w", b"1").result()
+        assert b"1" == next(watch).value
+        revoke()
+        with pytest.raises(Unauthenticated):
+            next(watch)
+        with pytest.raises(Unauthenticated):
+            pipeline.get("m:w").result()
+        assert lease.lost.wait(TIMEOUT_SECONDS)
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+async def test_a_token_is_rotated_under_an_open_watch(node: Node, transport: Transport) -> None:
+    """An asyncio client whose function returns the next token sees no error when the old one is revoked."""
+    token, revoke = new_token(node)
+    async with (
+        AsyncClient(node.address, token=lambda: token, transport=transport, timeout=TIMEOUT_SECONDS) as rc,
+        rc.watch("m:r") as watch,
+    ):
+        await rc.put("m:r", b"1")
+        token = new_token(node)[0]
+        revoke()
+        await rc.put("m:r", b"2")
+        async with rc.pipeline() as pipeline:
+            await (await pipeline.put("m:r", b"3"))
+        assert [b"1", b"2", b"3"] == [(await anext(watch)).value for _ in range(3)]
+
+
+def test_a_client_that_becomes_another_user_opens_new_sessions(node: Node) -> None:
+    """The sessions of the first user are of no use to the second, and the write succeeds all the same."""
+    token, revoke = new_token(node)
+    with Client(node.address, token=lambda: token, timeout=TIMEOUT_SECONDS) as rc:
+        first = rc.incr("m:n")
+        token = administer(node, "CreateToken", user="root").secret
+        revoke()
+        assert first + 1 == rc.incr("m:n")
