@@ -55,17 +55,21 @@ class AuthorizationHeader:
             failure.retryable = self._value != sent
 
     def _refresh(self) -> None:
-        """Calls the function that supplies the secret. If that fails, it logs a warning and keeps the previous value.
-
-        Raises: `ConfigError` if there is no previous value.
-        """
+        """Calls the function that supplies the secret. Raises: `ConfigError` if it fails, and has never succeeded."""
         try:
             self._value = self._credentials.header()
-        except Exception as error:  # The function is the caller's, and may raise anything.
-            why = error.message if isinstance(error, ConfigError) else f"its function raised {type(error).__name__}"
-            if not self._value:
-                raise ConfigError(f"the password or token is not available: {why}") from error
-            import logging  # Imported late: most programs never get here.
-
-            logging.getLogger("raftcache.client").warning("the previous password or token stays in use: %s", why)
+        except Exception as error:  # noqa: BLE001 - the function is the caller's, and may raise anything
+            self._report(error)
         self._refresh_at_ns = self._clock.monotonic_ns() + int(REFRESH_SECONDS * NS_PER_SECOND)
+
+    def _report(self, error: Exception) -> None:
+        """Logs that the function which supplies the secret has raised `error`, without quoting its message.
+
+        Raises: `ConfigError` if there is no earlier secret to go on with.
+        """
+        import logging  # Imported late: most programs never get here.
+
+        why = error.message if isinstance(error, ConfigError) else f"its function raised {type(error).__name__}"
+        if not self._value:
+            raise ConfigError(f"the password or token is not available: {why}") from error
+        logging.getLogger("raftcache.client").warning("the previous password or token stays in use: %s", why)
