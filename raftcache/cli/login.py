@@ -37,7 +37,7 @@ DEFAULT_PROFILE = "default"
 @connection_options
 @output_option
 @click.pass_context
-def login(ctx: click.Context, expires: str, namespace: str | None, output: str, **options: Any) -> None:
+def login(ctx: click.Context, /, expires: str, namespace: str | None, output: str, **options: Any) -> None:
     """Sign in to a cluster, and remember it for later commands.
 
     It saves the addresses, the TLS options and a token that expires as a profile, in a file that only you may read. The
@@ -111,14 +111,15 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
     from raftcache.auth.hashing import new_token
     from raftcache.cli.toolkit.admin_client import AdminClient
 
-    files = target.tls and {name: os.path.abspath(os.path.expanduser(p)) for name, p in asdict(target.tls).items() if p}
+    paths = {} if target.tls is None else asdict(target.tls)
+    files = {name: os.path.abspath(os.path.expanduser(path)) for name, path in paths.items() if path}
     credentials = target.credentials
     with AdminClient(target) as admin:
         me = admin.call_with_retries("WhoAmI", auth_pb2.WhoAmIRequest(), auth_pb2.WhoAmIResponse)
         profile = Profile(
             endpoints=list(target.endpoints),
             namespace=target.namespace,
-            tls=files,
+            tls=None if target.tls is None else files,
             allow_plaintext=target.allow_plaintext,
             user=me.user or credentials.user,
         )
