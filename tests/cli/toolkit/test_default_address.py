@@ -72,6 +72,27 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "leader transfer": ("1 --to n1", ExitCode.OK),
     "restart": ("--dry-run --force", ExitCode.OK),
     "upgrade": ("--dry-run --force", ExitCode.OK),
+    "role create": ("m --read --db 0", ExitCode.OK),
+    "role grant": ("m --write --db 0", ExitCode.OK),
+    "role revoke": ("m --write --db 0", ExitCode.OK),
+    "role show": ("m", ExitCode.OK),
+    "role list": ("", ExitCode.OK),
+    "user add": ("ada --role admin --generate-password", ExitCode.OK),
+    "user grant": ("ada m", ExitCode.OK),
+    "user revoke": ("ada m", ExitCode.OK),
+    "user password": ("ada --generate-password", ExitCode.OK),
+    "user show": ("ada", ExitCode.OK),
+    "user list": ("", ExitCode.OK),
+    "token create": ("ada", ExitCode.OK),
+    "token list": ("", ExitCode.OK),
+    "token revoke": ("0123456789ab", ExitCode.OK),
+    "auth status": ("", ExitCode.OK),
+    "auth whoami": ("", ExitCode.OK),
+    "auth disable": ("", ExitCode.OK),
+    "role delete": ("m", ExitCode.OK),
+    "user delete": ("ada", ExitCode.OK),
+    "auth enable": ("", ExitCode.PRECONDITION),
+    "login": ("--token-file {directory}/token --profile here", ExitCode.OK),
 }
 """The arguments and the exit code of each command, in the order in which they run. Each code other than 0 is the node's refusal."""
 INPUT = {"shell": "get k\n", "txn": '{"then": [{"put": {"key": "k", "value": "t"}}]}'}
@@ -111,6 +132,7 @@ def fresh(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
 def test_every_command_works_at_the_default_address(run: Run, fresh: Cluster, tmp_path: Path) -> None:
     """Some commands add the nodes' own addresses to the default one."""
     (tmp_path / "keys.jsonl").write_text('{"key": "imported", "value": "v"}\n')
+    (tmp_path / "token").write_text("not checked while access control is off")
     values = {"peer": fresh.nodes[0].peer_address, "directory": tmp_path, "long_key": "k" * 1000}
     wrong = []
     for name, (arguments, code) in COMMANDS.items():
