@@ -24,17 +24,20 @@ COPY --from=build /opt/raftcache /opt/raftcache
 # STATE_DIRECTORY is the default of node.data_dir, which a settings file may change.
 ENV PATH=/opt/raftcache/bin:$PATH \
     PYTHONUNBUFFERED=1 \
-    STATE_DIRECTORY=/var/lib/raftcache
+    STATE_DIRECTORY=/var/lib/raftcache \
+    HEALTHCHECK_URL=http://127.0.0.1:7402/livez
 USER 10001:10001
 VOLUME /var/lib/raftcache
-# The client, peer and admin ports. By default they listen on loopback: set RAFTCACHE_LISTEN__* and either certificates
-# (RAFTCACHE_TLS__*) or, in a network of your own, RAFTCACHE_TLS__INSECURE=true. See compose.yaml.
+# The client, peer and admin ports. By default they listen on loopback: set RAFTCACHE_LISTEN__*, and either certificates
+# (RAFTCACHE_TLS__*) and RAFTCACHE_AUTH__REQUIRED=true (docs/operating/ports.md) or, in a network of your own,
+# RAFTCACHE_TLS__INSECURE=true (compose.yaml).
 # Mount the directory of the certificates, not single files: a file that is replaced on the host stays old in a container.
 # With `serve --processes auto` each node has further ports (docs/operating/cores.md).
 EXPOSE 7400 7401 7402
 STOPSIGNAL SIGTERM
-# Liveness only: a restart does not help a node without quorum.
+# Liveness only: a restart does not help a node without quorum. With tls.admin_cert, let HEALTHCHECK_URL begin with
+# https. The check sends no secret, so it need not verify the certificate.
 HEALTHCHECK --interval=5s --timeout=3s --start-period=60s --retries=3 \
-    CMD ["python", "-c", "import urllib.request as u; u.urlopen('http://127.0.0.1:7402/livez', timeout=2)"]
+    CMD ["python", "-c", "import os, ssl, urllib.request as u; u.urlopen(os.environ['HEALTHCHECK_URL'], timeout=2, context=ssl._create_unverified_context())"]
 ENTRYPOINT ["raftcache"]
 CMD ["serve"]

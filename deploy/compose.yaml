@@ -7,8 +7,8 @@
 # tell clients each other's names in the network of this file (n1:7400); a client outside it should stay with the node
 # it dialled.
 #
-# There is no TLS here. The ports are published on loopback only, and the network belongs to these containers; do not
-# run it like this anywhere else.
+# There is no TLS and no access control here. The ports are published on loopback only, and the network belongs to these
+# containers; do not run it like this anywhere else (docs/operating/ports.md).
 
 x-node: &node
   image: raftcache

@@ -1,6 +1,6 @@
 ---
-# Three pods with one node for each of their cores. They need the Secret raftcache-node, and init.yaml once:
-# see docs/operating/kubernetes.md.
+# Three pods with one node for each of their cores. They need the Secrets raftcache-node and raftcache-bootstrap, and
+# init.yaml once: see docs/operating/kubernetes.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -94,9 +94,17 @@ spec:
             - --set=tls.client_cert=/etc/raftcache/tls.crt
             - --set=tls.client_key=/etc/raftcache/tls.key
             - --set=tls.client_ca=/etc/raftcache/ca.crt
+            - --set=tls.grpc_client_auth=optional
+            - --set=tls.redis_client_auth=optional
+            - --set=tls.admin_cert=/etc/raftcache/tls.crt
+            - --set=tls.admin_key=/etc/raftcache/tls.key
+            # The kubelet has no certificate for its probes.
+            - --set=tls.admin_client_auth=off
             - --set=tls.peer_cert=/etc/raftcache/tls.crt
             - --set=tls.peer_key=/etc/raftcache/tls.key
             - --set=tls.peer_ca=/etc/raftcache/ca.crt
+            - --set=auth.required=true
+            - --set=auth.bootstrap_token_file=/run/bootstrap/bootstrap.token
           env:
             - name: POD
               valueFrom:
@@ -122,6 +130,7 @@ spec:
             httpGet:
               path: /livez
               port: admin
+              scheme: HTTPS
             periodSeconds: 2
             failureThreshold: 450
           # Liveness ignores quorum, because a restart does not bring the other pods back.
@@ -129,12 +138,14 @@ spec:
             httpGet:
               path: /livez
               port: admin
+              scheme: HTTPS
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
             httpGet:
               path: /readyz
               port: admin
+              scheme: HTTPS
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
@@ -152,12 +163,17 @@ spec:
               mountPath: /var/lib/raftcache
             - name: tls
               mountPath: /etc/raftcache
+            - name: bootstrap
+              mountPath: /run/bootstrap
             - name: tmp
               mountPath: /tmp
       volumes:
         - name: tls
           secret:
             secretName: raftcache-node
+        - name: bootstrap
+          secret:
+            secretName: raftcache-bootstrap
         - name: tmp
           emptyDir: {}
   volumeClaimTemplates:

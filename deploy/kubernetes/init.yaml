@@ -1,5 +1,6 @@
 ---
-# Makes a cluster of the first three pods. A second run changes nothing.
+# Makes a cluster of the first three pods, with access control on and the administrator `admin`.
+# A second run changes nothing.
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -24,8 +25,9 @@ spec:
             - init
             - --endpoint=raftcache-0.raftcache-pods.$(NAMESPACE).svc:7400
             - --tls-ca=/etc/raftcache/ca.crt
-            - --tls-cert=/etc/raftcache/tls.crt
-            - --tls-key=/etc/raftcache/tls.key
+            - --token-file=/etc/raftcache/bootstrap.token
+            - --admin=admin
+            - --new-password-file=/etc/raftcache/admin.password
             - raftcache-0.raftcache-pods.$(NAMESPACE).svc:7401
             - raftcache-1.raftcache-pods.$(NAMESPACE).svc:7401
             - raftcache-2.raftcache-pods.$(NAMESPACE).svc:7401
@@ -40,9 +42,19 @@ spec:
             capabilities:
               drop: [ALL]
           volumeMounts:
-            - name: tls
+            - name: secrets
               mountPath: /etc/raftcache
       volumes:
-        - name: tls
-          secret:
-            secretName: raftcache-node
+        - name: secrets
+          projected:
+            sources:
+              # Not the nodes' private key.
+              - secret:
+                  name: raftcache-node
+                  items:
+                    - key: ca.crt
+                      path: ca.crt
+              - secret:
+                  name: raftcache-bootstrap
+              - secret:
+                  name: raftcache-admin

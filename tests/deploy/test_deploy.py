@@ -105,7 +105,9 @@ def test_pods_see_a_renewed_secret() -> None:
     """Kubernetes updates a Secret's files only where the whole volume is mounted, without `subPath`."""
     documents = yaml.safe_load_all((DEPLOY / "kubernetes" / "cluster.yaml").read_text())
     (pod,) = [each["spec"]["template"]["spec"] for each in documents if each["kind"] == "StatefulSet"]
-    (secret,) = [volume["name"] for volume in pod["volumes"] if "secret" in volume]
+    (secret,) = [
+        volume["name"] for volume in pod["volumes"] if volume.get("secret") == {"secretName": "raftcache-node"}
+    ]
     mounts = [mount for mount in pod["containers"][0]["volumeMounts"] if mount["name"] == secret]
     assert [{"name": secret, "mountPath": "/etc/raftcache"}] == mounts
 

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 import yaml
 
+from raftcache.cli.server.serve import FLAGS
+from raftcache.config import load
 from raftcache.server.supervisor import STOP_SECONDS
 from raftcache.version import VERSION
 from tests.framework.deploy_tools import BIN, DEPLOY, TOP, run
@@ -36,6 +38,19 @@ def test_the_objects_fit_each_other() -> None:
     assert VERSION == KUSTOMIZATION["images"][0]["newTag"]
 
 
+def test_the_pods_have_valid_settings_and_serve_no_stranger() -> None:
+    """They require access control, do without `tls.insecure`, and have an admin port that the kubelet can probe."""
+    (server,) = spec("StatefulSet")["template"]["spec"]["containers"]
+    options = [re.sub(r"\$\(\w+\)", "x", each).removeprefix("--").split("=", 1) for each in server["args"][1:]]
+    config = load(
+        flags=dict(
+            value.split("=") if name == "set" else (FLAGS[name.replace("-", "_")], value) for name, value in options
+        )
+    )
+    assert (True, False, "off") == (config.auth.required, config.tls.insecure, config.tls.client_auth_of("admin"))
+    assert {"HTTPS"} == {server[f"{kind}Probe"]["httpGet"]["scheme"] for kind in ("startup", "liveness", "readiness")}
+
+
 @pytest.mark.long
 def test_the_manifests_satisfy_the_schemas(tmp_path: Path) -> None:
     """The manifests pass the Kubernetes schemas, and a misspelt field does not."""
@@ -48,7 +63,9 @@ def test_the_manifests_satisfy_the_schemas(tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_the_containers_become_a_cluster(tmp_path: Path) -> None:
-    """On loopback addresses, pods are live but not ready without a quorum, and ready after the Job, which may run twice."""
+    """On loopback addresses, pods are live but not ready without a quorum, and ready after the Job, which may run twice. A
+    pod's admin token gets in at its shared port, and a stranger does not.
+    """
     (server,) = spec("StatefulSet")["template"]["spec"]["containers"]
     (job,) = spec("Job", "raftcache-init")["template"]["spec"]["containers"]
     attempts = spec("Job", "raftcache-init")["backoffLimit"]
@@ -61,7 +78,9 @@ def test_the_containers_become_a_cluster(tmp_path: Path) -> None:
             "6379": "7403",
             "/var/lib/raftcache": f"data-{pod}",
             "/etc/raftcache/tls": "certs/node-pods",
-            "/etc/raftcache": "certs",
+            "/etc/raftcache/ca": "certs/ca",
+            "/etc/raftcache/": "",
+            "/run/bootstrap/": "",
         }.items():
             text = text.replace(there, here)
         return re.sub(
@@ -69,7 +88,7 @@ def test_the_containers_become_a_cluster(tmp_path: Path) -> None:
         )
 
     def probe(kind: str) -> str:
-        return f"curl -fsS http://127.0.0.1:7402{server[kind]['httpGet']['path']}"
+        return f"curl -fsS --cacert certs/ca.crt https://127.0.0.1:7402{server[kind]['httpGet']['path']}"
 
     ((_, certificates),) = BLOCK.findall((TOP / "docs/operating/kubernetes.md").read_text())
     script = [
@@ -83,6 +102,9 @@ def test_the_containers_become_a_cluster(tmp_path: Path) -> None:
         f"if {probe('readinessProbe')}; then exit 1; fi",
         *[f"for _ in $(seq {attempts}); do {command(job)} && break; done"] * 2,
         f"{probe('readinessProbe')} --retry 100 --retry-delay 1",
+        "export RAFTCACHE_ENDPOINTS=127.0.0.1:7400 RAFTCACHE_CA=certs/ca.crt",
+        "for _ in 1 2 3 4; do raftcache --token-file data-0/admin.token put k v; done",  # at either node of the pod
+        "if raftcache get k; then exit 1; fi",
     ]
     reader = Reader(tmp_path)
     try:

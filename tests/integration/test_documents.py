@@ -29,6 +29,7 @@ PAGES = (
     pytest.param("docs/using/locks.md", marks=pytest.mark.slow),
     pytest.param("docs/operating/diagnose.md", marks=pytest.mark.long),
     pytest.param("docs/operating/certificates.md", marks=pytest.mark.long),
+    pytest.param("docs/operating/ports.md", marks=pytest.mark.long),
     pytest.param("docs/operating/corruption.md", marks=pytest.mark.long),
     pytest.param("docs/operating/install.md", marks=pytest.mark.slow),
     pytest.param("docs/operating/grow-and-shrink.md", marks=pytest.mark.long),
