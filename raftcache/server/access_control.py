@@ -26,10 +26,6 @@ from raftcache.telemetry.samples import NodeSample
 
 TICK_NS = 100 * NS_PER_MS
 """How often open streams and subscriptions learn of changed rights, and tokens are checked for expiry."""
-BOOTSTRAP_GRACE_NS = 60 * NS_PER_SECOND
-"""How long the bootstrap token stays valid at a node that `init` has made a member, so that the command can repeat its
-call and wait for the first leaders. Whoever has the token could have chosen the first administrator anyway.
-"""
 
 
 class NodeSecrets:
@@ -44,8 +40,6 @@ class NodeSecrets:
         self._node = node
         self._authorizer = authorizer
         self._admin_digest = self._bootstrap_digest = ""
-        self._bootstrap_ends_ns: int | None = None
-        """The monotonic time at which the bootstrap token stops being valid, or None while the node has no cluster."""
         try:
             inherited = os.environ.get(DIGEST_VARIABLE, "")
             self._admin_digest = inherited if supervised else write_admin_token(config.node.data_dir)
@@ -56,21 +50,15 @@ class NodeSecrets:
                 self._bootstrap_digest = read_bootstrap_token(config.auth.bootstrap_token_file)
             except ConfigError as error:
                 node.env.observer.event("node_secret_unusable", reason=error.message)
-        node.metadata_subscribers.append(self.update)
-        self.update()
+        node.metadata_subscribers.append(self._update)
+        self._update()
 
-    def update(self) -> None:
-        """Gives the authorizer the secrets that are valid now. Call it about ten times a second."""
-        node = self._node
-        if self._bootstrap_digest and node.cluster is not None:
-            now_ns = node.clock.monotonic_ns()
-            if self._bootstrap_ends_ns is None:
-                # A node that joins an existing cluster must not let the token in for a moment.
-                plan = node.load_plan()
-                is_first_member = plan is not None and plan.cluster == node.cluster
-                self._bootstrap_ends_ns = now_ns + (BOOTSTRAP_GRACE_NS if is_first_member else 0)
-            if now_ns >= self._bootstrap_ends_ns:
-                self._bootstrap_digest = ""
+    def _update(self) -> None:
+        """Gives the authorizer the secrets that are valid now. `init` goes on with the first administrator's password
+        when the bootstrap token has ended.
+        """
+        if self._node.cluster is not None:
+            self._bootstrap_digest = ""
         self._authorizer.set_node_secrets([each for each in (self._admin_digest, self._bootstrap_digest) if each])
 
 
@@ -120,12 +108,7 @@ class AccessControl:
         self.sync = AuthSync(
             node, self.authorizer, grace_ms=config.auth.grace_ms, was_closed=was_closed, plain_peer_port=plain_peer_port
         )
-        self._ticker = Ticker(clock, TICK_NS, self._tick)
-
-    def _tick(self) -> None:
-        """Lets the bootstrap token, the users and roles, and API tokens expire when their time has come."""
-        self._secrets.update()
-        self.sync.tick()
+        self._ticker = Ticker(clock, TICK_NS, self.sync.tick)
 
     async def start(self) -> None:
         """Begins to follow the cluster's users and roles, and returns when the node may open its client ports."""

@@ -17,7 +17,7 @@ from raftcache.config import Config, load
 from raftcache.errors import ConfigError, PreconditionFailed
 from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId
 from raftcache.node.admin.peer_client import PeerClient
-from raftcache.server.access_control import BOOTSTRAP_GRACE_NS, NodeSecrets
+from raftcache.server.access_control import NodeSecrets
 from raftcache.server.node_files import DiskNodeFiles
 from raftcache.server.offline.start_checks import check_auth_settings
 from raftcache.server.system.node_secrets import DIGEST_VARIABLE, write_admin_token
@@ -39,12 +39,13 @@ def config(tmp_path: Path) -> Config:
     return load(flags={"auth.required": True, **paths})
 
 
-def attach(config: Config, node: InProcessNode, *, supervised: bool = False) -> tuple[Authorizer, NodeSecrets]:
-    """Returns an authorizer with access control on, and the secrets that a starting `node` gives it."""
+def attach(config: Config, node: InProcessNode, *, supervised: bool = False) -> Authorizer:
+    """Returns an authorizer with access control on and the secrets that a starting `node` gives it."""
     assert node.server is not None
     authorizer = standalone_authorizer()
     authorizer.set_table(AuthTable(enabled=True))
-    return authorizer, NodeSecrets(config, node.server, authorizer, supervised=supervised)
+    NodeSecrets(config, node.server, authorizer, supervised=supervised)
+    return authorizer
 
 
 def admits(authorizer: Authorizer, secret: bytes) -> bool:
@@ -61,7 +62,7 @@ def test_each_start_has_a_new_private_admin_token(config: Config) -> None:
     attach(config, node)
     old = admin_token(config)
     path.chmod(0o644)
-    authorizer, _ = attach(config, node)
+    authorizer = attach(config, node)
     assert (True, False, False) == tuple(admits(authorizer, each) for each in (admin_token(config), old, b""))
     assert 0o600 == path.stat().st_mode & 0o777
 
@@ -77,7 +78,7 @@ def test_a_full_disk_does_not_keep_a_node_from_starting(config: Config, monkeypa
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "open", refuse)
-        authorizer, _ = attach(config, node)
+        authorizer = attach(config, node)
     assert not admits(authorizer, old)
     assert "No space left" in str(node.observer.of("node_secret_unusable"))
     assert [] == os.listdir(config.node.data_dir)
@@ -87,29 +88,24 @@ def test_the_nodes_of_a_host_share_its_admin_token(config: Config, monkeypatch: 
     """Any of them may get a connection to the shared port; and the token does not make the directory look foreign."""
     monkeypatch.setenv(DIGEST_VARIABLE, write_admin_token(config.node.data_dir))
     token = admin_token(config)
-    assert [True, True] == [admits(attach(config, node, supervised=True)[0], token) for node in InProcessCluster(2)]
+    assert [True, True] == [admits(attach(config, node, supervised=True), token) for node in InProcessCluster(2)]
     DataDirectory.open(OsDisk(), config.node.data_dir, process_id=1, new_node_id=lambda: NodeId(1)).close()
 
 
-def test_the_bootstrap_token_outlasts_init_briefly(config: Config) -> None:
-    """`init` can wait for the first leaders with it; later, and after a restart, it is refused."""
+def test_the_bootstrap_token_ends_with_init(config: Config) -> None:
+    """A member refuses it, also after a restart with the same settings."""
     nodes = InProcessCluster(1, init=False)
-    authorizer, secrets = attach(config, nodes[1])
-    nodes[1].clock.advance_ns(2 * BOOTSTRAP_GRACE_NS)
-    secrets.update()
-    nodes.init(1)
+    authorizer = attach(config, nodes[1])
     assert admits(authorizer, BOOTSTRAP)
-    assert not admits(attach(config, nodes[1])[0], BOOTSTRAP)
-    nodes[1].clock.advance_ns(BOOTSTRAP_GRACE_NS)
-    secrets.update()
-    assert not admits(authorizer, BOOTSTRAP)
+    nodes.init(1)
+    assert (False, False) == (admits(authorizer, BOOTSTRAP), admits(attach(config, nodes[1]), BOOTSTRAP))
 
 
 def test_the_bootstrap_token_never_opens_an_existing_cluster(config: Config) -> None:
-    """A node that joins stops accepting it at that moment, without waiting for a tick."""
+    """A node that joins stops accepting it at that moment."""
     nodes = InProcessCluster(1)
     fresh = nodes.add()
-    authorizer, _ = attach(config, fresh)
+    authorizer = attach(config, fresh)
     assert admits(authorizer, BOOTSTRAP)
     join(nodes, fresh, nodes.lead(CATALOG_SHARD))
     assert not admits(authorizer, BOOTSTRAP)
@@ -122,7 +118,7 @@ def test_a_weak_bootstrap_token_is_refused_without_being_shown(config: Config, c
     with pytest.raises(ConfigError, match="one word of 32 to") as caught:
         check_auth_settings(config)
     assert "abcdef" not in caught.value.message
-    assert not admits(attach(config, InProcessCluster(1, init=False)[1])[0], content)
+    assert not admits(attach(config, InProcessCluster(1, init=False)[1]), content)
 
 
 def save_member(path: Path, *, epoch: int, enabled: bool) -> DataDirectory:
