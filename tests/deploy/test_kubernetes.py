@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from raftcache.cli.server.serve import FLAGS
+from raftcache.cli.toolkit.exits import ExitCode
 from raftcache.config import load
 from raftcache.server.supervisor import STOP_SECONDS
 from raftcache.version import VERSION
@@ -64,7 +65,7 @@ def test_the_manifests_satisfy_the_schemas(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_the_containers_become_a_cluster(tmp_path: Path) -> None:
     """On loopback addresses, pods are live but not ready without a quorum, and ready after the Job, which may run twice. A
-    pod's admin token gets in at its shared port, and a stranger does not.
+    pod's admin token gets in at its shared port, and a stranger gets nothing, before or after the Job.
     """
     (server,) = spec("StatefulSet")["template"]["spec"]["containers"]
     (job,) = spec("Job", "raftcache-init")["template"]["spec"]["containers"]
@@ -90,6 +91,9 @@ def test_the_containers_become_a_cluster(tmp_path: Path) -> None:
     def probe(kind: str) -> str:
         return f"curl -fsS --cacert certs/ca.crt https://127.0.0.1:7402{server[kind]['httpGet']['path']}"
 
+    def refused(words: str) -> str:
+        return f"raftcache {words} && exit 1 || [ $? = {ExitCode.PERMISSION:d} ]"
+
     ((_, certificates),) = BLOCK.findall((TOP / "docs/operating/kubernetes.md").read_text())
     script = [
         certificates,
@@ -100,11 +104,12 @@ def test_the_containers_become_a_cluster(tmp_path: Path) -> None:
         ),
         probe("livenessProbe"),
         f"if {probe('readinessProbe')}; then exit 1; fi",
+        "export RAFTCACHE_ENDPOINTS=127.0.0.1:7400 RAFTCACHE_CA=certs/ca.crt",
+        *map(refused, ("status", "get k", "init 127.0.0.1:7401")),
         *[f"for _ in $(seq {attempts}); do {command(job)} && break; done"] * 2,
         f"{probe('readinessProbe')} --retry 100 --retry-delay 1",
-        "export RAFTCACHE_ENDPOINTS=127.0.0.1:7400 RAFTCACHE_CA=certs/ca.crt",
         "for _ in 1 2 3 4; do raftcache --token-file data-0/admin.token put k v; done",  # at either node of the pod
-        "if raftcache get k; then exit 1; fi",
+        refused("get k"),
     ]
     reader = Reader(tmp_path)
     try:
