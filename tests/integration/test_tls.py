@@ -5,6 +5,7 @@ Every port of every node refuses a caller that has no certificate of the cluster
 
 import json
 import signal
+import socket
 import ssl
 import subprocess
 import sys
@@ -24,6 +25,7 @@ from raftcache.storage.data_directory import NO_CLUSTER
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
 from tests.framework.network.grpc_errors import refused
 from tests.framework.processes.cluster import Cluster, Node, running, wait_until
+from tests.framework.processes.ports import free_ports
 
 
 def certs(directory: Path, *arguments: str) -> None:
@@ -268,5 +270,61 @@ def test_node_with_unusable_certificates_refuses_to_start(
         for word in words:
             assert word in node.tail(5), node.tail()
         assert "Traceback" not in node.tail(100)
+    finally:
+        node.kill()
+
+
+@pytest.mark.long
+def test_a_certificate_is_the_same_user_on_redis_and_http(tmp_path: Path, ours: Path) -> None:
+    """A fresh node tells strangers nothing. Then a client's certificate signs in on each port that asks for it, and the
+    node's own does not, although a user has its name.
+    """
+    [node], (redis, redis_cluster) = Cluster(tmp_path, nodes=1).nodes, free_ports(2)
+    node.settings = (
+        settings_of(ours)
+        | {
+            "auth.required": True,
+            "listen.redis": f"127.0.0.1:{redis}",
+            "listen.redis_cluster": f"127.0.0.1:{redis_cluster}",
+            "tls.admin_cert": ours / "node-n.crt",
+            "tls.admin_key": ours / "node-n.key",
+            "tls.redis_cluster_client_auth": "off",
+        }
+        | {f"tls.{port}_client_auth": "optional" for port in ("grpc", "redis", "admin")}
+    )
+
+    def run(*words: str) -> None:
+        options = ["--endpoints", node.address, "--tls-ca", str(ours / "ca.crt")]
+        token = ["--token-file", str(node.data / "admin.token")]
+        result = CliRunner().invoke(main, [*words, *options, *token], input="a long password\n")
+        assert 0 == result.exit_code, result.output
+
+    def admitted(name: str) -> tuple[bool, ...]:
+        context = ssl.create_default_context(cafile=ours / "ca.crt")
+        if name:
+            context.load_cert_chain(ours / f"{name}.crt", ours / f"{name}.key")
+        found = []
+        for port, request, yes, no in (
+            (redis, b"PING\r\n", b"+PONG", b"-NOAUTH"),
+            (redis_cluster, b"PING\r\n", b"+PONG", b"-NOAUTH"),
+            (node.admin_port, b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n", b"HTTP/1.1 200", b"HTTP/1.1 401"),
+        ):
+            with context.wrap_socket(
+                socket.create_connection(("127.0.0.1", port), 60), server_hostname="localhost"
+            ) as tls:
+                tls.sendall(request)
+                response = tls.recv(4096)
+            assert response.startswith((yes, no)), response
+            found.append(response.startswith(yes))
+        return tuple(found)
+
+    try:
+        node.start()
+        assert (False,) * 3 == admitted("") == admitted("client-app")
+        run("init", node.peer_address, "--shards", "1", "--admin", "ada", "--password-stdin")
+        for name in ("n", "app"):
+            run("user", "add", name, "--role", "admin", "--no-password", "--certificate", name)
+        wait_until(lambda: (True, False, True) == admitted("client-app"), "the user to be known", 60)
+        assert (False,) * 3 == admitted("") == admitted("node-n")
     finally:
         node.kill()
