@@ -190,7 +190,9 @@ async def test_requests_for_another_cluster_are_refused(
         found_of_loop = rc_of_loop._current_driver().transport
         open_async = found_of_loop.open_stream
         monkeypatch.setattr(
-            found_of_loop, "open_stream", lambda at, method, which: meant.append(which) or open_async(at, method, which)
+            found_of_loop,
+            "open_stream",
+            lambda at, method, which, _: meant.append(which) or open_async(at, method, which),
         )
         async with rc_of_loop.pipeline() as pipeline_of_loop:
             await pipeline_of_loop.get(name)
