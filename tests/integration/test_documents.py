@@ -25,6 +25,7 @@ PAGES = (
     pytest.param("docs/using/eviction.md", marks=pytest.mark.slow),
     pytest.param("docs/using/expiry.md", marks=pytest.mark.slow),
     pytest.param("docs/using/watch.md", marks=pytest.mark.slow),
+    pytest.param("docs/operating/access-control.md", marks=pytest.mark.slow),
     pytest.param("docs/operating/cores.md", marks=pytest.mark.long),
     pytest.param("docs/using/locks.md", marks=pytest.mark.slow),
     pytest.param("docs/operating/diagnose.md", marks=pytest.mark.long),
