@@ -351,6 +351,8 @@ class NodeProcess:
         notices = dict.fromkeys(certificates["notices"], "certificate_expires")
         notices |= dict.fromkeys(self._quarantine_gc.notices(), "quarantined_data")
         since = telemetry.problem_times.since_ms | {"certificate_expired": self._certificates.first_expiry_ms()}
+        confirmed_ms = self._clock.wall_ms() - self._access.sync.unconfirmed_ns() // NS_PER_MS
+        since |= {code: confirmed_ms for code in problems.values() if code.startswith("auth_table_")}
         return ProcessFindings(problems, notices, since)
 
     async def _copy_events(self) -> None:

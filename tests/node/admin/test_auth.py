@@ -10,6 +10,7 @@ import pytest
 from raftcache.auth.hashing import new_token, token_id_of
 from raftcache.auth.login import Login
 from raftcache.auth.table import TABLE_BYTES_MAX, AuthTable, Token, User
+from raftcache.cli.cluster.status_view import status_text
 from raftcache.errors import (
     InvalidRequest,
     Overloaded,
@@ -269,7 +270,7 @@ def test_status_works_without_the_catalog_and_says_why_clients_are_refused(monke
             finding.severity,
             finding.node,
         )
-        assert "access-control.md" in finding.advice
+        assert f"{finding.text}\n    to do: restore its connection" in status_text(status)
         assert table == cluster.call("GetAuthStatus", monitor).nodes[0].table
     with pytest.raises(Unavailable, match="may be out of date"):
         cluster.call("ChangeSetting", ROOT, name="heal", value="off")
