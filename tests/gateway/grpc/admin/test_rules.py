@@ -138,9 +138,9 @@ async def test_right_is_checked_again_after_waiting_in_the_queue() -> None:
         await asyncio.sleep(0)
     bench.set_roles("olga", "monitor")
     calls[0].cancel()
+    release.set()
     with pytest.raises(PermissionDenied):
         await calls[-1]
-    release.set()
     await asyncio.wait(calls)
     results = [line.partition('"result":"')[2].partition('"')[0] for line in bench.audit_lines if '"change"' in line]
     assert [OutcomeUnknown.reason] + ["ok"] * (CALLS_AT_ONCE_MAX - 1) == results, "the cancelled call is audited too"
