@@ -1,5 +1,6 @@
 """Programs that each measure one feature.
 
+- `access_control`: what signed-in clients cost, and how fast many of them sign in.
 - `cores`: the gain from several node processes on each host.
 - `eviction`: the throughput of a full cache.
 - `hit_ratios`: the hit ratios of the eviction policies.

@@ -62,9 +62,11 @@ class Connection:
     out.
     """
 
-    def __init__(self, authority: str, path: str, *, deadlines: bool = True) -> None:
-        """Creates a connection that calls the method `path`. Without `deadlines`, its unary calls have none."""
-        self._unary_blocks = unary_blocks(authority, path, deadlines=deadlines)
+    def __init__(self, authority: str, path: str, *, deadlines: bool = True, authorization: str = "") -> None:
+        """Creates a connection that calls the method `path`. Without `deadlines`, its unary calls have none.
+        `authorization` is the value of that header in its unary calls, or "" for no such header.
+        """
+        self._unary_blocks = unary_blocks(authority, path, deadlines=deadlines, authorization=authorization)
         self._stream_block = stream_block(authority, path)
         self._next_stream = 1
         self._buffer = b""
@@ -255,17 +257,18 @@ class Connection:
         self._send_blocked()
 
 
-def unary_blocks(authority: str, path: str, *, deadlines: bool = True) -> Iterator[bytes]:
+def unary_blocks(authority: str, path: str, *, deadlines: bool = True, authorization: str = "") -> Iterator[bytes]:
     """Yields the header blocks of the unary calls on one connection, without end. They must be sent in this order.
 
     They are encoded as grpc-go does it: every header is Huffman-coded and added to the server's HPACK table, even
     `grpc-timeout`, which has microseconds and differs in each call. So the indexes of the other headers shift with each
     call, and after about 70 calls those headers are evicted and sent again.
     """
+    fields = _request_fields(authority, path) + ([("authorization", authorization)] if authorization else [])
     if deadlines:
         # The first block refers to no earlier one, so the sequence may begin again.
-        return itertools.cycle(_blocks_with_deadlines(authority, path))
-    encoder, fields = hpack.Encoder(), _request_fields(authority, path)
+        return itertools.cycle(_blocks_with_deadlines(tuple(fields)))
+    encoder = hpack.Encoder()
     return itertools.chain([encoder.encode(fields)], itertools.repeat(encoder.encode(fields)))
 
 
@@ -276,11 +279,11 @@ def stream_block(authority: str, path: str) -> bytes:
 
 
 @functools.cache
-def _blocks_with_deadlines(authority: str, path: str) -> list[bytes]:
-    """Returns the header blocks of `DISTINCT_TIMEOUTS` consecutive calls. They are encoded before the load begins,
+def _blocks_with_deadlines(fields: tuple[tuple[str, str], ...]) -> list[bytes]:
+    """Returns the header blocks of `DISTINCT_TIMEOUTS` consecutive calls with the headers `fields`. They are encoded before the load begins,
     because that takes longer than a call.
     """
-    encoder, fields = hpack.Encoder(), _request_fields(authority, path)
+    encoder = hpack.Encoder()
     timeouts_us = range(TIMEOUT_US - DISTINCT_TIMEOUTS, TIMEOUT_US)
     return [encoder.encode([*fields, ("grpc-timeout", f"{timeout_us}u")]) for timeout_us in timeouts_us]
 

@@ -64,8 +64,9 @@ class Target(asyncio.Protocol):
         on_events: "Callable[[Target, list[tuple[int, bytes | None, int]]], None]",
         *,
         deadlines: bool = True,
+        authorization: str = "",
     ):
-        self.core = Connection(authority, path, deadlines=deadlines)
+        self.core = Connection(authority, path, deadlines=deadlines, authorization=authorization)
         self.started_ns: dict[int, int] = {}
         """When each open stream was sent."""
         self._on_events = on_events
@@ -264,14 +265,20 @@ class StreamLoad:
 
 
 async def connected(
-    load: UnaryLoad | StreamLoad, addresses: Sequence[str], path: str, seconds: float, *, deadlines: bool = True
+    load: UnaryLoad | StreamLoad,
+    addresses: Sequence[str],
+    path: str,
+    seconds: float,
+    *,
+    deadlines: bool = True,
+    authorization: str = "",
 ) -> LoadResult:
     """Runs a load on one connection to each address. Without `deadlines`, its unary calls have none."""
     loop = asyncio.get_running_loop()
     async with contextlib.AsyncExitStack() as stack:
         for address in addresses:
             host, _, port = address.rpartition(":")
-            target = Target(address, path, load.on_events, deadlines=deadlines)
+            target = Target(address, path, load.on_events, deadlines=deadlines, authorization=authorization)
             await loop.create_connection(lambda target=target: target, host, int(port))  # type: ignore[misc]
             stack.push_async_callback(_close, target)
             load.targets.append(target)
@@ -309,14 +316,15 @@ def run_unary(
     seconds: float,
     keep_responses: int = 0,
     deadlines: bool = True,
+    authorization: str = "",
 ) -> LoadResult:
     """A closed loop of unary requests for `seconds`, and then until the last of them is answered. Each has a deadline
-    of its own, unless `deadlines` is false.
+    of its own, unless `deadlines` is false, and the header `authorization` if that is given.
     """
 
     async def run() -> LoadResult:
         load = UnaryLoad(requests, outstanding, keep_responses=keep_responses)
-        return await connected(load, addresses, path, seconds, deadlines=deadlines)
+        return await connected(load, addresses, path, seconds, deadlines=deadlines, authorization=authorization)
 
     return measured(run())
 
