@@ -19,8 +19,10 @@ from raftcache.auth.roles import ADMIN_ROLE, BUILTIN_ROLES, NAME_LENGTH_MAX, Rol
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import UserId
 
-TABLE_BYTES_MAX: Final = 4 << 20
-"""The most bytes of the encoded table. That is room for 10,000 users with a password, a role and a token each."""
+TABLE_BYTES_MAX: Final = 3 << 20
+"""The most bytes of the encoded table. That is room for 8,000 users with a password and a token each. One log entry may
+hold the table twice, as a patch and as a full copy, and must fit into a frame of 8 MiB.
+"""
 PASSWORDS_MAX: Final = 2
 """The most passwords that a user has at a time: the old and the new one, while clients change over."""
 ROLES_PER_USER_MAX: Final = 32

@@ -112,7 +112,7 @@ def test_odd_names_are_refused(name: str) -> None:
         (lambda table: table.with_token("t", Token("nobody", "", 0, 1)), "no user"),
         (lambda table: table.with_token("t", Token("ada", "", 0, 1, "two\nlines")), "printable"),
         (changed("ada", password_hashes=("1", "2", "3")), "2 passwords already"),
-        (changed("ada", password_hashes=("h" * (4 << 20),)), "4 MiB"),
+        (changed("ada", password_hashes=("h" * (3 << 20),)), "3 MiB"),
     ],
 )
 def test_bad_change_is_refused_with_its_reason(change: Change, words: str) -> None:

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Generic, Protocol, TypeVar
 
-from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
+from raftcache.errors import BatchTooLarge, DeadlineExpired, OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import CATALOG_SHARD, NodeId, Slot
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.registry import ReplicaRegistry
@@ -211,6 +211,15 @@ class ReplicatedDocument(Generic[D]):
         # Cache what the other nodes will decode from the patch, and not `changed` itself.
         outcome = self._cache.patched(current, patch, epoch)
         operation = self._store.write_patch(patch, outcome, has_base=self._has_base)
+        settings = self._env.settings
+        # An entry that does not fit into a frame could never be replicated, and would stop the catalog for good.
+        if (
+            operation.request_bytes() + max(settings.entry_bytes_max, settings.append_bytes_max)
+            > settings.frame_bytes_max
+        ):
+            size = operation.request_bytes()
+            done(BatchTooLarge(f"this change of the cluster metadata takes {size} bytes: raise limits.frame_bytes_max"))
+            return
 
         def on_result(result: object) -> None:
             if isinstance(result, RaftCacheError):

@@ -348,7 +348,7 @@ def test_full_table_reaches_a_joining_and_a_lagging_node(monkeypatch: pytest.Mon
     nodes, lagging, joining = cluster.nodes, cluster.nodes.add(), cluster.nodes.add()
     join(nodes, lagging, nodes[1])
     lagging.stop()
-    cluster.set_table(with_many_users(cluster.table, 10_700))
+    cluster.set_table(with_many_users(cluster.table, 8_000))
     assert 0.95 * TABLE_BYTES_MAX < len(cluster.table.encode()) < TABLE_BYTES_MAX
     lagging.start()
     join(nodes, joining, nodes[1])

@@ -2,10 +2,12 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 
 import pytest
 
-from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.errors import BatchTooLarge, OutcomeUnknown, RaftCacheError
 from raftcache.ids import NodeId
 from raftcache.shard.reconcile.replicated_document import PULL_EVERY_TICKS, DocumentKind, ReplicatedDocument
 from raftcache.shard.rpc.declaration import Rpc
@@ -90,6 +92,16 @@ def test_each_change_is_pushed() -> None:
         leader.engine.replicated_metadata.update(lambda d: replace(d, next_replica=d.next_replica + 1), lambda _: None)
         nodes.tick(3)
         assert {1 + number} == {node.engine.metadata.epoch for node in nodes}
+
+
+def test_change_that_fits_into_no_frame_is_refused() -> None:
+    """It is never proposed, so the catalog goes on with the next change."""
+    nodes = InProcessCluster(1, frame_bytes_max=128 << 10, entry_bytes_max=32 << 10, append_bytes_max=32 << 10)
+    metadata, outcomes = nodes.lead(CATALOG).engine.replicated_metadata, list[object]()
+    for size in (50 << 10, 10 << 10):
+        metadata.update(partial(replace, session_limits={"x" * size: 1}), outcomes.append)
+        nodes.tick(3)
+    assert [BatchTooLarge, ClusterMetadata] == list(map(type, outcomes))
 
 
 def test_write_whose_outcome_is_unknown_is_looked_after(monkeypatch: pytest.MonkeyPatch) -> None:
