@@ -17,11 +17,15 @@ from raftcache.auth.password_verifier import host_of
 from raftcache.clock import NS_PER_SECOND, Clock
 
 WINDOW_NS: Final = 10 * NS_PER_SECOND
-"""The period for which the rate limits count lines, and after which suppressed lines are reported."""
+"""The length of a rate-limit window of the audit log. When a window ends, the log reports how many records it
+suppressed.
+"""
 LINES_PER_KIND_MAX: Final = 2_000
 """The most lines of one `AuditKind` in one window. A flood of one kind thus writes about 40 kB a second."""
 LINES_PER_HOST_MAX: Final = 200
-"""The most sign-ins, failed sign-ins or refusals of one host that are written in one window, for each of the three."""
+"""The most audit lines about one host in one rate-limit window. Sign-ins, failed sign-ins and refusals each have this
+limit.
+"""
 REPEATS_MAX: Final = 10
 """The most sign-ins or refusals with the same user, host, action and result that are written in one window."""
 TEXT_LENGTH_MAX: Final = 512
@@ -38,7 +42,9 @@ class AuditKind(StrEnum):
     REFUSAL = "refusal"
     """A request was refused, because its client is not signed in or lacks a right."""
     CHANGE = "change"
-    """An admitted request to change the cluster, a namespace or access control, or to make a backup, has ended."""
+    """The client was allowed to try to change the cluster, a namespace or access control, or to make a backup. The line
+    has the result.
+    """
 
 
 class AuditLog:
@@ -59,7 +65,9 @@ class AuditLog:
         self._repeats: dict[tuple[AuditKind, str, str, str, str], int] = {}
         """How often each combination of kind, user, host, action and result has occurred in the current window."""
         self._dropped = dict.fromkeys(AuditKind, 0)
-        """The number of records of each kind that the current window had no room for."""
+        """The number of records of each kind that the limits per kind and per host have suppressed in the current
+        window.
+        """
 
     def record(self, kind: AuditKind, *, user: str, address: str, action: str, result: str, detail: str = "") -> None:
         """Writes that `user`, connected from `address`, tried `action`, unless a rate limit suppresses the line.

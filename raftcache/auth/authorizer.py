@@ -47,13 +47,13 @@ _NEVER: Final = 1 << 62
 
 
 class TableState(Enum):
-    """How far a node can rely on its copy of the table of users and roles."""
+    """How far a node can rely on its copy of the users, roles and tokens."""
 
     CURRENT = "current"
     """The catalog has confirmed the copy within the grace period, or access control is off."""
     EXPIRED = "expired"
-    """The copy is unconfirmed since the node started, or for longer than the grace period. It may lack revocations, so
-    it admits users only to look at the cluster's status.
+    """The catalog has not confirmed the copy since the node started, or for longer than the grace period. The copy may
+    lack revocations, so users may only look at the cluster's status.
     """
     MISSING = "missing"
     """The node has lost its copy, and does not even know whether access control is on."""
@@ -77,10 +77,10 @@ class Authorizer:
         node_secret_digests: Sequence[str] = (),
         always_enabled: bool = False,
     ) -> None:
-        """Creates an authorizer with an empty table; `set_table` gives it the cluster's.
+        """Creates an authorizer that knows no users; `set_table` gives it the cluster's users, roles and tokens.
 
-        `node_secret_digests` are the hashes of tokens that sign in as an administrator at this node, whatever the table
-        says. With `always_enabled`, clients must sign in even if the table says that access control is off.
+        `node_secret_digests` are the hashes of tokens that sign in as an administrator at this node without belonging
+        to a user. With `always_enabled`, clients must sign in even if the cluster has access control off.
         """
         self.audit = audit
         self.node_secret_digests: tuple[str, ...] = tuple(node_secret_digests)
@@ -94,7 +94,7 @@ class Authorizer:
         self._clock = clock
         self._verifier = verifier
         self._permissions: dict[str, Permissions] = {}
-        """The permissions of the users who have signed in since the table last changed, by name."""
+        """The permissions of the users who have signed in since `set_table` last changed anything, by name."""
         self._users_by_certificate: dict[str, str] = {}
         self._next_expiry_ms = _NEVER
         """The wall-clock time at which the first of the tokens in use expires."""
@@ -106,7 +106,9 @@ class Authorizer:
     # --- Following the table ------------------------------------------------------------------------------------------
 
     def set_table(self, table: AuthTable, state: TableState = TableState.CURRENT) -> None:
-        """Decides by `table` from the next request on. It is cheap if neither the table nor its `state` has changed."""
+        """Checks all later requests against the users, roles and tokens in `table`. `state` says whether that copy is
+        known to be up to date. The call is cheap if neither has changed.
+        """
         if table is self.table and state is self.state:
             return
         if table is not self.table:
@@ -119,7 +121,9 @@ class Authorizer:
         self.generation += 1
 
     def set_node_secrets(self, digests: Sequence[str]) -> None:
-        """Replaces the hashes of the tokens that sign in as an administrator at this node, whatever the table says."""
+        """Replaces the hashes of the tokens that sign in as an administrator at this node without belonging
+        to a user.
+        """
         if tuple(digests) != self.node_secret_digests:
             self.node_secret_digests = tuple(digests)
             self.generation += 1
@@ -139,7 +143,7 @@ class Authorizer:
                     callback()
 
     def subscribe(self, callback: Callable[[], None]) -> None:
-        """Has `callback` called, at the next `tick`, whenever the rights of any client may have changed."""
+        """Registers `callback`, which `tick` then calls whenever the rights of any client may have changed."""
         self._subscribers[callback] = None
 
     def unsubscribe(self, callback: Callable[[], None]) -> None:
@@ -147,8 +151,10 @@ class Authorizer:
         self._subscribers.pop(callback, None)
 
     def preview(self, table: AuthTable) -> "Authorizer":
-        """Returns an authorizer that decides as this one would by `table`, which must have the same passwords. It audits
-        nothing, but wrong passwords count as guesses.
+        """Returns a second authorizer, with which to try out credentials against the users, roles and tokens in
+        `table`. `table` must have the same passwords as the current one.
+
+        The new authorizer writes no audit log, but wrong passwords still delay their host's later attempts.
         """
         audit = AuditLog(lambda kind, line: None, self._clock)
         other = Authorizer(self._clock, self._verifier, audit, node_secret_digests=self.node_secret_digests)
@@ -158,8 +164,8 @@ class Authorizer:
     # --- Who is the client? -------------------------------------------------------------------------------------------
 
     def is_ready(self, login: Login) -> bool:
-        """Returns whether the client's requests can be decided at once, be it with a yes or a no. If not, its password
-        must be checked first: see `when_ready`.
+        """Returns whether the client's requests can be allowed or refused without waiting. If not, its password must be
+        checked first: see `when_ready`.
         """
         if login.generation != self.generation:
             self._resolve(login)
@@ -181,8 +187,9 @@ class Authorizer:
             done()
 
     def _on_verified(self, login: Login, hashes: tuple[str, ...], done: Callable[[], None], matched: str) -> None:
-        """Records in `login` which of the stored `hashes` its password has `matched`, and calls `done`. If the user's
-        passwords have changed meanwhile, it checks again first.
+        """Stores the result of a password check in `login`, and calls `done`. `matched` is the one of the stored
+        `hashes` that the password matches, or "". If the user's passwords have changed meanwhile, it checks again
+        first.
         """
         if matched:
             login.matched_hash = matched
@@ -192,10 +199,11 @@ class Authorizer:
         self.when_ready(login, done)
 
     def permissions(self, login: Login, action: str) -> Permissions:
-        """Returns what the client may do. While access control is off, that is everything.
+        """Returns what the client may do. While access control is off, that is everything. `action` names the request,
+        such as `redis.get`, for the audit log's record of a refusal.
 
-        Raises: `Unauthenticated` if it is not signed in; `Unavailable` if this node's table is missing or has expired;
-        `Overloaded` if its password has not been checked yet.
+        Raises: `Unauthenticated` if the client is not signed in; `Unavailable` if this node has lost its copy of the
+        users, roles and tokens, or the copy may be out of date; `Overloaded` if the password has not been checked yet.
         """
         if login.generation != self.generation:
             self._resolve(login)
@@ -211,7 +219,9 @@ class Authorizer:
         return self.is_ready(login) and login.permissions is not None
 
     def _resolve(self, login: Login) -> None:
-        """Decides by the current table who the client is, and stores the result in `login`."""
+        """Checks the credentials in `login` against the current users and tokens. It stores in `login` the client's
+        permissions, or why it is refused, or that its password must be hashed first.
+        """
         login.generation, login.permissions, login.unverified = self.generation, None, False
         secret = login.secret
         if not self.enabled:
@@ -286,7 +296,7 @@ class Authorizer:
 
     def _claimed_permissions(self, login: Login) -> Permissions:
         """Returns the unrestricted permissions of a client while access control is off, with the id of the user that it
-        claims to be. So its sessions and leases remain its own when access control is switched on.
+        claims to be. That id keeps the client's sessions and leases its own when access control is switched on.
         """
         token = self.table.tokens.get(token_id_of(login.secret))
         name = token.user if token is not None else login.user or self._user_of_certificate(login)
@@ -297,7 +307,9 @@ class Authorizer:
         return self._permissions[name]
 
     def _admit(self, login: Login, method: str, name: str, detail: str) -> None:
-        """Gives `login` the permissions of the user `name`, who has signed in by `method`, such as `password`."""
+        """Gives `login` the permissions of the user `name`, who has signed in by `method`, such as `password`. It
+        audits the sign-in, with `detail` as further text.
+        """
         if name not in self._permissions:
             user = self.table.users[name]
             self._permissions[name] = Permissions(name, user.id, self.table.rights_of(user))
@@ -310,7 +322,9 @@ class Authorizer:
         self._audit_sign_in(login, method, Unauthenticated.reason, refusal)
 
     def _audit_sign_in(self, login: Login, method: str, result: str, detail: str) -> None:
-        """Writes the result of signing in by `method` to the audit log, unless it is the same as this login's last."""
+        """Writes the `result` of signing in by `method`, such as `password`, to the audit log with the text `detail`.
+        It writes nothing if the last result for this `login` was the same.
+        """
         if login.audited != result:
             login.audited = result
             kind = AuditKind.SIGN_IN if result == "ok" else AuditKind.SIGN_IN_FAILED
@@ -318,9 +332,9 @@ class Authorizer:
             self.audit.record(kind, user=user, address=login.address, action=method, result=result, detail=detail)
 
     def user_name(self, login: Login) -> str:
-        """Returns the name by which logs may refer to the client: that of its user, also if signing in has failed.
+        """Returns the name of the client's user for logs, also if signing in has failed.
 
-        It is "" unless the user exists, because a name that is not one may be a password in the wrong field.
+        It returns "" if no such user exists, because the client may have sent its password in place of the name.
         """
         if login.permissions is not None:
             return login.permissions.user
@@ -345,7 +359,9 @@ class Authorizer:
         return Unauthenticated(login.refusal)
 
     def _table_unusable(self) -> Unavailable:
-        """Returns the error for a request that this node cannot decide, because its table is missing or has expired."""
+        """Returns the error for a request whose rights this node cannot check: it has lost its copy of the users, roles
+        and tokens, or the catalog (shard 0) has not recently confirmed that the copy is up to date.
+        """
         if self.state is TableState.MISSING:
             return Unavailable(
                 "this node has lost its copy of the users and roles, and waits for another node's",
@@ -360,7 +376,11 @@ class Authorizer:
     # --- What may the client do? --------------------------------------------------------------------------------------
 
     def require_key(self, login: Login, action: str, namespace: str, key: bytes, *, reads: bool, writes: bool) -> None:
-        """Requires the right to read `key` in the named namespace if `reads`, and the right to write it if `writes`."""
+        """Requires the right to read `key` in the named namespace if `reads`, and the right to write it if `writes`.
+        `action` names the request for the audit log.
+
+        Raises: `PermissionDenied` if a right is missing; the errors of `permissions`.
+        """
         permissions = self.permissions(login, action)
         if permissions.all_keys:
             return
@@ -374,7 +394,9 @@ class Authorizer:
         self, login: Login, action: str, namespace: str, lo: bytes, hi: bytes | None, *, reads: bool, writes: bool
     ) -> None:
         """Requires the right to read (if `reads`) and to write (if `writes`) every key of `[lo, hi)` in the named
-        namespace. A `hi` of None means no upper bound.
+        namespace. A `hi` of None means no upper bound. `action` names the request for the audit log.
+
+        Raises: `PermissionDenied` if a right is missing; the errors of `permissions`.
         """
         permissions = self.permissions(login, action)
         if permissions.all_keys:
@@ -387,22 +409,30 @@ class Authorizer:
             raise self.deny(login, action, f"read {keys} in namespace {_quoted(namespace)}")
 
     def require_namespace_admin(self, login: Login, action: str, namespace: str) -> None:
-        """Requires the right to administer the named namespace, which need not exist."""
+        """Requires the right to administer the named namespace, which need not exist. `action` names the request for
+        the audit log.
+
+        Raises: `PermissionDenied` if the right is missing; the errors of `permissions`.
+        """
         if not self.permissions(login, action).in_namespace(namespace).admin:
             raise self.deny(login, action, f"administer namespace {_quoted(namespace)}")
 
     def require_privilege(self, login: Login, action: str, privilege: Privilege) -> None:
-        """Requires a right that concerns no particular key, such as running scripts or changing the cluster.
+        """Requires a right that concerns no particular key, such as running scripts or changing the cluster. `action`
+        names the request for the audit log.
 
-        `Privilege.MONITOR` is granted even by a table that has expired, so that operators can see what is wrong.
+        `Privilege.MONITOR` works even if this node's copy of the users and roles may be out of date, so that operators
+        can see what is wrong.
+
+        Raises: `PermissionDenied` if the right is missing; the errors of `permissions`.
         """
         permissions = login.permissions if privilege is Privilege.MONITOR and self.is_ready(login) else None
         if not (permissions or self.permissions(login, action)).has(privilege):
             raise self.deny(login, action, f"do this without the privilege {privilege.value}")
 
     def may_monitor(self, login: Login) -> bool:
-        """Returns whether the client is signed in and has `Privilege.MONITOR`, even by a table that has expired. It
-        records no refusal.
+        """Returns whether the client is signed in and has `Privilege.MONITOR`, even if this node's copy of the users
+        and roles may be out of date. It records no refusal.
         """
         permissions = login.permissions if self.is_ready(login) else None
         return permissions is not None and permissions.has(Privilege.MONITOR)
@@ -453,8 +483,8 @@ class _InlineHashScheduler:
 
 
 def standalone_authorizer() -> Authorizer:
-    """Returns an authorizer that is attached to no node, event loop or audit file. It allows everything until it is
-    given a table.
+    """Returns an authorizer that is attached to no node, event loop or audit file. It allows everything until
+    `set_table` switches access control on.
     """
     clock = SystemClock()
     scheduler: HashScheduler = _InlineHashScheduler()

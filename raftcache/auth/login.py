@@ -31,7 +31,7 @@ class Login:
         self.permissions: Permissions | None = None
         """What the client may do, or None if it is not signed in."""
         self.refusal = ""
-        """Why the client is not signed in, as it is told."""
+        """The error message that tells the client why it is not signed in."""
         self.unverified = False
         """Whether the password has yet to be checked, which takes a while."""
         self.matched_hash = ""

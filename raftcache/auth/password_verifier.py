@@ -32,7 +32,9 @@ FAILURES_WITHOUT_DELAY: Final = 3
 DELAY_NS_MAX: Final = NS_PER_SECOND
 """The longest that an attempt is delayed. It stays well below the connect timeouts of client libraries."""
 FORGET_FAILURES_NS: Final = 60 * NS_PER_SECOND
-"""How long after its last failure a pair of host and user is no longer delayed."""
+"""How long the wrong passwords of a host for one user are remembered after the last of them. Its attempts are then no
+longer delayed.
+"""
 ATTEMPTS_WAITING_MAX: Final = 64
 """The most different passwords that one host may have waiting for one user. With `DELAY_NS_MAX` it limits guesses to 64
 a second, however many connections the host opens.
@@ -40,7 +42,9 @@ a second, however many connections the host opens.
 WRONG_PASSWORDS_KEPT: Final = 8
 """How many wrong passwords are remembered per pair of host and user, so that repeating one does not count again."""
 PAIRS_MAX: Final = 10_000
-"""The most pairs of host and user whose failures are remembered, for users that exist and again for those that do not."""
+"""The most pairs of host and user name whose failed sign-ins are remembered. The limit applies separately to users that
+have a password and to all other names.
+"""
 ATTEMPTS_PER_HOST_MAX: Final = 4_096
 """The most attempts that one host may have waiting for all users together. Hashing that many takes two minutes."""
 
@@ -81,7 +85,9 @@ class _Pair:
     """The attempts without a result yet, by the password's digest and the stored hashes."""
 
     def suspicion(self, now_ns: int) -> int:
-        """Returns the number of recent failures plus that of the waiting attempts, any of which may be a guess."""
+        """Returns the number of recent failures plus the number of waiting attempts, any of which may be a guess. It
+        first forgets the failures if the last one is older than `FORGET_FAILURES_NS`.
+        """
         if now_ns - self.failed_ns > FORGET_FAILURES_NS:
             self.failures = 0
             self.wrong.clear()
@@ -108,11 +114,15 @@ class PasswordVerifier:
         """The attempts that wait for the hashing thread, by host. The first host is next."""
         self._hashing = False
         self._hash_ns = 30 * NS_PER_MS
-        """How long the last hashing took, which is how long a refusal without hashing is made to take."""
+        """How long the last hashing took. A wrong password that needs no hashing is refused only after this
+        time too.
+        """
 
     def recall(self, address: str, user: str, password: bytes, hashes: tuple[str, ...]) -> str | None:
-        """Answers at once if it can: returns the one of `hashes` that `password` is remembered to match, or "" if this
-        host has tried it in vain before. Returns None if `verify` must decide, as it must for a host that is delayed.
+        """Checks the `password` that a client at `address` gave for `user` against earlier results, without hashing.
+
+        Returns the one of the user's stored `hashes` that it has matched before, or "" if this host has tried it and
+        failed. Returns None if the caller must use `verify`: the password is new, or the host has guessed too often.
         """
         digest = self._digest(password)
         pair = self._pairs[bool(hashes)].get((host_of(address), user))
@@ -159,7 +169,9 @@ class PasswordVerifier:
         return next((each for each in hashes if hmac.compare_digest(self._remembered.get(each, b""), digest)), "")
 
     def _pair(self, host: str, user: str, *, has_password: bool) -> _Pair:
-        """Returns the record of this host's attempts as `user`, creating it and dropping the oldest if necessary."""
+        """Returns the record of this host's attempts as `user`, creating it and dropping the oldest if necessary.
+        Records are kept in two separate caches, and `has_password`, whether the user has one, selects the cache.
+        """
         pairs = self._pairs[has_password]
         pair = pairs[host, user] = pairs.pop((host, user), _Pair())
         if len(pairs) > PAIRS_MAX:
@@ -167,14 +179,16 @@ class PasswordVerifier:
         return pair
 
     def _enqueue(self, attempt: _PasswordAttempt) -> None:
-        """Queues an attempt whose delay has passed for the hashing thread, unless remembered passwords decide it."""
+        """Queues an attempt whose delay has passed for the hashing thread, unless the remembered passwords already show
+        whether it is right.
+        """
         if not self._maybe_finish_without_hashing(attempt):
             self._hash_queues.setdefault(attempt.host, deque()).append(attempt)
             self._hash_next()
 
     def _maybe_finish_without_hashing(self, attempt: _PasswordAttempt) -> bool:
-        """Finishes the attempt if its password is remembered, or if all the user's passwords are and it is none of
-        them. Returns whether it did.
+        """Finishes the attempt without hashing if its result is known, and returns whether it is. The password is right
+        if it has matched before. It is wrong if all of the user's passwords are remembered and it differs from them.
         """
         if matched := self._remembered_hash(attempt.digest, attempt.hashes):
             self._finish(attempt, matched)
@@ -225,8 +239,8 @@ class PasswordVerifier:
 
 
 def host_of(address: str) -> str:
-    """Returns the host of the socket address `host:port`, as one party: an IPv4 address, or the /64 network of an IPv6
-    address, because a single machine usually owns all of that.
+    """Returns the host of the socket address `host:port`, under which rate limits count a client. That is its IPv4
+    address, or the /64 network of its IPv6 address, because a single machine usually owns that whole network.
     """
     host = address.rpartition(":")[0] or address
     if not host.startswith("["):

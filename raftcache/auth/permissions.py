@@ -7,8 +7,8 @@ from raftcache.auth.roles import Access, Privilege, Role
 from raftcache.ids import UserId
 
 NAMESPACES_CACHED_MAX: Final = 128
-"""The most namespaces for which a user's merged rights are cached. A cluster has half as many, but a client can name
-any.
+"""The most namespaces for which a user's merged rights are cached. A cluster has at most half as many, but clients can
+also name namespaces that do not exist.
 """
 
 KeyRange = tuple[bytes, bytes | None]
@@ -99,7 +99,7 @@ class NamespacePermissions:
 
 
 class Permissions:
-    """Everything that one user may do, as of one version of the table of users and roles. It never changes."""
+    """Everything that one user may do, as of one version of the cluster's users and roles. It never changes."""
 
     def __init__(self, user: str, user_id: UserId, rights: Role) -> None:
         self.user = user

@@ -47,12 +47,13 @@ def decode_saved_table(data: bytes) -> AuthTable:
 
 
 def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool) -> tuple[AuthTable, list[str]]:
-    """Returns the table that a cluster with the table `own` has after the restore of a backup with the table `saved`,
-    and messages for the operator about what was left out.
+    """Merges a backup's users, roles and tokens (`saved`) into the cluster's (`own`). Returns the result, and messages
+    for the operator about what was left out. A user that both have stays as it is in `own`.
 
-    `always_enabled` says that the cluster's nodes make clients sign in even while access control is off.
+    `always_enabled` says that the cluster's nodes make clients sign in even while access control is off. If clients
+    must sign in here and the backup has access control off, nothing of `saved` is taken.
 
-    Raises: `PreconditionFailed`, with advice, if the two tables cannot be combined safely.
+    Raises: `PreconditionFailed`, with advice, if the result would be unsafe or too large.
     """
     if not saved.enabled and (own.enabled or always_enabled):
         message = (
@@ -84,8 +85,8 @@ def merge_saved_table(own: AuthTable, saved: AuthTable, *, always_enabled: bool)
 
 
 def _require_compatible(own: AuthTable, saved: AuthTable, *, trusts_own_users: bool) -> None:
-    """Raises `PreconditionFailed` if adding the backup's table `saved` to the cluster's table `own` would give somebody
-    rights that were meant for another. Without `trusts_own_users`, the cluster must have no users.
+    """Raises `PreconditionFailed` if adding the backup's users and roles (`saved`) to the cluster's (`own`) would give
+    somebody rights that were meant for another. Without `trusts_own_users`, the cluster must have no users.
     """
     if own.users and not trusts_own_users:
         raise PreconditionFailed(

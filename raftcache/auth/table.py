@@ -20,8 +20,8 @@ from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import UserId
 
 TABLE_BYTES_MAX: Final = 3 << 20
-"""The most bytes of the encoded table. That is room for 8,000 users with a password and a token each. One log entry may
-hold the table twice, as a patch and as a full copy, and must fit into a frame of 8 MiB.
+"""The most bytes of all users, roles and tokens as JSON. That is room for 8,000 users with a password and a token each.
+One log entry may hold them twice, as a patch and as a full copy, and must fit into a frame of 8 MiB.
 """
 PASSWORDS_MAX: Final = 2
 """The most passwords that a user has at a time: the old and the new one, while clients change over."""
@@ -64,7 +64,7 @@ class AuthTable:
     """One immutable version of a cluster's users, roles and API tokens, and of the switch for access control."""
 
     enabled: bool = False
-    """Whether clients must sign in. While it is off, everybody may do everything, including preparing this table."""
+    """Whether clients must sign in. While it is off, everybody may do everything, including adding users and roles."""
     next_user_id: int = 1
     """The id that the next new user gets."""
     users: dict[str, User] = field(default_factory=dict)
@@ -73,7 +73,7 @@ class AuthTable:
     tokens: dict[str, Token] = field(default_factory=dict)
 
     def encode(self) -> bytes:
-        """Returns the whole table, with all hashes, as JSON."""
+        """Returns all users, roles and tokens, with the hashes of their secrets, as JSON."""
         return json.encode(self, order="deterministic")
 
     @staticmethod
@@ -135,8 +135,8 @@ class AuthTable:
     ) -> "AuthTable":
         """Returns the table with a new user, or `self` if exactly this user exists already.
 
-        Raises: `InvalidRequest` for an invalid name; `PreconditionFailed` if another user has the name, or a role does
-        not exist.
+        Raises: `InvalidRequest` for an invalid name; `PreconditionFailed` if a user with this name has other roles or
+        credentials, another user has the certificate name, or a role does not exist.
         """
         check_name("user", name)
         hashes = (password_hash,) if password_hash else ()
@@ -222,7 +222,8 @@ class AuthTable:
         return self._changed(replace(self, tokens=tokens))
 
     def _changed(self, new: "AuthTable") -> "AuthTable":
-        """Returns the table `new` after checking the rules that hold for every table, or `self` if the two are equal.
+        """Validates `new`, a changed version of these users, roles and tokens, and returns it, or `self` if it is
+        equal.
 
         Raises: `PreconditionFailed` if `new` would lock out all administrators, or is too large.
         """
