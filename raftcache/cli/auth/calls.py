@@ -42,9 +42,8 @@ def fetch(target: Target, request: Any) -> Any:
 
 
 def fetch_all(target: Target, request: Any, field: str) -> list[Any]:
-    """Returns the entries in `field` of all pages that a request to list users, roles or tokens yields.
-
-    Raises: `CliError`.
+    """Sends a request to list users, roles or tokens, page after page, and returns the entries of all pages. `field`
+    names the repeated field of the response that holds them. Raises: `CliError`.
     """
     name, response = _method_of(request)
     entries: list[Any] = []
@@ -71,8 +70,10 @@ def send_change(target: Target, request: Any) -> Any:
 
 
 def print_change(change: "auth_pb2.AuthChange", output: str, *, secret: str = "", more: Document | None = None) -> None:
-    """Prints the outcome of a change of access control. A new `secret` goes to standard output alone. The JSON form has
-    the fields in `more` too, which must include that secret.
+    """Prints the outcome of a change of access control in the format `output`, with its warnings.
+
+    As text, a new password or token in `secret` is all that goes to standard output. As JSON, `secret` is ignored and
+    the fields in `more` are added, so they must include it.
     """
     warnings = list(change.warnings)
     if change.lagging_nodes:

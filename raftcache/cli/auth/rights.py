@@ -14,8 +14,10 @@ if TYPE_CHECKING:
 
 
 def _key_prefix(text: str) -> bytes:
-    """Parses a prefix. Raises: `BadParameter` if it is empty, which an unset shell variable must not turn into a right
-    on everything, or if it looks like a pattern.
+    """Returns a key prefix from the command line as bytes.
+
+    Raises: `BadParameter` if it ends in `*` like a pattern, or is empty. An unset shell variable must not grant a right
+    on all keys.
     """
     if not text:
         raise click.BadParameter("the prefix is empty")

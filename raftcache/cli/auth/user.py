@@ -129,7 +129,9 @@ def password(
 
 
 def _send_password(target: Target, request: Any, source: PasswordSource, output: str) -> None:
-    """Sends a request with the field `password`, and prints the outcome, with the password if it was generated."""
+    """Sends an admin request that has the field `password`, and prints the outcome in the format `output`. If `source`
+    has generated the password, it prints that too.
+    """
     change = send_change(target, request).change
     secret = request.password.decode() if source.generate else ""
     print_change(change, output, secret=secret, more={"password": secret or None})

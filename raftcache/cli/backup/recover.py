@@ -89,7 +89,9 @@ def recover(
 
 
 def _switch_name(auth: "AuthTable | None") -> str:
-    """Returns whether access control is "on" or "off" in the table `auth`, or "unknown" if there is none."""
+    """Returns whether access control is "on" or "off" according to the recovered `auth`, or "unknown" if
+    that is None.
+    """
     return "unknown" if auth is None else "on" if auth.enabled else "off"
 
 

@@ -124,8 +124,8 @@ def init(
 def _with_first_admin(
     target: Target, request: "admin_pb2.InitRequest", name: str | None, password_source: PasswordSource
 ) -> Target:
-    """Writes the first administrator `name` and its password into `request`, and returns `target` with these
-    credentials. Without a name it returns `target` itself.
+    """Writes the first administrator `name` and its password, read from `password_source`, into `request`, and returns
+    `target` with these credentials. Without a name it returns `target` itself.
     """
     from raftcache.auth.roles import check_name
     from raftcache.client.model.credentials import Credentials
@@ -141,7 +141,7 @@ def _with_first_admin(
 
 
 def _signs_in(target: Target) -> bool:
-    """Returns whether the node at `target` accepts its credentials."""
+    """Returns whether the node at `target` accepts the credentials in `target`."""
     from raftcache.admin.v1 import auth_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
 

@@ -13,12 +13,16 @@ from raftcache.cli.toolkit.output import format_timestamp, plural
 from raftcache.errors import RaftCacheError
 
 EXPIRES_SOON_MS = 14 * 86_400_000
-"""A token gets a warning in the last tenth of its lifetime, but no earlier than this many milliseconds before its end."""
+"""`raftcache doctor` warns of a token in the last tenth of its lifetime, but at most this many milliseconds before it
+expires.
+"""
 
 
 def check_access_control(admin: AdminClient, now_ms: int) -> list[CheckResult]:
-    """Asks the cluster for the state of access control, and for the tokens that the caller may list, and returns the
-    doctor's results. `now_ms` is the time in milliseconds since 1970.
+    """Runs the checks of access control for `raftcache doctor`, and returns their warnings, or one "ok" result.
+
+    It warns if access control is off although users exist, no administrator can sign in, a peer port lacks TLS, or a
+    token that the caller may list expires soon. `now_ms` is the time in milliseconds since 1970.
     """
     try:
         status = admin.query("GetAuthStatus", auth_pb2.GetAuthStatusRequest(), auth_pb2.GetAuthStatusResponse)
@@ -48,8 +52,8 @@ def _tokens(admin: AdminClient) -> Iterator[auth_pb2.Token]:
 def access_results(
     status: auth_pb2.GetAuthStatusResponse, tokens: list[auth_pb2.Token], now_ms: int
 ) -> list[CheckResult]:
-    """Returns the warnings that follow from the state of access control and from some API `tokens`, or one "ok" result.
-    `now_ms` is the time in milliseconds since 1970.
+    """Returns the warnings of `raftcache doctor` about the cluster's access control and about those of the API `tokens`
+    that expire soon, or one "ok" result if there are none. `now_ms` is the time in milliseconds since 1970.
     """
     found = []
     if not status.enabled and status.users:

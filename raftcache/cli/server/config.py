@@ -83,8 +83,8 @@ def check_certificates(settings: "Config") -> None:
 
 
 def check_auth(settings: "Config") -> None:
-    """Checks the bootstrap token, and that `auth.required` fits the cluster of the data directory. Raises:
-    `ConfigError`.
+    """Checks that the bootstrap token's file is usable, and that `auth.required` is not set on a member of a cluster
+    whose access control is off. Raises: `ConfigError`.
     """
     if settings.auth.required or settings.auth.bootstrap_token_file:
         # This too needs the server extra.

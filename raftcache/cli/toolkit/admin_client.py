@@ -231,15 +231,16 @@ class AdminClient:
         return self._read(name, request, response)
 
     def change(self, name: str, request: Message, response: type[Response]) -> Response:
-        """Calls the method `name`, which changes something, at one endpoint after the other until a node decides it.
+        """Calls the admin method `name`, which changes the cluster, and returns its reply as a message of type
+        `response`. It tries one endpoint after the other until a node carries out or refuses the request.
 
-        Raises: `OutcomeUnknown` if the call timed out and the change may be under way; the node's refusal.
+        Raises: `OutcomeUnknown` if the call timed out and the change may be under way; the node's error if it refuses.
         """
         return self._change(name, request, response)
 
     def choose_endpoint(self) -> None:
-        """Makes later calls ask the endpoint first that sees most of the cluster. If the user may not see the cluster's
-        status, that is the first endpoint that responds.
+        """Selects the endpoint that later calls try first: the node that sees most of the cluster or, if the user may
+        not see the cluster's status, the first node that responds.
         """
         with suppress(PermissionDenied):
             self.cluster()

@@ -87,7 +87,7 @@ def new_password_options(*, may_generate: bool) -> Callable[[Callable[..., Any]]
 
 
 def require_private_connection(target: targets.Target) -> None:
-    """Applies the rule for credentials to a new password or token that a command is about to send.
+    """Checks that a new password or token may be sent to the endpoints of `target`.
 
     Raises: `ConfigError` if it would travel to another machine without TLS, and the user has not allowed that.
     """

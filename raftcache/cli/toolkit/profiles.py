@@ -48,8 +48,8 @@ class Profiles:
         return self.by_name[name]
 
     def name_for(self, endpoints: tuple[str, ...]) -> str:
-        """Returns the name of the profile that lists all of `endpoints`. Among several such profiles it is the current
-        one. It is empty if that leaves none.
+        """Returns the name of the profile that lists all of `endpoints`. If several do, it returns the current
+        profile's name if that is among them. In all other cases it returns "".
         """
         names = [name for name, profile in self.by_name.items() if set(endpoints) <= set(profile.endpoints)]
         return self.current if self.current in names else names[0] if len(names) == 1 else ""

@@ -75,8 +75,10 @@ class Target:
         return (value.encode(errors="replace") if isinstance(value, str) else value).startswith(NODE_TOKEN_PREFIX)
 
     def usable_addresses(self, addresses: Iterable[str]) -> tuple[str, ...]:
-        """Returns those of the nodes' own client `addresses` at which the credentials may be presented. That is none
-        for a node's `admin.token`, and only this machine's if the secret would travel unencrypted.
+        """Returns those of the nodes' client `addresses` to which this command may send its credentials.
+
+        A node's `admin.token` works at no other node, so the result is then empty. A secret that would travel without
+        TLS may go only to loopback addresses, unless `allow_plaintext` is set.
         """
         from raftcache.client.model.options import is_loopback_endpoint
 
@@ -110,7 +112,8 @@ def build_target(ctx: click.Context, *, may_prompt: bool = True) -> Target:
 
 def find_target(ctx: click.Context, profiles: Profiles, *, creates_profile: bool = False) -> Target:
     """Returns the cluster that a command's options, the environment and `profiles` describe, with only the credentials
-    of the options and the environment. With `creates_profile`, `--profile` may name a new one, or get other endpoints.
+    of the options and the environment. With `creates_profile`, `--profile` may name a profile that does not exist yet,
+    and `--endpoints` may differ from the profile's.
 
     Raises: `UsageError`, `CliError`, `ConfigError`.
     """

@@ -39,7 +39,8 @@ STANDARD_ERROR = 2
 
 def fetch_cluster(target: Target) -> Cluster:
     """Returns the cluster's status before a rolling restart. Raises: `CliError` without retries if no node responds,
-    because the address may be wrong, and for credentials that a restart would end.
+    because the address may be wrong, and if the credentials are a node's `admin.token`, which its restart would
+    replace.
     """
     if target.has_node_token:
         raise CliError(

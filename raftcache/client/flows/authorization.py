@@ -15,10 +15,10 @@ from raftcache.clock import NS_PER_SECOND, Clock
 from raftcache.errors import ConfigError, Unauthenticated
 
 REFRESH_SECONDS: Final = 10.0
-"""How long the secret that a function has returned is used before the function is called again."""
+"""How long a client uses the password or token from a caller's function before it calls that function again."""
 REFUSED_REFRESH_SECONDS: Final = 1.0
-"""The least time between two calls of that function which refusals cause. It protects a secret store from a busy
-client whose secret is wrong.
+"""The least time between two calls of the function that supplies the password or token, when nodes refuse it. It
+protects a secret store from a busy client whose secret is wrong.
 """
 
 
@@ -46,7 +46,10 @@ class AuthorizationHeader:
         return self._value
 
     def on_failure(self, failure: CallFailure, sent: str) -> None:
-        """Marks `failure` as retryable if the node has refused the header value `sent`, and there is a newer one."""
+        """Handles a failed call that was sent with the `authorization` header `sent`. If the node refused the
+        credentials and a function supplies the secret, it fetches the secret again, at most once a second. It marks
+        `failure` as retryable if the header is now different.
+        """
         if self._may_change and not failure.retryable and failure.reason == Unauthenticated.reason:
             now_ns = self._clock.monotonic_ns()
             if self._value == sent and now_ns >= self._refused_refresh_at_ns:

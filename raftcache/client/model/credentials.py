@@ -59,7 +59,9 @@ class Credentials:
         return Credentials(self.user or fallback.user, self.password or fallback.password)
 
     def check(self) -> None:
-        """Raises `ConfigError` if the credentials are incomplete, contradictory or malformed. It calls no function."""
+        """Raises `ConfigError` if the credentials are incomplete, contradictory or malformed. A secret that is a
+        function is not called, and so not checked.
+        """
         if str(self.user) != self.user or ":" in self.user or not self.user.isprintable():
             raise ConfigError("the user must be a name such as 'ada', without a colon")
         if self.token and self.password:

@@ -182,7 +182,7 @@ def parse_endpoints(endpoints: str | Iterable[str]) -> tuple[str, ...]:
 
 def split_endpoints(endpoints: str | Iterable[str]) -> tuple[tuple[str, ...], ClientUrl]:
     """Parses `"h:p,h:p"`, a `raftcache://` URL or a list. Returns the distinct `host:port` addresses, and the other
-    parts of the URL, which are empty if it is none.
+    parts of the URL, which are empty if `endpoints` is not a URL.
 
     Raises: `ConfigError`.
     """
