@@ -40,7 +40,9 @@ from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2
 
 _NAME_LENGTH_CUT: Final = NAME_BYTES_MAX + 1
-"""The length to which a client's name for a namespace is cut before it is cached or repeated. No valid name is as long."""
+"""The length to which a client's name for a namespace is cut before it is cached or repeated. Every valid name is
+shorter.
+"""
 
 Decoded = tuple[Operation, SessionStamp | None, Consistency]
 """A decoded request: the operation, its session stamp if it is a write with one, and the consistency if it is a
@@ -118,7 +120,7 @@ class Gateway:
     kv_limits: KvLimits
     settings: GatewaySettings
     authorizer: Authorizer = field(default_factory=standalone_authorizer)
-    """Decides who a client is and what it may do. The default allows everything."""
+    """The `Authorizer` that signs clients in and checks their rights. The default allows everything."""
     in_flight: InFlightBytes = field(default_factory=InFlightBytes)
     """The memory that unfinished requests of all clients hold."""
     tracing: bool = False
@@ -191,8 +193,8 @@ class Gateway:
         return str(peer.metadata.get("traceparent", "")) if self.tracing else ""
 
     def authorize(self, peer: Peer, method: str, operation: Operation) -> None:
-        """Checks that `peer` may read and write all keys that `operation` does. `method` names the gRPC method for the
-        audit log.
+        """Checks that `peer` may read every key that `operation` reads, and write every key that it writes. `method`
+        names the gRPC method for the audit log.
 
         Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`.
         """
@@ -211,8 +213,9 @@ class Gateway:
             )
 
     def namespace_for(self, peer: Peer, method: str, name: str) -> int:
-        """Returns the number of the namespace that a client has named; an empty `name` means the default namespace. A user
-        without any right in it is refused, and does not learn whether it exists.
+        """Returns the number of the namespace that a client has named; an empty `name` means the default namespace. A
+        user without any right in it is refused, and does not learn whether it exists. `method` names the gRPC method
+        for the audit log.
 
         Raises: `Unauthenticated`, `PermissionDenied`, `NamespaceNotFound`, `Unavailable`.
         """
@@ -231,10 +234,11 @@ class Gateway:
         return DEFAULT_NAME if number == DEFAULT_NAMESPACE else self.routes.namespace_name(number)
 
     def readable_keys(self, peer: Peer, method: str, namespace: int, lo: bytes, hi: bytes | None) -> PrefixSet:
-        """Returns all keys of the namespace that `peer` may read, for a call that shows only those of the range
-        `[lo, hi)`, such as a scan. A `hi` of None means no upper bound.
+        """Returns the set of all keys in the namespace that `peer` may read. A call on the range `[lo, hi)`, such as a
+        scan, uses it to leave out the other keys. A `hi` of None means no upper bound. `method` names the gRPC method
+        for the audit log.
 
-        Raises: `PermissionDenied` if none of them is in the range; `Unauthenticated`; `Unavailable`.
+        Raises: `PermissionDenied` if `peer` may read no key of the range; `Unauthenticated`; `Unavailable`.
         """
         authorizer, name = self.authorizer, self.namespace_name(namespace)
         readable = authorizer.permissions(peer.login, method).in_namespace(name).readable

@@ -34,7 +34,8 @@ from raftcache.statemachine.operations import (
 
 def needs_lease_check(operation: Operation) -> bool:
     """Returns whether an operation that `Gateway.build_request` has accepted must be submitted through a
-    `CheckedLeaseRequest`: if it may wait for a lock, or uses a lease id for a user who may not use all keys.
+    `CheckedLeaseRequest`, which checks rights after a read. That holds if it observes a lock and may wait, or if it
+    names a lease by id and its user may not read and write all keys.
     """
     if isinstance(operation, ObserveLock):
         return operation.wait_ms > 0
@@ -54,7 +55,9 @@ class CheckedLeaseRequest:
         self._sink = sink
 
     def start(self) -> None:
-        """Submits the read on which the decision depends."""
+        """Submits the read after which the rights are checked: a lookup of the lease, or the request itself if it
+        observes a lock.
+        """
         read = request = self._request
         operation = request.operation
         if isinstance(operation, (KeepAlive, RevokeLease, GetLease)):
@@ -69,7 +72,9 @@ class CheckedLeaseRequest:
         self._gateway.authorizer.when_ready(self._peer.login, partial(self._decide, reply))
 
     def _decide(self, reply: Reply) -> None:
-        """Decides the request by the `reply` to the read, and then submits it if it is a write, or replies to it."""
+        """Checks the client's rights, given the `reply` to the first read. It then submits the request if it is a
+        write, and otherwise delivers the part of `reply` that the user may see. A refusal is delivered as the reply.
+        """
         operation, found = self._request.operation, reply.result
         assert isinstance(operation, LeaseOperation), type(operation)
         try:

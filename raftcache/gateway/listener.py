@@ -221,8 +221,8 @@ class ClientLimiter:
             self.release_connection(largest)
 
     def evict_anonymous(self) -> None:
-        """Closes the largest connections that have not signed in, until they hold at most an eighth of the memory.
-        Otherwise they could slow down the pipelines of all other clients, which begins at a quarter.
+        """Closes the largest connections that have not signed in, until they hold at most an eighth of
+        `held_bytes_max`. At a quarter, the node would begin to throttle the pipelines of all other clients.
         """
         excess = sum([each.held_bytes for each in self.anonymous]) - self.limits.held_bytes_max // 8
         for connection in sorted(self.anonymous, key=lambda each: -each.held_bytes) if excess > 0 else []:

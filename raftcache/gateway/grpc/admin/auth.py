@@ -34,8 +34,8 @@ Choice = TypeVar("Choice", bound=StrEnum)
 
 
 class AuthService:
-    """Implements the gRPC methods for access control, users, roles and tokens, by converting protobuf messages to and
-    from the calls in `node.admin.auth`.
+    """The gRPC handlers that switch access control on and off, and manage users, roles and API tokens. Each converts
+    its protobuf request, lets the node's `ClusterAdmin` do the work, and converts the result into the response.
     """
 
     def __init__(self, admin: ClusterAdmin, clock: Clock) -> None:
@@ -56,7 +56,9 @@ class AuthService:
         )
 
     async def get_auth_status(self, _: auth_pb2.GetAuthStatusRequest) -> auth_pb2.GetAuthStatusResponse:
-        """Returns whether access control is on, the numbers of users, roles and tokens, and the state of each node."""
+        """Returns whether access control is on, the numbers of users, roles and tokens, and for each node whether it
+        makes clients sign in and whether its copy of the users and roles is up to date.
+        """
         metadata, nodes = await self._admin.auth.status()
         table, now_ms = metadata.auth, self._clock.wall_ms()
         response = auth_pb2.GetAuthStatusResponse(
@@ -205,7 +207,9 @@ class AuthService:
     async def list_tokens(
         self, request: auth_pb2.ListTokensRequest, caller: AdminCaller
     ) -> auth_pb2.ListTokensResponse:
-        """Returns one page of the tokens of one user or of all. Who is no administrator sees only its own."""
+        """Returns one page of the tokens of one user or of all. A caller who is not an administrator sees
+        only its own.
+        """
         table = await self._admin.auth_table.read()
         user = request.user if caller.has(Privilege.ADMIN) else caller.verified_user
         if user:
@@ -216,8 +220,10 @@ class AuthService:
 
 
 def _page(names: Iterable[str], after: str, message: Callable[[str], Entry]) -> tuple[list[Entry], str]:
-    """Returns the messages of the first `names` that sort after `after`, up to about `PAGE_BYTES`. The second result is
-    the last name of the page if more follow, and otherwise "".
+    """Returns one page of a listing of users, roles or tokens, and the cursor for the next page.
+
+    It sorts `names`, skips those up to and including the cursor `after`, and builds a protobuf entry for each with
+    `message(name)` until the page has about `PAGE_BYTES`. The new cursor is the page's last name, or "" at the end.
     """
     ordered = sorted(names)
     entries: list[Entry] = []

@@ -42,7 +42,8 @@ class NamespaceService:
         self, request: admin_pb2.ChangeNamespaceRequest, caller: AdminCaller
     ) -> admin_pb2.ChangeNamespaceResponse:
         """Changes the limits, eviction policy or default TTL of a namespace (a separate key space). Settings that the
-        request leaves unset stay as they are. A change that could make keys vanish needs the right to administer it.
+        request leaves unset stay as they are. A change that could make keys vanish needs the right to administer the
+        namespace.
         """
         description = await self._admin.namespaces.change(
             request.name, _to_change(request.settings), partial(caller.require_namespace_admin, request.name)

@@ -14,7 +14,9 @@ from raftcache.node.admin.auth.caller import AdminCaller
 
 
 class Audit(Enum):
-    """Which admitted calls of an admin method the audit log records. It records all refusals anyway."""
+    """Which calls of an admin method the audit log records after they have passed the check of rights. Refused calls
+    are always recorded.
+    """
 
     NEVER = "never"
     ALWAYS = "always"
@@ -29,7 +31,9 @@ class MethodRule:
     """What a caller needs for one admin method, and whether the call is audited."""
 
     right: Privilege | Callable[[AdminCaller, Any], None]
-    """A privilege, or a function of a signed-in caller and its request that raises `PermissionDenied`."""
+    """The privilege that the caller needs, or a function that takes the signed-in caller and its request, and raises
+    `PermissionDenied` to refuse it.
+    """
     audit: Audit = Audit.NEVER
 
 
@@ -105,4 +109,4 @@ RULES: Final = {
     "RevokeToken": MethodRule(_any_user, Audit.ALWAYS),  # Users find only their own tokens.
     "ListTokens": MethodRule(_own_user_or_admin),
 }
-"""The rule of every method of `AdminService` and `AuthService`, by its name."""
+"""The required right and the auditing of every method of `AdminService` and `AuthService`, by its name."""

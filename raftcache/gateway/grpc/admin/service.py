@@ -44,7 +44,7 @@ METHODS: Final[tuple[MethodDescriptor, ...]] = tuple(
     for service in file.services_by_name.values()
     for method in service.methods
 )
-"""The methods of both services."""
+"""The descriptors of all gRPC methods of `AdminService` and `AuthService`."""
 
 CALLS_AT_ONCE_MAX = 8
 """The maximum number of concurrent calls of one admin method. All may continue in the same event loop iteration, and
@@ -88,8 +88,8 @@ class _AdminMethod:
             return error_status_of(error)
 
     async def _admit(self, caller: AdminCaller) -> None:
-        """Checks as much of the method's rule as needs no request: that the caller is signed in, and has the privilege
-        if the rule is one.
+        """Makes the checks that are possible before the request is parsed: the caller must be signed in and, if the
+        method requires a fixed privilege, have it. Raises: `PermissionDenied`; the errors of `Authorizer.permissions`.
         """
         await caller.sign_in()
         if isinstance(self._rule.right, Privilege):

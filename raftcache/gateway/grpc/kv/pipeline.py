@@ -64,7 +64,9 @@ class PipelineStream:
             self._close(error)
 
     def _check_sign_in(self) -> None:
-        """Closes the stream if its client is no longer signed in, or this node cannot tell."""
+        """Closes the stream if its client is no longer signed in, or this node's copy of the users and roles is missing
+        or may be out of date.
+        """
         try:
             self._gateway.authorizer.permissions(self._call.peer.login, self._call.method)
         except RaftCacheError as error:

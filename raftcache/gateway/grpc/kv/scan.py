@@ -68,7 +68,9 @@ class ScanCall:
         self._respond = respond
         self._request = kv_pb2.ScanRequest()
         self._next_parts: dict[ShardId, bytes] = {}
-        """For each shard whose part of the readable keys is not the last, the key at which the next part begins."""
+        """The key at which each shard's scan continues after the current range of keys that the client may read. A
+        shard has no entry if that range is the last.
+        """
         self._request_count = 0
         self._replies: list[Reply] = []
         self._buffered_bytes = 0
@@ -114,8 +116,8 @@ class ScanCall:
         gateway.node.submit(requests, self)
 
     def _readable_parts(self, namespace: int, start_key: bytes) -> list[KeyRange]:
-        """Returns the first two contiguous ranges of keys, or the only one, that the client may read between `start_key`
-        and the end of the scan. Raises: `PermissionDenied` if there is none.
+        """Returns the contiguous ranges of keys that the client may read between `start_key` and the end of the scan,
+        but at most the first two. Raises: `PermissionDenied` if there is none.
         """
         hi: bytes | None = self._request.hi or None
         readable = self._gateway.readable_keys(self._call.peer, self._call.method, namespace, start_key, hi)

@@ -219,7 +219,8 @@ class _UnaryHandler:
 
     def _decode(self, call: GrpcCall, converter: Converter) -> Decoded:
         """Decodes the request message of one operation, including its namespace. It uses the protobuf library only if
-        the fast decoder cannot handle the rest. Raises: `InvalidRequest`, `NamespaceNotFound`, `PermissionDenied`.
+        the fast decoder cannot handle the fields other than the namespace. Raises: `InvalidRequest`,
+        `NamespaceNotFound`, `PermissionDenied`.
         """
         gateway, message = self._gateway, call.message
         rest, name = split_namespace(message)

@@ -149,8 +149,8 @@ class WatchStream:
             self._watches().for_each(paused, self._watches().resume)
 
     def _check_rights(self) -> None:
-        """Ends the watchers whose keys the client may no longer read, or the whole stream if the client is not signed in
-        any more or this node cannot tell.
+        """Ends the watchers whose keys the client may no longer read. It ends the whole stream if the client is no
+        longer signed in, or this node's copy of the users and roles is missing or may be out of date.
         """
         try:
             permissions = self._gateway.authorizer.permissions(self._peer.login, WATCH)

@@ -99,8 +99,9 @@ class CallQueue:
         return first if all_signed_in else [each for each in first if not self._maybe_park(service, each)]
 
     def _maybe_park(self, service: int, call: GrpcCall) -> bool:
-        """Unless the call's client is signed in, sets the call aside until its password is checked, or refuses it.
-        Returns whether it did either.
+        """Returns False if the call can run now, because its client is signed in. Otherwise it sets the call aside
+        until the password is checked, or refuses it, and returns True. A call also waits behind earlier calls with the
+        same credentials. `service` is the `id` of the service whose queue held it.
         """
         authorizer, login = self._gate.authorizer, call.peer.login
         if (service, login) in self._parked:

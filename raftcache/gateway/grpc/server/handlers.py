@@ -184,7 +184,7 @@ class Handlers:
     because it has at least `size` bytes.
     """
     authorizer: Authorizer
-    """Decides whether the client of a call is signed in."""
+    """The node's `Authorizer`, which checks whether the client of a call is signed in."""
     open_methods: frozenset[str] = frozenset()
     """The awaited and streaming methods that are served without a sign-in. Their requests must be small."""
     unary: Mapping[str, UnaryService] = field(default_factory=dict)

@@ -467,8 +467,8 @@ class StreamCall(Http2Call):
             authorizer.when_ready(self.login, self._on_password_checked)
 
     def _on_password_checked(self) -> None:
-        """Continues to read after the stream has waited for a password check. If the check was refused as one too many,
-        the handler learns that from the authorizer.
+        """Continues to read after the stream has waited for a password check. If the check was refused because too many
+        were waiting, the handler gets `Overloaded` from the authorizer.
         """
         self._deferred = False
         if not self.finished and self._handler is not None:

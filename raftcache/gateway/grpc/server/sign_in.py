@@ -21,8 +21,8 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, Handlers
 
 AUTHORIZATION_BYTES_MAX: Final = 2_048
-"""The length beyond which an `authorization` header is invalid without a look at it. The longest user name and password
-take less in base64.
+"""The most bytes of an `authorization` header. A longer one counts as invalid without being parsed. The longest user
+name and password take less in base64.
 """
 _STATUSES_CACHED_MAX: Final = 64
 
@@ -63,8 +63,8 @@ class SignInGate:
         """The statuses of recent refusals, by their message. Building one costs more than serving a call."""
 
     async def wait_until_ready(self, login: Login) -> None:
-        """Returns when the client's password, if it gave one, has been checked, or the check was refused as one too
-        many.
+        """Returns when the client's password, if it gave one, has been checked, or the check was refused because too
+        many were waiting.
         """
         if not self.authorizer.is_ready(login):
             checked = asyncio.Event()
@@ -98,12 +98,12 @@ class SignInGate:
 
 class RightsSubscription:
     """Tells an open stream when its client's rights may have changed, so that it can ask the authorizer again. That
-    includes a token that expires, and a table of users that this node can no longer rely on.
+    includes a token that expires, and this node's copy of the users and roles going unconfirmed for too long.
     """
 
     def __init__(self, authorizer: Authorizer, login: Login, on_change: Callable[[], None]) -> None:
-        """Has `on_change` called after each change until `close`. If the change makes it necessary to check the
-        password of `login`, the call waits for that.
+        """Subscribes to `authorizer`, and calls `on_change` whenever rights may have changed, until `close`. If the
+        password of `login` must be checked first, `on_change` is called after that check.
         """
         self.checking_password = False
         """Whether `on_change` waits for a password check. Until then, nobody knows who the client is."""
@@ -119,7 +119,9 @@ class RightsSubscription:
         self._authorizer.unsubscribe(self._subscriber)
 
     def _on_announced(self) -> None:
-        """Handles the authorizer's announcement of a change: has the password checked if necessary, and then goes on."""
+        """Calls `on_change` because rights may have changed, after a check of the client's password if one
+        is needed.
+        """
         if not self.checking_password:
             self.checking_password = True
             self._authorizer.when_ready(self._login, self._on_ready)

@@ -32,7 +32,9 @@ def _auth(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _sign_in(client: RedisClient, user: bytes, secret: bytes, on_success: Callable[[], object]) -> DeferredReply:
-    """Returns a deferred reply that signs the client in, and is then what `on_success` returns, or else the error."""
+    """Returns a deferred reply that signs the client in as `user` with the password or token `secret`. The reply is the
+    result of `on_success()`, or the error if signing in fails.
+    """
 
     def start(done: Callable[[object], None]) -> None:
         def on_signed_in(error: CommandError | RaftCacheError | None) -> None:

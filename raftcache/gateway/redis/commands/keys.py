@@ -66,7 +66,9 @@ def _expire(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _has_condition(arguments: list[bytes]) -> bool:
-    """Returns whether an EXPIRE or a relative has an option such as GT, with which its reply tells the key's TTL."""
+    """Returns whether EXPIRE or a similar command has an option such as GT, so that its reply reveals something of the
+    key's TTL.
+    """
     return len(arguments) > 3
 
 

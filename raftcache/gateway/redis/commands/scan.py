@@ -95,8 +95,9 @@ def _read_in_key_order(
     *,
     count_only: bool = False,
 ) -> Generator[ShardOperations, list[Reply], bool]:
-    """Reads the keys of `parts` in pages of at most `page_keys`, one page per round, for as long as `on_page` returns
-    True. Returns whether it has read them all.
+    """Reads the keys of `parts`, each a shard and a key range, in pages of at most `page_keys`. It passes each page to
+    `on_page`, and stops if that returns False. With `count_only` the pages hold only the number of keys. Returns
+    whether it has read all pages.
     """
     namespace = _namespace(client)
     for shard, (lo, hi) in parts:
@@ -199,8 +200,9 @@ def _filtered_scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern
 
 
 def _scan_window_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: int) -> FanoutRounds:
-    """Reads from `cursor` on until it has passed `count` keys that the user may read, or `SCAN_WINDOW_SLOTS` slots.
-    Returns the reply of SCAN, whose cursor is just behind one of those keys or at the start of a slot.
+    """Runs one SCAN for a user who may read only some keys. It reads from `cursor` on until it has passed `count`
+    readable keys or `SCAN_WINDOW_SLOTS` slots, and returns the reply with those that match `pattern`. The new cursor is
+    just behind a readable key or at the start of a slot, so it reveals nothing of other keys.
     """
     namespace, ranges, found = _namespace(client), _remaining_ranges(client, cursor), _FoundKeys(client)
     if not ranges:

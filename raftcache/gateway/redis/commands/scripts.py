@@ -150,8 +150,8 @@ class _ScriptBridge:
             self._check_rights(self._rights, command, arguments)
 
     def _check_rights(self, rights: KeyRights, command: RedisCommand[Any], arguments: list[bytes]) -> None:
-        """Raises `CommandError`, with Redis' words followed by the user and the missing right, unless `rights` allow
-        the script to call `command` with these arguments.
+        """Raises `CommandError`, with Redis' error text followed by the user and the missing right, unless `rights`
+        allow the script to call `command` with these arguments.
         """
         if command.needs is Needs.KEYS:
             what = "access at least one of the keys mentioned in the command arguments"
@@ -185,7 +185,7 @@ class ScriptCommands:
         self._table = table
         self._cache = ScriptCache()
         self._decoded_rights: dict[bytes, KeyRights] = {}
-        """A cache of the rights that recent leader calls have carried, by their encoding."""
+        """A cache of the rights that other nodes have recently sent along with scripts, by their encoding."""
         self._loads = Broadcast(gateway, relay, b"redis.script_load", sync_handler(self._on_loaded))
         self._flushes = Broadcast(gateway, relay, b"redis.script_flush", sync_handler(self._on_flushed))
 
@@ -258,7 +258,9 @@ class ScriptCommands:
         raise Mispredicted
 
     def _rights_of(self, call: LeaderCall) -> KeyRights | None:
-        """Returns the rights under which the scripts of `call` run, or None if access control is off."""
+        """Returns the rights of the user against which the commands of the scripts in `call` are checked, or None if
+        access control is off.
+        """
         if call.rights == UNCHECKED:
             return None
         rights = self._decoded_rights.get(call.rights)

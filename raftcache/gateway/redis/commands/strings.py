@@ -48,7 +48,7 @@ def _set(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _set_reads(arguments: list[bytes]) -> bool:
-    """Returns whether a SET has the option GET, NX or XX, with which its reply tells something about the key."""
+    """Returns whether a SET has the option GET, NX or XX, with which its reply reveals something about the key."""
     for at in range(3, len(arguments)):  # noqa: SIM110 - a generator would cost every SET more
         if keyword(arguments[at]) in _READING_OPTIONS:
             return True

@@ -133,8 +133,9 @@ class RedisClient(ClientState):
         self.services.pubsub.unsubscribe_all(self)
 
     def refresh_access(self) -> bool:
-        """Checks the client's credentials and subscriptions again, and ends its connection if they were revoked. Returns
-        False if its password must be checked first; the connection then gets a turn when that is done.
+        """Checks the client's credentials and subscriptions again, and ends its connection if they were revoked.
+        Returns False if its password must be checked first; the connection is then scheduled to continue after the
+        check.
         """
         if not self.access.refresh():
             return False

@@ -77,7 +77,7 @@ class Needs(Enum):
     OPERATE = "operate"
     """The user must have the privilege `operate`."""
     ADMIN = "admin"
-    """The user must be an administrator. This holds for a command without keys that declares nothing else."""
+    """The user must be an administrator. This is the default for a command without keys."""
 
 
 @dataclass(slots=True)
@@ -157,7 +157,9 @@ class RedisCommand(Generic[AnyClient]):
         all further keys. It is given as `access`, such as `"r rw"`. By default a command that writes also reads.
         """
         self.reads_if = reads_if
-        """Returns whether these arguments make a command that otherwise only writes read its keys too."""
+        """An optional function that returns whether the given arguments make a write-only command read its keys too, as
+        the option GET does for SET.
+        """
         self.run = run
         """Executes the command on the keys of one slot, and returns its reply."""
         self.native_op = native_op

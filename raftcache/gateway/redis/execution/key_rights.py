@@ -14,7 +14,7 @@ from raftcache.gateway.redis.protocol.packing import pack, unpack
 KEYSPACE_PREFIX: Final = b"__key"
 """The start of the names of all channels that carry keyspace events."""
 UNCHECKED: Final = b"*"
-"""What a leader call carries in place of encoded `KeyRights` while access control is off."""
+"""The value of `LeaderCall.rights` while access control is off. The leader then checks no command of a script."""
 
 
 class KeyRights:
@@ -55,13 +55,13 @@ class KeyRights:
         return "" if self.publishable.contains(channel) else "publish to this channel"
 
     def encode(self) -> bytes:
-        """Serializes the rights for a leader call."""
+        """Serializes the rights, to be sent along with a script to the shard's leader."""
         sets = [pack(each.prefixes) for each in (self.readable, self.writable, self.publishable)]
         return pack([self.user.encode(), self.namespace.encode(), *sets])
 
 
 def decode_key_rights(data: bytes) -> KeyRights:
-    """Parses what `KeyRights.encode` has made. No bytes stand for no rights.
+    """Parses what `KeyRights.encode` has made. Empty `data` gives rights that allow nothing.
 
     Raises: `ValueError` or `struct.error` if `data` is malformed.
     """

@@ -74,7 +74,9 @@ class LeaderResult:
     """The number of keys that reading commands found. `misses` counts those that they did not find."""
     misses: int = 0
     forbidden: str = ""
-    """The right for lack of which a command of a script was refused, or "". The client's node audits the refusal."""
+    """The missing right, in words, if a command of a script was refused, and otherwise "". The client's node writes it
+    to the audit log.
+    """
 
 
 def encode_leader_result(result: LeaderResult) -> bytes:

@@ -161,7 +161,7 @@ class SlotView:
         """The number of calls of `look_up` that found their key. `misses` counts the others."""
         self.misses = 0
         self.forbidden = ""
-        """The right for lack of which a command of a script was last refused, or ""."""
+        """The missing right, in words, of the last script command that was refused, or "" if none was."""
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
         """The keys that these commands were the first of their batch to read from the shard; None stands for an absent

@@ -92,11 +92,12 @@ class LuaInterpreter:
         message_bytes_max: int,
         turn_ns: int = SLICE_NS,
     ) -> None:
-        """Creates the runner of a node's Lua scripts; it starts no process yet. Each script may
-        use `cpu_ms` and `memory_bytes`, and `message_bytes_max` limits what it passes to a command or returns.
+        """Creates the runner of a node's Lua scripts; it starts no process yet. Each script may use `cpu_ms`
+        milliseconds of CPU time and `memory_bytes` of memory. `message_bytes_max` limits the size of what a script
+        passes to a command or returns.
 
-        It calls `schedule` when it has work. The owner must then call `turn`, which works for about `turn_ns`
-        nanoseconds at most.
+        The runner calls `schedule` when it has work. The owner must then call `turn`, which works for about `turn_ns`
+        nanoseconds at most. `on_bug` is called with any unexpected exception that running a script raises.
         """
         self._clock = clock
         self._budget = TimeBudget(clock, min(turn_ns, SLICE_NS))

@@ -122,10 +122,10 @@ class Speculator:
         self._interpreter = interpreter
         self._schedule = schedule
         self._waiting: dict[int, deque[tuple[ScriptGroup, OnTranscripts]]] = {}
-        """The groups that wait for a message, by user. Invariant: no queue is empty."""
+        """The groups of scripts that have yet to be sent to a Lua process, by user. Invariant: no queue is empty."""
         self._waiting_bytes = 0
         self._in_flight: set[int] = set()
-        """The users that have a message in flight."""
+        """The users whose Lua process has been sent groups of scripts, and has not responded yet."""
         self._backoffs: dict[int, int] = {}
         """How many more ordinary runs each script gets before a speculative one, by its source's hash plus its user."""
 
@@ -158,7 +158,9 @@ class Speculator:
         self._schedule()
 
     def flush(self) -> None:
-        """Passes a message to the interpreter for each user that has waiting groups and no message in flight."""
+        """Sends waiting groups of scripts to the interpreter, as one message for each user whose last message has been
+        answered.
+        """
         if self._waiting:
             for user in [each for each in self._waiting if each not in self._in_flight]:
                 self._send(user, self._waiting[user])

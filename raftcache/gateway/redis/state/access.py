@@ -55,7 +55,9 @@ class ClientAccess:
         self.checking = False
         """Whether a password that the client gave earlier is being checked. No command starts meanwhile."""
         self.script_rights = b""
-        """The encoded `KeyRights` under which the client's last script was admitted, or no bytes before its first."""
+        """The encoded `KeyRights` that the user had when the client's last script was accepted. It is empty before the
+        first script.
+        """
         self.script_user: int = 0
         """The id of the user as whom the client's last script was admitted."""
         self._env = env
@@ -80,7 +82,7 @@ class ClientAccess:
 
     def refresh(self) -> bool:
         """Finds out whether the client is signed in and what it may do now, and returns True. Returns False if its
-        password must be checked first; the connection then gets a turn when that is done.
+        password must be checked first; the connection is then scheduled to continue after the check.
         """
         if self.checking:
             return False
@@ -101,12 +103,16 @@ class ClientAccess:
             self._env.loop.call_later(RETRY_SECONDS, self._resume)
 
     def _resume(self) -> None:
-        """Gives the connection, which has waited for the check of its password, a turn in which it calls `refresh`."""
+        """Ends the wait for the check of the password, and schedules the connection, which then calls
+        `refresh` again.
+        """
         self.checking = False
         self._connection.request_turn()
 
     def _load_permissions(self) -> None:
-        """Sets `signed_in`, `usable`, `revoked` and `permissions` by the client's credentials, which must be ready."""
+        """Sets `signed_in`, `usable`, `revoked` and `permissions` from the client's credentials, which must need no
+        further password check.
+        """
         authorizer, login = self._authorizer, self._connection.login
         had_proved_identity = self.signed_in and not self._unchecked
         self.signed_in = self.usable = authorizer.is_signed_in(login)
@@ -160,7 +166,7 @@ class ClientAccess:
         self._use(Login(connection.address, certificate_names=tuple(connection.identities)))
 
     def _use(self, login: Login) -> None:
-        """Makes `login`, which must be ready, the client's credentials."""
+        """Makes `login` the client's credentials, and loads its permissions. It must need no further password check."""
         self._connection.login, self._generation, self.signed_in = login, -1, False
         self._adopt(_NOBODY)
         self._load_permissions()
@@ -174,7 +180,8 @@ class ClientAccess:
     def admit(self, method: str) -> None:
         """Requires that the client is signed in, before it starts the command `method`, such as `redis.get`.
 
-        Raises: `CommandError` (NOAUTH); `Unavailable` if this node cannot tell at the moment.
+        Raises: `CommandError` (NOAUTH); `Unavailable` if this node's copy of the users and roles is missing or may be
+        out of date.
         """
         try:
             permissions = self._authorizer.permissions(self._connection.login, method)
@@ -186,7 +193,7 @@ class ClientAccess:
     def require(self, call: CommandCall, namespace: str) -> None:
         """Requires the rights that `call` needs in the database that is stored in `namespace`.
 
-        Raises: `PermissionDenied`, with Redis' words followed by the user and the missing right.
+        Raises: `PermissionDenied`, with Redis' error text followed by the user and the missing right.
         """
         command = call.command
         needs = command.needs
@@ -300,15 +307,16 @@ class ClientAccess:
     # --- The audit log ------------------------------------------------------------------------------------------------
 
     def deny(self, method: str, redis_words: str, forbidden: str) -> PermissionDenied:
-        """Records that the command `method` was refused, and returns the error, whose message begins with
-        `redis_words`. `forbidden` completes "user NAME may not ...".
+        """Writes to the audit log that the command `method` was refused, and returns the error for the caller to raise.
+        Its message is `redis_words`, the text that Redis uses for this refusal, followed by "user NAME may not" and
+        `forbidden`, which names the missing right.
         """
         error = self._authorizer.deny(self._connection.login, method, forbidden)
         return PermissionDenied(f"{redis_words}: {error.message}")
 
     def record_change(self, action: str, detail: str, outcome: object) -> None:
-        """Writes to the audit log that the client has tried to change the cluster by `action`, such as
-        `redis.flushdb`. Any `outcome` but a `RaftCacheError` is a success.
+        """Writes to the audit log that the client has tried to change the cluster by `action`, such as `redis.flushdb`.
+        `detail` says what it concerned. Any `outcome` but a `RaftCacheError` is a success.
         """
         authorizer, login = self._authorizer, self._connection.login
         result = outcome.reason if isinstance(outcome, RaftCacheError) else "ok"

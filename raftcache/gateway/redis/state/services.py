@@ -28,7 +28,9 @@ class RedisServices:
         env.gateway.authorizer.subscribe(self._on_rights_changed)
 
     def _on_rights_changed(self) -> None:
-        """Gives every connection a turn, in which it checks its credentials and subscriptions again."""
+        """Schedules every Redis connection to check its credentials and subscriptions again, because rights may have
+        changed.
+        """
         for client in self.connected.values():
             client.connection.request_turn()
 

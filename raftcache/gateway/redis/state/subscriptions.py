@@ -111,7 +111,9 @@ class PubSub:
             self._env.pacer.start(self._remove_all(client, subscriptions))
 
     def check_subscriptions(self, client: ClientState) -> Steps:
-        """Disconnects `client` if its user may not have one of its subscriptions. It yields after each."""
+        """Disconnects `client` if its user has lost the right to one of its subscriptions, or this node can no longer
+        check that. It yields after each subscription.
+        """
         access = client.access
         for kind, names in list(client.subscriptions.items()):
             for name in list(names):
