@@ -25,13 +25,15 @@ from raftcache.node.node import Node
 from raftcache.shard.rpc.messages import PULL_METADATA
 
 CONFIRM_EVERY_NS: Final = NS_PER_SECOND
-"""How often a node reads the catalog while access control is on. A revocation whose push was lost holds after this time,
-which leaves room within the promised 2 s.
+"""How often a node reads the catalog while access control is on. A node that has missed a revocation learns of it
+within this time, well inside the promised 2 s.
 """
 RETRY_EVERY_NS: Final = 200 * NS_PER_MS
-"""How often a node that refuses its clients for want of a confirmed table tries to read the catalog."""
+"""How often a node tries to read the catalog while it refuses clients because its copy of the users and roles is
+missing or may be out of date.
+"""
 CUT_OFF_AFTER_NS: Final = 5 * NS_PER_SECOND
-"""After how long without a successful read a node reports that it is cut off. An election takes less."""
+"""After how long without a successful read of the catalog a node reports that it is cut off. An election takes less."""
 START_WAIT_SECONDS: Final = 5.0
 """How long a starting node with access control keeps its client ports closed while the catalog does not answer. Clients
 then use other nodes, instead of being refused by this one.
@@ -54,9 +56,12 @@ class AuthSync:
         was_closed: bool = False,
         plain_peer_port: bool = False,
     ) -> None:
-        """Begins to follow the metadata of `node`. `was_closed` says that its data directory has started over, and that
-        access control may have been on before. The node then refuses clients until it is in a cluster again.
-        `plain_peer_port` says, for its reports, that its peer port listens beyond loopback without TLS.
+        """Passes the users and roles in the cluster metadata of `node` to `authorizer`, now and after every change.
+        `grace_ms` is how long they stay in use without the catalog's confirmation.
+
+        `was_closed` says that the data directory has started over as a new node, and that access control may have been
+        on before. The node then refuses clients until it is in a cluster again. `plain_peer_port` says, for
+        `raftcache auth status`, that its peer port listens beyond loopback without TLS.
         """
         self._was_closed = was_closed
         self._plain_peer_port = plain_peer_port
@@ -64,8 +69,8 @@ class AuthSync:
         self._authorizer = authorizer
         self._grace_ns = grace_ms * NS_PER_MS
         self._confirmed_ns: int | None = None
-        """The monotonic time at which the table was last known to be current, or None if it has not been since the node
-        started.
+        """The monotonic time at which this node's copy of the users and roles was last known to be current, or None if
+        it has not been since the node started.
         """
         self._started_ns = node.clock.monotonic_ns()
         self._next_read_ns = 0
@@ -75,8 +80,9 @@ class AuthSync:
         self._update()
 
     def tick(self) -> None:
-        """Reads the catalog if that is due, lets the table expire when its grace period is over, and gives the
-        authorizer its tick. Call it about ten times a second.
+        """Reads the catalog, if that is due, to confirm this node's copy of the users and roles. It makes the
+        authorizer refuse clients once the copy has gone unconfirmed for the grace period, and calls `Authorizer.tick`.
+        Call it about ten times a second.
         """
         engine, now_ns = self._node.engine, self._node.clock.monotonic_ns()
         if engine is not None and self._authorizer.enabled and now_ns >= self._next_read_ns:
@@ -87,8 +93,8 @@ class AuthSync:
         self._authorizer.tick()
 
     async def catch_up(self) -> None:
-        """Learns what has changed while this node was down, before it opens its client ports. It gives up after a few
-        seconds. `tick` must be running.
+        """Fetches the changes of users and roles that this node has missed while it was down. Call it before the client
+        ports open. It gives up after a few seconds. `tick` must be running.
         """
         engine = self._node.engine
         if engine is None:
@@ -123,8 +129,8 @@ class AuthSync:
         )
 
     def problems(self) -> dict[str, str]:
-        """Returns, for `raftcache status`, a message with its finding code if this node cannot confirm its users and
-        roles, and otherwise nothing.
+        """Returns a problem for `raftcache status`, as a dict from its message to its code, if the catalog has not
+        recently confirmed this node's users and roles. Otherwise the dict is empty.
         """
         if self._node.engine is None or not self._authorizer.enabled:
             return {}
@@ -141,8 +147,9 @@ class AuthSync:
         return {message: "auth_table_unconfirmed"}
 
     def _on_metadata(self) -> None:
-        """Puts the table of newer cluster metadata into effect, and has open streams checked against it without waiting
-        for a tick. A restore relies on that: it writes keys as soon as all nodes have the backup's users.
+        """Puts the users, roles and tokens of newer cluster metadata into effect, and has open streams checked against
+        them without waiting for a tick. A restore relies on that: it writes keys as soon as all nodes have the backup's
+        users.
         """
         generation = self._authorizer.generation
         self._update()
@@ -162,13 +169,17 @@ class AuthSync:
         )
 
     def _on_read(self, started_ns: int, outcome: ClusterMetadata | RaftCacheError) -> None:
-        """Notes that the table was current at `started_ns`, if the linearizable read that began then has succeeded."""
+        """Notes that this node's users and roles were up to date at `started_ns`, if `outcome` shows that the
+        linearizable read of the catalog that began then has succeeded.
+        """
         if not isinstance(outcome, RaftCacheError):
             self._confirmed_ns = max(started_ns, self._confirmed_ns or started_ns)
             self._update()
 
     def _update(self) -> None:
-        """Gives the authorizer the table from this node's cluster metadata, and says how far it can be relied on."""
+        """Gives the authorizer the users, roles and tokens from this node's cluster metadata, and tells it whether that
+        copy is current, unconfirmed for too long, or lost.
+        """
         node, authorizer = self._node, self._authorizer
         now_ns = node.clock.monotonic_ns()
         if node.engine is None or node.engine.metadata_cache.in_doubt:

@@ -34,8 +34,9 @@ class NodeSecrets:
     """
 
     def __init__(self, config: Config, node: Node, authorizer: Authorizer, *, supervised: bool) -> None:
-        """Writes a new admin token into the data directory, unless the node is `supervised` and takes its host's. A
-        secret whose file is unusable is reported, and the node goes on without it.
+        """Writes a new admin token into the data directory, unless the node is `supervised` and inherits the hash of
+        its host's token from the supervisor. A secret whose file is unusable is reported, and the node goes on without
+        it.
         """
         self._node = node
         self._authorizer = authorizer
@@ -54,8 +55,8 @@ class NodeSecrets:
         self._update()
 
     def _update(self) -> None:
-        """Gives the authorizer the secrets that are valid now. `init` goes on with the first administrator's password
-        when the bootstrap token has ended.
+        """Gives the authorizer the hashes of the admin token and, until the node is in a cluster, of the bootstrap
+        token. From then on, `raftcache init` signs in with the first administrator's password.
         """
         if self._node.cluster is not None:
             self._bootstrap_digest = ""
@@ -92,8 +93,9 @@ class AccessControl:
     """The access control of one running node: its `Authorizer`, and the background work that keeps it current."""
 
     def __init__(self, config: Config, node: Node, *, supervised: bool) -> None:
-        """Builds the parts, before the node's replicas are opened. `supervised` says whether the node is one of several
-        that a supervisor runs on this host. It needs a running event loop.
+        """Creates the node's authorizer, password verifier and audit log. Call it before the node's replicas are
+        opened. `supervised` says whether the node is one of several that a supervisor runs on this host. It needs a
+        running event loop.
         """
         clock = node.clock
         self._scheduler = LoopHashScheduler()

@@ -198,8 +198,8 @@ def is_replaceable(disk: Disk, data: DataDirectory) -> bool:
 
 
 def was_closed_before_quarantine(disk: Disk, home: str) -> bool:
-    """Returns whether the data directory `home` keeps the files of an earlier node whose cluster had access control on,
-    or of which that can no longer be told.
+    """Returns whether the data directory `home` holds set-aside (quarantined) files of an earlier node whose cluster
+    had access control on. It also returns True if those files are unreadable.
     """
     try:
         return any(read_metadata(disk, path).auth.enabled for path in quarantine.list_quarantined(disk, home))

@@ -67,7 +67,9 @@ the push of a change asks for it within 2 s.
 
 @dataclass(slots=True, frozen=True)
 class BegunRestore:
-    """The state of a cluster in which the restore of a backup has just begun or resumed."""
+    """The result of beginning or resuming a restore: its stage and first revision, whether clients must now sign in,
+    and messages for the operator.
+    """
 
     spec: RestoreSpec
     access_control: bool
@@ -117,7 +119,7 @@ class BackupAdmin:
         """Returns the cluster's current users, roles and tokens for a backup, by a linearizable read of the catalog.
 
         `always_enabled` says that this node makes clients sign in even while access control is off. The result then has
-        it switched on, because the nodes of a restored cluster may have other settings.
+        access control switched on, because the nodes of a restored cluster may have other settings.
 
         Raises: `Unavailable` or `DeadlineExpired` if the catalog has no quorum.
         """
@@ -150,14 +152,17 @@ class BackupAdmin:
         always_enabled: bool = False,
         origin: JobOrigin = OPERATOR,
     ) -> BegunRestore:
-        """Begins or resumes the restore of `backup`, closes the cluster to clients, and returns the state of the
-        restore. If access control is on afterwards, every node knows so when it returns.
+        """Begins or resumes the restore of the backup with the id `backup`, and closes the cluster to clients. Returns
+        the restore's stage, with messages for the operator. If access control is on afterwards, it first waits until
+        every node knows that.
 
         `revision` is the highest revision in the backup, `saved_ms` the time at which it was saved, and `auth` its
-        users and roles. `always_enabled` says that this node makes clients sign in even while access control is off.
+        users, roles and tokens, which are merged into the cluster's. `always_enabled` says that this node makes clients
+        sign in even while access control is off. `origin` says who asked for the restore, for its job record.
 
         Raises: `PreconditionFailed` if the cluster holds keys or leases, has had another or a completed restore, or has
-        users that do not go with the backup's; `Unavailable` if a node does not respond, and the call must be repeated.
+        users or roles that conflict with the backup's; `Unavailable` if a node does not respond, and the call must be
+        repeated.
         """
         _check_backup(backup)
         metadata = await self._peers.read_metadata()

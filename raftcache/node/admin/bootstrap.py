@@ -236,8 +236,9 @@ class ClusterBootstrap:
 
 
 async def _initial_auth_table(admin: FirstAdmin | None, earlier: ClusterMetadata | None) -> AuthTable:
-    """Returns the users of a new cluster: none, or `admin` with access control on. It equals those in `earlier`, the
-    initial metadata of an interrupted `init`, if that had the same name and password.
+    """Returns the users of a new cluster: none, or `admin` with access control on. `earlier` is the initial metadata of
+    an interrupted `init`, if any. If it has the same name and password, its password hash is reused, so that both
+    attempts give the same result.
 
     Raises: `InvalidRequest` for an invalid name or password.
     """

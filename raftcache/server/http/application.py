@@ -80,7 +80,7 @@ def caller_of(request: web.BaseRequest) -> tuple[str, tuple[str, ...]]:
 
 
 async def live(request: web.Request) -> web.Response:
-    """Answers /livez with status 200 whatever the quorum, because no probe must restart a healthy minority."""
+    """Answers /livez with status 200 even without a quorum, so that a liveness probe never restarts a healthy node."""
     return web.Response(text="ok\n")
 
 
@@ -110,11 +110,16 @@ def _is_not_about_malformed_request(record: logging.LogRecord) -> bool:
 
 
 class _ResponseReporter(AbstractAccessLogger):
-    """Tells a request's connection when its response has been written. aiohttp calls its access log after every
-    response, also after those that pass no middleware.
+    """An aiohttp access logger that logs nothing, and instead tells the `HttpConnection` that a response has been
+    written, so that it can start on its next request.
+
+    A middleware could not do this: aiohttp sends some error responses without running middlewares, but calls the access
+    logger after every response.
     """
 
     def log(self, request: web.BaseRequest, response: web.StreamResponse, time: float) -> None:
-        """Lets the connection of `request` go on, unless it has closed."""
+        """Tells the connection of `request`, unless it has closed, that the response is written and whether to keep it
+        open.
+        """
         if request.transport is not None and not request.transport.is_closing():
             connection_of(request).on_response_sent(keep_alive=bool(response.keep_alive))

@@ -171,7 +171,8 @@ async def fetch_cluster_load(node: Node) -> Document:
 
 def with_key_names(document: Document, is_visible: Callable[[str, bytes], bool]) -> Document:
     """Returns a console document with its hot keys, if it has any, as one viewer may see them: as text if
-    `is_visible(namespace, key)`, and otherwise as None. The name of a namespace that was dropped is "".
+    `is_visible(namespace, key)`, and otherwise as None. For a key of a dropped namespace, `is_visible` gets "" as the
+    namespace.
     """
     if "hot_keys" not in document:
         return document

@@ -53,7 +53,7 @@ class RequestAccess:
         """Passes `request` to `handler` if its route is public or its caller may monitor the cluster.
 
         Otherwise it responds with status 401 (not signed in), 403 (not allowed), 429 (too many passwords are waiting to
-        be checked) or 503 (this node cannot tell), and the reason as JSON.
+        be checked) or 503 (this node's users and roles are missing or may be out of date), and the reason as JSON.
         """
         if request.method not in (hdrs.METH_GET, hdrs.METH_HEAD) and CSRF_HEADER not in request.headers:
             return web.json_response({"error": f"a POST needs the header {CSRF_HEADER}"}, status=403)
@@ -70,7 +70,9 @@ class RequestAccess:
         return response
 
     async def may_monitor(self, request: web.Request) -> bool:
-        """Returns whether the caller may monitor the cluster. It audits no refusal, because probes ask all day."""
+        """Returns whether the caller may monitor the cluster. It audits no refusal, because readiness probes without
+        credentials would flood the audit log.
+        """
         return self._authorizer.may_monitor(await self._checked_login(request))
 
     def permissions(self, request: web.Request) -> Permissions | None:

@@ -50,8 +50,8 @@ RESPONSE_SECONDS_MAX = 30.0
 IDLE_SECONDS_MAX = 75.0
 """How long a connection may be idle between requests. It exceeds 60 s, the longest usual scrape interval."""
 LOAD_AFTER_SECONDS = 60.0
-"""How long after its start the port loads its application even without a request. An upgrade may later replace the files
-under the running process.
+"""How long after its start the admin port imports aiohttp and builds its pages even without a request. An upgrade may
+later replace the files under the running process.
 """
 
 _END_OF_HEAD = b"\r\n\r\n"
@@ -95,7 +95,7 @@ class AdminHttpServer:
         """
         self._loop = asyncio.get_running_loop()
         self.turns = SharedBudget(SystemClock(), self._loop.call_soon, budget_ns=0)
-        """The queue of work for requests. It has no time to share, so it runs one entry in each event-loop iteration."""
+        """The queue of work for requests. Its time budget is 0, so it runs one entry in each event-loop iteration."""
         self.connections: dict[HttpConnection, None] = {}
         """The open connections, least recently used first."""
         self.new_protocol: Callable[[], asyncio.Protocol] | None = None
@@ -209,7 +209,9 @@ class HttpConnection(asyncio.Protocol):
     def __init__(self, server: AdminHttpServer, *, from_supervisor: bool = False) -> None:
         self.server = server
         self.from_supervisor = from_supervisor
-        """Whether the client is this node's supervisor, which is believed when it says for whom it asks."""
+        """Whether the client is this node's supervisor, which is trusted to state the address and certificate names of
+        the real client.
+        """
         self.last_login: tuple[object, Login] | None = None
         """The credentials of the last request and their `Login`, so that a client signs in once for each connection."""
         self._transport: asyncio.Transport
@@ -280,8 +282,8 @@ class HttpConnection(asyncio.Protocol):
         self._transport.abort()
 
     def on_response_sent(self, *, keep_alive: bool) -> None:
-        """Goes on with the next request, because the application has written a response. Without `keep_alive`, the
-        application closes the connection instead.
+        """Goes on with the next request, because the application has written a response. Without `keep_alive`, it only
+        waits for the application to close the connection.
         """
         if self.is_open():
             self._busy, self._idle = not keep_alive, keep_alive

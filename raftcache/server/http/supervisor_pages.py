@@ -133,7 +133,8 @@ async def _ask_node(address: bytes, path: str, headers: Mapping[str, str]) -> _N
 
 def _may_monitor(responses: Mapping[str, _NodeResponse]) -> bool:
     """Returns whether the nodes' `responses` say that the caller may monitor the cluster: one of them has accepted its
-    credentials, or none has access control. A node that has yet to join has none, and must not open the others.
+    credentials, or none has access control. A node that has yet to join a cluster has no access control, which must not
+    expose the pages of the other nodes.
     """
     verdicts = {response.headers[ACCESS_HEADER] for response in responses.values()}
     return "granted" in verdicts or verdicts == {"off"}

@@ -13,8 +13,9 @@ from raftcache.statemachine.operations import Get, GetResult, Scan, ScanResult
 
 
 def newest_metadata(catalog: Records, known: ClusterMetadata) -> ClusterMetadata:
-    """Returns the newest cluster metadata that follows from the records of the `catalog` (shard 0) and from `known`, a
-    version from elsewhere. That is `known` itself if the records lead no further.
+    """Returns the newest cluster metadata that can be rebuilt from the stored records of the `catalog` (shard 0) and
+    from `known`, a version from another source such as a node's saved copy. It returns `known` if the records hold
+    nothing newer.
 
     Raises: `Corruption`; `UnsupportedVersion`.
     """

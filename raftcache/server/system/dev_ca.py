@@ -30,7 +30,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from raftcache.errors import ConfigError
 
 AUTHORITY_NAME = "raftcache development authority"
-"""The common name of the authority, by which a node knows that its client certificates cannot open the peer port."""
+"""The common name of the certificate authority that `raftcache certs` creates. A node lets this authority sign for both
+clients and peers, because its client certificates are never valid on the peer port.
+"""
 AUTHORITY_DAYS = 3650
 CERTIFICATE_DAYS = 397
 """The default validity of a certificate: the longest that public authorities give (CA/Browser Forum ballot SC-31), as

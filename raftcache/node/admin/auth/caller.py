@@ -77,8 +77,8 @@ class AdminCaller:
         return JobOrigin(reason=reason, key=key, user=self.verified_user)
 
     async def knows_password(self, password: bytes) -> str:
-        """Returns the stored hash of the client's own password if that is `password`, and otherwise "". A wrong one is
-        delayed and audited like any failed sign-in.
+        """Checks whether `password` is a password of the client's own user. Returns the stored hash that it matches, or
+        "". A wrong password is delayed and audited like any failed sign-in.
 
         Raises: `Overloaded` if too many attempts of the client's host are waiting.
         """

@@ -8,20 +8,24 @@ from raftcache.shard.rpc.declaration import Rpc
 
 
 class NodeAuthState(Struct, kw_only=True):
-    """One node's report of its access control."""
+    """One node's report for `raftcache auth`: whether it makes clients sign in, and how current its users and roles
+    are.
+    """
 
     epoch: int
-    """The version of the cluster metadata by whose users and roles the node decides."""
+    """The version of the cluster metadata from which the node has its users and roles."""
     enabled: bool
     """Whether the node makes clients sign in."""
     required: bool
-    """Whether it does so whatever the cluster says, because nothing else protects its ports."""
+    """Whether the node has the setting `auth.required`, and so makes clients sign in even if access control is off."""
     table: str
-    """How far it can rely on its copy of the users and roles: a value of `TableState`, or `unconfirmed` while it cannot
-    reach the catalog and its grace period lasts.
+    """Whether the node's copy of the users and roles is up to date: `current`; `unconfirmed` if the node cannot reach
+    the catalog but still uses the copy; `expired` if that has lasted too long; `missing` if it is lost.
     """
     plain_peer_port: bool
-    """Whether its peer port listens beyond loopback without TLS. A node starts like that only with `tls.insecure`."""
+    """Whether the node's peer port listens beyond loopback without TLS. A node starts like that only with
+    `tls.insecure`.
+    """
 
 
 AUTH_STATE: Final = Rpc(90, None, NodeAuthState, timeout_ms=1500)

@@ -14,7 +14,7 @@ Sign-ins have another thread, so neither delays the other.
 
 async def stored_hash(password: bytes, existing: tuple[str, ...]) -> str:
     """Returns the hash to store for `password`: the one of a user's `existing` hashes that was made from it, or else a
-    new one. So setting the same password again changes nothing. It takes about 30 ms per hash, in a thread.
+    new one. Setting the same password again thus changes nothing. It takes about 30 ms per hash, in a thread.
 
     Raises: `InvalidRequest` if the password is too short or too long, or looks like a token.
     """

@@ -18,7 +18,10 @@ class RoleAdmin:
         self._updater = updater
 
     async def create(self, caller: AdminCaller, name: str, rights: Role) -> AuthChange:
-        """Creates a role, unless it exists with these rights. Raises: `PreconditionFailed` if it has others."""
+        """Creates the role `name` with `rights`. It changes nothing if the role exists with exactly these rights.
+
+        Raises: `PreconditionFailed` if it exists with other rights; `InvalidRequest` for an invalid name or grant.
+        """
         rights = Role().plus(rights)
         rights.check()
 
@@ -70,7 +73,7 @@ class RoleAdmin:
 
 
 def _includes_any(role: Role, other: Role) -> bool:
-    """Returns whether `role` allows all that one of the grants of `other` allows, on keys or on channels."""
+    """Returns whether some key or channel grant of `other` is fully covered by a grant of `role`."""
     return any(
         grant.prefix.startswith(wide.prefix)
         and wide.access in (grant.access, Access.ADMIN)

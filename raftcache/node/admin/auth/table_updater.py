@@ -16,10 +16,12 @@ from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient, wait_for_
 from raftcache.node.node import Node
 
 PROPAGATION_TIMEOUT_NS: Final = 3 * NS_PER_SECOND
-"""How long a call waits for nodes that respond and lack its change. A node that missed the push asks within 2 s."""
+"""How long a change of users, roles or tokens waits for responding nodes to receive it. A node that has missed the
+change asks for it within 2 s.
+"""
 OWN_CHANGES_MAX: Final = 30
-"""The most changes of its own passwords and tokens that a user who is no administrator may ask one node for in a minute.
-Every change makes all nodes write their metadata, so no user may cause many.
+"""How often a minute a user who is not an administrator may ask one node to change its own passwords or tokens. Every
+change makes all nodes write their metadata, so no user may cause many.
 """
 
 
@@ -29,7 +31,7 @@ class AuthChange:
 
     description: str
     changed: bool
-    """Whether the table differed from what was requested."""
+    """Whether anything was changed. It is False if the users, roles and tokens were as requested already."""
     lagging_nodes: list[str]
     """The names of the nodes that have not confirmed that they have the change."""
     warnings: list[str] = field(default_factory=list)
@@ -48,13 +50,16 @@ class AuthTableUpdater:
         """How many changes each user who is no administrator has asked for in the minute `_minute`."""
 
     async def read(self) -> AuthTable:
-        """Returns the current table by a linearizable read. Raises: `Unavailable` or `DeadlineExpired`."""
+        """Returns the cluster's current users, roles and tokens, by a linearizable read of the catalog.
+        Raises: `Unavailable` or `DeadlineExpired`.
+        """
         return (await self._peers.read_metadata()).auth
 
     def admit_own_change(self, caller: AdminCaller) -> None:
-        """Counts a request to change the caller's own passwords or tokens, unless it is an administrator.
+        """Counts a request to change the caller's own passwords or tokens against a rate limit, from which
+        administrators are exempt.
 
-        Raises: `Overloaded` if it has made `OWN_CHANGES_MAX` in this minute.
+        Raises: `Overloaded` if the caller has already made `OWN_CHANGES_MAX` such requests in this minute.
         """
         if caller.has(Privilege.ADMIN):
             return
@@ -75,11 +80,12 @@ class AuthTableUpdater:
         unchanged: str,
         authorize: Callable[[], None] | None = None,
     ) -> AuthChange:
-        """Applies the pure function `change` to the table, and returns when all nodes that respond have the result.
+        """Applies the pure function `change` to the cluster's users, roles and tokens, and waits up to
+        `PROPAGATION_TIMEOUT_NS` for all responding nodes to have the result.
 
-        The outcome is described by `done`, which also goes into the event journal, or by `unchanged` if the table was as
-        requested already. Right before the write, the caller must still be an administrator, or pass `authorize` if that
-        is given.
+        The outcome's description is `done`, which also goes into the event journal, or `unchanged` if there was nothing
+        to change. Right before the write it calls `authorize`, which raises to refuse the change. Without `authorize`,
+        it checks that the caller is still an administrator.
 
         Raises: what `change` or the check raises; `Unavailable`, `DeadlineExpired` or `OutcomeUnknown` if the catalog
         fails. If the call is cancelled, the change may still be made.

@@ -17,7 +17,9 @@ LIFETIME_DEFAULT_MS: Final = 90 * DAY_MS
 LIFETIME_MS_MAX: Final = 3_650 * DAY_MS
 """The longest that any token is valid."""
 OWN_TOKENS_MAX: Final = 64
-"""The number of valid tokens beyond which a user cannot create more itself, so that no user fills the table."""
+"""The number of valid tokens beyond which a user cannot create more itself, so that no user uses up the space for
+users, roles and tokens.
+"""
 
 _TOKEN_ID: Final = re.compile(r"[0-9a-f]{12}")
 _TOKEN: Final = re.compile(TOKEN_PREFIX + rb"[0-9a-f]{12}_[0-9a-f]{64}")
@@ -35,12 +37,12 @@ class TokenAdmin:
     async def create(
         self, caller: AdminCaller, user: str, *, lifetime_ms: int, description: str, secret: bytes
     ) -> tuple[AuthChange, Token, bytes]:
-        """Creates a token for `user`, or for the caller if that is empty. Returns the outcome, what is stored, and the
-        token itself.
+        """Creates an API token for `user`, or for the caller if that is empty. Returns the outcome, the stored record,
+        and the token itself. A `lifetime_ms` of 0 means the default. `secret` is the token to store, which makes the
+        call safe to repeat; if it is empty, a random one is drawn.
 
-        `lifetime_ms` may be 0 for the default. The token is `secret`, so that the call can be repeated, or a random one
-        if that is empty. Raises: `PermissionDenied` if a caller who is no administrator asks for another user or a long
-        lifetime, or has itself signed in by a token, which it could otherwise outlive.
+        Raises: `PermissionDenied` if a caller who is not an administrator asks for another user's token or more than
+        the default lifetime, or has signed in with a token, which the new one could outlive.
         """
         user, lifetime_ms, secret = (
             user or caller.permissions().user,
@@ -85,7 +87,9 @@ class TokenAdmin:
         return outcome, token, secret
 
     async def revoke(self, caller: AdminCaller, token_id: str) -> AuthChange:
-        """Revokes the token with this id. For a caller who is no administrator, the tokens of others do not exist."""
+        """Revokes the token with this id, if it exists. If a caller who is not an administrator names another user's
+        token, nothing changes, and the outcome says that there is no such token.
+        """
         if not _TOKEN_ID.fullmatch(token_id):
             raise InvalidRequest(
                 "the id of a token has 12 hexadecimal digits; `raftcache token list` shows it", metadata={"field": "id"}

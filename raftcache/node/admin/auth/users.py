@@ -13,7 +13,7 @@ from raftcache.node.admin.auth.table_updater import AuthChange, AuthTableUpdater
 
 
 class PasswordAction(Enum):
-    """What to do with the passwords of a user. The value describes the user afterwards."""
+    """What to do with the passwords of a user. The value is the phrase that reports the change."""
 
     SET = "has this password and no other"
     ADD = "has this password as its newest"
@@ -40,8 +40,11 @@ class UserAdmin:
     async def add(
         self, caller: AdminCaller, name: str, *, roles: tuple[str, ...], password: bytes, certificate_name: str
     ) -> AuthChange:
-        """Adds a user, unless it exists with these roles and credentials. `password` and `certificate_name` may be
-        empty.
+        """Adds the user `name` with `roles`. It signs in with `password`, or with a client certificate that carries
+        `certificate_name`; either or both may be empty. If exactly this user exists already, nothing changes.
+
+        Raises: `PreconditionFailed` if the user exists with other roles or credentials, a role does not exist, or
+        another user has the certificate name; `InvalidRequest` for an invalid name or password.
         """
         check_name("user", name)
         known = _password_hashes(await self._updater.read(), name)
@@ -63,8 +66,8 @@ class UserAdmin:
         revoke: tuple[str, ...],
         certificate_name: str | None,
     ) -> AuthChange:
-        """Takes the roles `revoke` from a user, gives it the roles `grant`, and sets its certificate name unless that is
-        None.
+        """Takes the roles `revoke` from a user, gives it the roles `grant`, and sets its certificate name unless that
+        is None. An empty `certificate_name` removes it.
         """
         check_name("user", name)
 
@@ -98,11 +101,13 @@ class UserAdmin:
     async def change_password(
         self, caller: AdminCaller, name: str, action: PasswordAction, *, password: bytes, current_password: bytes
     ) -> AuthChange:
-        """Changes the passwords of the user `name`, or of the caller if that is empty. `password` is the one to set or
-        add.
+        """Sets, adds or removes passwords of the user `name`, or of the caller if that is empty, as `action` says.
+        `password` is the one to set or add, and must be empty for a removal.
 
-        A caller who is no administrator may change only its own, and must have signed in by password or give it as
-        `current_password`. So a stolen token or certificate does not yield a password. Raises: `PermissionDenied`.
+        A caller who is not an administrator may change only its own passwords, and may not remove them all. It must
+        have signed in by password or give `current_password`, so that a stolen token or certificate cannot set one.
+
+        Raises: `PermissionDenied` if the caller breaks these rules.
         """
         name = name or caller.permissions().user
         check_name("user", name)
@@ -136,7 +141,7 @@ class UserAdmin:
 
 async def _prove_password(caller: AdminCaller, *, current: bytes, new: bytes) -> str:
     """Returns the stored hash of a password that the caller has shown to know: the one with which it signed in, or
-    `current`, or `new`. The last is what remains when a call that has set it is repeated.
+    `current`, or `new`. `new` counts so that a call can be repeated after it has replaced `current`.
 
     Raises: `PermissionDenied` if it knows none.
     """
@@ -154,8 +159,11 @@ def _password_hashes(table: AuthTable, name: str) -> tuple[str, ...]:
 
 
 def _check_hash_is_usable(hashed: str, *, known: tuple[str, ...], current: tuple[str, ...]) -> None:
-    """Raises `Unavailable` if the password behind `hashed` was compared with the `known` hashes of a user who has
-    others by now. One of the `current` ones may be of the same password, which would then be stored twice.
+    """Raises `Unavailable` if another call has given the user a new password while this call was hashing its own,
+    because the same password could then be stored twice.
+
+    `hashed` is this call's hash, or "". `known` are the user's hashes from before the hashing, and `current` those of
+    now.
     """
     if hashed and hashed not in current and not set(current) <= set(known):
         raise Unavailable("another call has changed this user's passwords meanwhile; try again")
