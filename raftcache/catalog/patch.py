@@ -37,8 +37,10 @@ def patch_between(old: ClusterMetadata, new: ClusterMetadata) -> bytes:
 
 
 def _difference(old: Document, new: Document, empty: Document) -> tuple[dict[str, Any], Document]:
-    """Returns the two parts of the patch from `old` to `new`: the names of the changed fields with the keys that each has
-    lost, and a copy of `empty` that holds what was written.
+    """Compares two versions of a dataclass, and returns the patch from `old` to `new` in two parts.
+
+    The first maps the name of each changed field to the dict keys that were deleted from it. The second is a copy of
+    the blank instance `empty` that holds only the new and changed values.
     """
     lost: dict[str, Any] = {}
     written: dict[str, Any] = {}
@@ -72,7 +74,9 @@ def apply_patch(old: ClusterMetadata, patch: bytes, epoch: int) -> ClusterMetada
 
 
 def _patched(old: Document, lost: dict[str, Any], part: Document) -> Document:
-    """Returns `old` with the fields that `lost` names updated from `part`, which are the two results of `_difference`."""
+    """Returns `old` with a patch from `_difference` applied. `lost` maps each changed field to the dict keys to delete
+    from it, and `part` holds the new and changed values.
+    """
     values: dict[str, Any] = {}
     for name, keys in lost.items():
         written = getattr(part, name)

@@ -305,8 +305,8 @@ def _check_client_auth(config: Config) -> Iterator[ConfigViolation]:
 
 
 def _check_exposure(config: Config) -> Iterator[ConfigViolation]:
-    """Yields a violation for each port beyond loopback that lacks TLS or would serve strangers, unless `tls.insecure`
-    allows that.
+    """Yields a violation for each port beyond loopback that lacks TLS or would serve clients without authenticating
+    them, unless `tls.insecure` allows that.
     """
     tls, auth = config.tls, config.auth
     for port in _ports(config):

@@ -66,8 +66,8 @@ def _user_names(rule: CertificateUserRule, der: bytes) -> tuple[str, ...]:
 def why_not_a_node(certificate: x509.Certificate, node_names: Sequence[str]) -> str:
     """Returns a phrase that says why `certificate` is not a node's, or "" if it is one. Its signature is not checked.
 
-    `node_names` are patterns with `*`, of which its common name, a DNS name or a URI must match one, unless there are
-    none. Raises: one of `certificate_errors` if it is malformed.
+    A node's certificate is valid for servers. If there are `node_names`, which are patterns with `*`, its common name
+    or one of its DNS names or URIs must also match one of them. Raises: one of `certificate_errors` if it is malformed.
     """
     from cryptography import x509
 

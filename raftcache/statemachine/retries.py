@@ -28,10 +28,11 @@ _ACCESS: Final = Struct(">I???I")
 
 
 def is_compared(stamp: SessionStamp) -> bool:
-    """Returns whether a retry under this session stamp must match the first attempt, as it must for a user's session.
+    """Returns whether a retried write with this session stamp gets the cached reply only if it is the same kind of
+    operation on the same keys as the first attempt. That holds for the sessions of users.
 
-    An anonymous session exists only while access control is off. The Redis server numbers the writes in its sessions
-    itself, and may retry a command as another operation.
+    Anonymous sessions are exempt, because they exist only while access control is off. So are those of the Redis
+    server, which numbers its writes itself and may retry a command as another operation.
     """
     return stamp.user != NO_USER and stamp.user != REDIS_SERVER
 

@@ -180,7 +180,7 @@ class HpackDecoder:
         """The header list and the `timeout_ns` of recent blocks that did not change the dynamic table."""
         self._lists: list[_RecentList] = []
         self._secret: TableEntry | None = None
-        """The last header with a secret that the peer sent without using the dynamic table, or None."""
+        """The last `authorization` header that the peer sent without using the dynamic table, or None."""
         self._secret_encoded = b""
         """The bytes that encoded `_secret`. They mean the same whatever the dynamic table holds."""
         self.table_version = 0
@@ -267,7 +267,9 @@ class HpackDecoder:
         return headers
 
     def _is_secret_at(self, block: bytes, position: int) -> bool:
-        """Returns whether the header at `position` is encoded exactly as the last `authorization` header was."""
+        """Returns whether the header at `position` in `block` has exactly the bytes of the last `authorization` header,
+        so that it need not be decoded again.
+        """
         encoded = self._secret_encoded
         return block[position] == encoded[0] and block[position : position + len(encoded)] == encoded
 

@@ -86,8 +86,8 @@ class MetadataCache:
         return directory_patch.apply_patch(old, patch, epoch)
 
     def maybe_confirm(self, document: ReplicatedDocument[ClusterMetadata]) -> None:
-        """Begins a linearizable read of the catalog through `document`, if this node has lost its saved metadata and
-        has a new copy that is not confirmed yet. It is called at every tick.
+        """Begins a linearizable read of the catalog through `document`, if this node has lost its saved cluster
+        metadata and the catalog has not yet confirmed the copy that replaces it. It is called at every tick.
         """
         if self.in_doubt and self.newest.epoch and not self._is_confirming:
             self._is_confirming = True

@@ -78,7 +78,7 @@ class LeaseTerms:
     namespace: int
     """The namespace of `key`. The keys that are attached to the lease may lie in others."""
     key: bytes
-    """The key that has decided the lease's slot, or the name of the lock that the lease claims."""
+    """The key that determines the lease's slot, or the name of the lock that the lease claims."""
     is_claim: bool = False
     """Whether the lease holds or waits for a lock."""
     value: bytes = b""

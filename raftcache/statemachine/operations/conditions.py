@@ -130,9 +130,9 @@ def all_hold(conditions: Conditions, state: WriteSet) -> bool:
 
 
 def guard_accesses(conditions: Conditions, namespace: int) -> list[KeyAccess]:
-    """Returns the access to the lock of each check of a fencing token among `conditions`.
+    """Returns one write access to a lock for each check of a fencing token among `conditions`.
 
-    Showing a token counts as changing the lock, because a high one makes the slot refuse the lock's holder.
+    Presenting a token counts as writing the lock, because a high token makes the slot refuse the lock's holder.
     """
     return [lock_access(each.value, namespace, writes=True) for each in conditions if each.kind is ConditionKind.GUARD]
 
@@ -164,7 +164,9 @@ class ConditionalWrite(KeyOperation):
         return self.return_previous or bool(self.conditions)
 
     def accesses(self) -> Sequence[KeyAccess]:
-        """Returns the access to the write's key, followed by that to the lock of its fencing token, if it has one."""
+        """Returns the keys on which the write needs rights: its own key, and then the lock's name if it has a fencing
+        token.
+        """
         own = KeyOperation.accesses(self)
         return [*own, *guard_accesses(self.conditions, self.namespace)] if self.conditions else own
 

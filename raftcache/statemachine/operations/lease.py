@@ -425,8 +425,8 @@ def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
 
 
 def _lock_result(table: KeyTable, lock: bytes, lease: int) -> LockResult:
-    """Returns the state of the lock with the `lock_key` `lock`, as the caller with the live lease `lease` (0 for none)
-    sees it.
+    """Returns the state of the lock whose record has the key `lock`, as the caller with the live lease `lease` (0 for
+    none) sees it.
     """
     queue = leases.queue(table, lock)
     holder = table.get(key_of(queue[0]), LEASES) if queue else None

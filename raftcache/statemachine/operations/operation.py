@@ -47,7 +47,9 @@ class KeyAccess:
 
 
 def lock_access(name: bytes, namespace: int, *, writes: bool) -> KeyAccess:
-    """Returns the access of an operation that reads the state of the lock `name`, and changes it if `writes`."""
+    """Returns the `KeyAccess`, by which rights are checked, of an operation that reads the lock `name` in `namespace`,
+    and changes it if `writes`.
+    """
     return KeyAccess(name, name + b"\0", True, writes, namespace, True)
 
 

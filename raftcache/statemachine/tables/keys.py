@@ -638,7 +638,8 @@ class KeyTable:
             yield
 
     def lock_claims(self, lock: bytes) -> list[int]:
-        """Returns the ids of all stored leases that hold or wait for the lock with the `lock_key` `lock`, oldest first.
+        """Returns the ids of all stored leases that hold or wait for the lock whose record has the key `lock`, oldest
+        first.
 
         Some may have expired.
         """
@@ -646,8 +647,8 @@ class KeyTable:
         return [] if entry is None else decode_claims(entry.value)
 
     def set_lock_claims(self, lock: bytes, leases: list[int]) -> None:
-        """Stores `leases` as the queue of the lock with the `lock_key` `lock` (its holder and waiters, oldest first), or
-        deletes the queue if it is empty.
+        """Stores `leases` as the queue of the lock whose record has the key `lock` (its holder and waiters, oldest
+        first), or deletes the queue if it is empty.
 
         It also notes the lock in `changed_locks`.
         """

@@ -61,7 +61,8 @@ def find(table: KeyTable, lease: int, requester: Requester) -> tuple[LeaseTerms,
 def require_usable(table: KeyTable, lease: int, requester: Requester) -> LeaseTerms:
     """Returns the parameters of a live lease that `requester` may renew and attach keys to.
 
-    Raises: `LeaseExpired`, with one message for all cases, if `find` does not find the lease.
+    Raises: `LeaseExpired`, with one message for all cases, if the lease is gone, `requester` may not use it, or its
+    lock's namespace was dropped.
     """
     found = find(table, lease, requester)
     if found is None:
@@ -117,8 +118,8 @@ def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> Non
 
 
 def queue(table: KeyTable, lock: bytes) -> list[int]:
-    """Returns the lease ids of the holder of the lock with the `lock_key` `lock` and of everybody queued behind it, or
-    an empty list if the lock is free.
+    """Returns the lease ids of a lock's holder and of everybody queued behind it, or an empty list if the lock is free.
+    `lock` is the key of the lock's record, from `lock_key`.
     """
     found = table.lock_claims(lock)
     for position, lease in enumerate(found):

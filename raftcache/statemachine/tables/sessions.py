@@ -94,7 +94,9 @@ By default each holds at most 1/32 of the shard's limit.
 """
 
 OWNER_WORK_BYTES: Final = 512
-"""What it costs to look at one user's sessions when one must be closed, in `KeyTable.work_bytes`. It stands for 0.5 us."""
+"""The cost, in `KeyTable.work_bytes`, of looking at one user's sessions to choose one to close. It stands
+for 0.5 us.
+"""
 
 SAMPLE_SESSIONS = 128
 SAMPLE_BYTES = 32 << 10
@@ -496,11 +498,11 @@ class SessionTable:
             self._remove(session.id)
 
     def _eviction_order(self, *, largest_first: bool) -> Iterator[ShardSession]:
-        """Yields the sessions that have cached replies. Each belongs to the user who has the most reply bytes in the
-        sessions that are not yielded yet.
+        """Yields the sessions that have cached replies, in the order in which to close them to free memory.
 
-        One user's sessions come least recently used first, or with `largest_first` by their reply bytes. The caller
-        may remove each session that it gets.
+        Each step picks the user whose remaining sessions hold the most reply bytes. It yields that user's least
+        recently used session or, with `largest_first`, the one with the most reply bytes. The caller may remove each
+        session that it gets.
         """
         remaining: dict[UserId, list[ShardSession]] = {}
         heap: list[tuple[int, UserId]] = []

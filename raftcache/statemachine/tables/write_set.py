@@ -40,7 +40,9 @@ class WriteSet:
         self._value_bytes = 0
         """Bytes of the values that were read, and of those that are to be written."""
         self._fence: tuple[bytes, bytes] | None = None
-        """The record key of the fence that the command has passed, and the value to store there at commit."""
+        """The key and value of the record that notes the command's fencing token, to be stored at commit, or None if
+        the command has no token.
+        """
 
     @property
     def revision_after(self) -> Revision:
