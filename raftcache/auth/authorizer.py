@@ -186,11 +186,16 @@ class Authorizer:
             self._audit_sign_in(login, "password", Overloaded.reason, "too many attempts are waiting")
             done()
 
-    def _on_verified(self, login: Login, hashes: tuple[str, ...], done: Callable[[], None], matched: str) -> None:
+    def _on_verified(
+        self, login: Login, hashes: tuple[str, ...], done: Callable[[], None], matched: str | None
+    ) -> None:
         """Stores the result of a password check in `login`, and calls `done`. `matched` is the one of the stored
-        `hashes` that the password matches, or "". If the user's passwords have changed meanwhile, it checks again
-        first.
+        `hashes` that the password matches, or "", or None if the check has failed to run. If the user's passwords have
+        changed meanwhile, it checks again first.
         """
+        if matched is None:
+            done()
+            return
         if matched:
             login.matched_hash = matched
         else:
@@ -346,7 +351,8 @@ class Authorizer:
             return self._table_unusable()
         if login.unverified:
             return Overloaded(
-                "too many passwords from this address are waiting to be checked; try again in a moment",
+                "the password cannot be checked now, because too many from this address are waiting or memory is short; "
+                "try again in a moment",
                 metadata=dict(NODE_LOCAL),
             )
         self.audit.record(
@@ -477,7 +483,7 @@ class _InlineHashScheduler:
         """Calls `callback` at once."""
         callback()
 
-    def run_in_thread(self, work: Callable[[], str], done: Callable[[str], None]) -> None:
+    def run_in_thread(self, work: Callable[[], str], done: Callable[[str | None], None]) -> None:
         """Runs `work` at once, and calls `done` with its result."""
         done(work())
 

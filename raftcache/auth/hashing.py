@@ -50,14 +50,17 @@ def matching_hash(password: bytes, hashes: tuple[str, ...]) -> str:
     """Returns the one of the Argon2 `hashes` that was made from `password`, or "" if none was. A malformed hash matches
     nothing.
 
-    It blocks for about 30 ms per hash without holding the GIL, so call it in a thread.
+    It blocks for about 30 ms per hash without holding the GIL, so call it in a thread. Raises: `MemoryError`.
     """
     from argon2 import PasswordHasher, exceptions
 
     for each in hashes:
         try:
             PasswordHasher().verify(each, password)
-        except (exceptions.VerificationError, ValueError):
+        except (exceptions.VerificationError, ValueError) as error:
+            # The library has no class for this error. It must not be taken for a wrong password.
+            if "memory allocation" in str(error).lower():
+                raise MemoryError(str(error)) from None
             continue
         return each
     return ""

@@ -55,8 +55,8 @@ class HashScheduler(Protocol):
     def call_later(self, delay_ns: int, callback: Callable[[], None]) -> None:
         """Calls `callback` after `delay_ns` nanoseconds."""
 
-    def run_in_thread(self, work: Callable[[], str], done: Callable[[str], None]) -> None:
-        """Runs `work` in a thread, and then calls `done` with its result."""
+    def run_in_thread(self, work: Callable[[], str], done: Callable[[str | None], None]) -> None:
+        """Runs `work` in a thread, and then calls `done` with its result, or with None if it raised."""
 
 
 @dataclass(slots=True, eq=False)
@@ -69,7 +69,7 @@ class _PasswordAttempt:
     digest: bytes
     hashes: tuple[str, ...]
     """The user's stored password hashes when the attempt began."""
-    callbacks: list[Callable[[str], None]]
+    callbacks: list[Callable[[str | None], None]]
 
 
 @dataclass(slots=True, eq=False)
@@ -135,10 +135,11 @@ class PasswordVerifier:
         return self._remembered_hash(digest, hashes) or None
 
     def verify(
-        self, address: str, user: str, password: bytes, hashes: tuple[str, ...], done: Callable[[str], None]
+        self, address: str, user: str, password: bytes, hashes: tuple[str, ...], done: Callable[[str | None], None]
     ) -> bool:
         """Begins to check the `password` that a client at `address` gave for `user`, whose stored `hashes` are empty if
-        it does not exist. `done` is called later with the hash that matches, or "".
+        it does not exist. `done` is called later with the hash that matches, or "", or with None if
+        hashing failed for lack of memory.
 
         Returns False, and never calls `done`, if too many attempts of this host are waiting.
         """
@@ -211,7 +212,7 @@ class PasswordVerifier:
                 done = partial(self._on_hashed, attempt, self._clock.monotonic_ns())
                 self._scheduler.run_in_thread(partial(matching_hash, attempt.password, attempt.hashes), done)
 
-    def _on_hashed(self, attempt: _PasswordAttempt, started_ns: int, matched: str) -> None:
+    def _on_hashed(self, attempt: _PasswordAttempt, started_ns: int, matched: str | None) -> None:
         """Finishes an attempt with the result of the hashing thread, remembers a match, and starts the next attempt."""
         self._hashing, self._hash_ns = False, min(self._clock.monotonic_ns() - started_ns, DELAY_NS_MAX)
         if matched:
@@ -221,15 +222,17 @@ class PasswordVerifier:
         finally:
             self._hash_next()
 
-    def _finish(self, attempt: _PasswordAttempt, matched: str) -> None:
-        """Records whether the attempt failed, and tells all its clients which stored hash `matched`, if any."""
+    def _finish(self, attempt: _PasswordAttempt, matched: str | None) -> None:
+        """Records whether the attempt failed, and tells all its clients which stored hash `matched`: "" if none did,
+        and None if the password could not be checked.
+        """
         pair = attempt.pair
         del pair.waiting[attempt.digest, attempt.hashes]
         self._waiting_by_host[attempt.host] -= 1
         if not self._waiting_by_host[attempt.host]:
             del self._waiting_by_host[attempt.host]
         # A success clears no failures: a guesser would otherwise profit from every sign-in of the real user.
-        if not matched:
+        if matched == "":
             pair.failures, pair.failed_ns = pair.failures + 1, self._clock.monotonic_ns()
             pair.wrong[attempt.digest] = attempt.hashes
             if len(pair.wrong) > WRONG_PASSWORDS_KEPT:

@@ -75,13 +75,13 @@ class LoopHashScheduler:
         """Calls `callback` on the event loop after `delay_ns` nanoseconds."""
         self._loop.call_later(delay_ns / NS_PER_SECOND, callback)
 
-    def run_in_thread(self, work: Callable[[], str], done: Callable[[str], None]) -> None:
+    def run_in_thread(self, work: Callable[[], str], done: Callable[[str | None], None]) -> None:
         """Runs `work` in the thread, and then calls `done` with its result on the event loop. If `work` fails, as it may
-        without memory, the result is "".
+        without memory, the result is None.
         """
         if not self._closed:
             future = self._loop.run_in_executor(self._thread, work)
-            future.add_done_callback(lambda _: done("" if future.exception() else future.result()))
+            future.add_done_callback(lambda _: done(None if future.exception() else future.result()))
 
     def close(self) -> None:
         """Waits for the work that is running, and starts no more."""

@@ -3,16 +3,20 @@
 import json
 from base64 import b64encode
 from dataclasses import replace
+from unittest.mock import Mock, patch
 
 import pytest
+from argon2.low_level import lib
 
 from raftcache.auth.authorizer import TableState
-from raftcache.auth.hashing import new_token, token_digest
+from raftcache.auth.hashing import matching_hash, new_token, token_digest
 from raftcache.auth.login import Login, login_from_header
 from raftcache.auth.roles import Access, Privilege
 from raftcache.errors import PermissionDenied, RaftCacheError, Unavailable
 from tests.framework.auth import ADDRESS, AuthBench, cheap_hash, password_of, prefix_role
 from tests.framework.fakes.clock import ManualClock
+
+OUT_OF_MEMORY = lib.ARGON2_MEMORY_ALLOCATION_ERROR
 
 
 @pytest.fixture
@@ -91,6 +95,17 @@ def test_password_that_is_removed_while_it_is_hashed_does_not_sign_in(bench: Aut
     bench.authorizer.when_ready(login, lambda: None)
     change_ada(bench, password_hashes=(cheap_hash(b"another one"),))
     assert "UNAUTHENTICATED" == outcome(bench, login)
+
+
+def test_password_that_cannot_be_hashed_is_not_taken_for_wrong(bench: AuthBench) -> None:
+    """Without memory for Argon2 the client is told to try again, and its next attempt signs in."""
+    login = Login(ADDRESS, user="ada", secret=password_of("ada"))
+    with patch.object(bench.scheduler, "run_in_thread", lambda work, done: done(None)):
+        assert "OVERLOADED" == outcome(bench, login)
+    assert "ada" == outcome(bench, login)
+    with patch("argon2.low_level.lib", Mock(wraps=lib, ARGON2_OK=0, argon2_verify=lambda *_: OUT_OF_MEMORY)):
+        with pytest.raises(MemoryError):
+            matching_hash(login.secret, (login.matched_hash,))
 
 
 def test_revocations_reach_logins_and_subscribers(bench: AuthBench) -> None:

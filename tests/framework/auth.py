@@ -47,7 +47,7 @@ class ManualHashScheduler:
         self.delays_ns.append(delay_ns)
         self.pending.append(callback)
 
-    def run_in_thread(self, work: Callable[[], str], done: Callable[[str], None]) -> None:
+    def run_in_thread(self, work: Callable[[], str], done: Callable[[str | None], None]) -> None:
         self.hashed += 1
         self.pending.append(lambda: done(work()))
 
