@@ -13,6 +13,7 @@ from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.login import Login
 from raftcache.auth.table import AuthTable
 from raftcache.catalog.metadata import ClusterMetadata
+from raftcache.catalog.restore import RESTORE_AWAITED
 from raftcache.config import Config, load
 from raftcache.errors import ConfigError, PreconditionFailed
 from raftcache.ids import CATALOG_SHARD, ClusterId, NodeId
@@ -26,6 +27,7 @@ from raftcache.storage.fs.disk import OsDisk, exit_process
 from raftcache.storage.wal.wal import WalConfig
 from tests.framework.auth import ADDRESS, AuthBench
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer, join
+from tests.framework.nodes.metadata import submit
 
 BOOTSTRAP = b"0123456789abcdef" * 2
 
@@ -121,10 +123,11 @@ def test_a_weak_bootstrap_token_is_refused_without_being_shown(config: Config, c
     assert not admits(attach(config, InProcessCluster(1, init=False)[1]), content)
 
 
-def save_member(path: Path, *, epoch: int, enabled: bool) -> DataDirectory:
+def save_member(path: Path, *, epoch: int, enabled: bool, restoring: bool = False) -> DataDirectory:
     """Makes `path` the data directory of a stopped member that has saved metadata with access control on or off."""
     data = DataDirectory.open(OsDisk(), str(path), process_id=1, new_node_id=lambda: NodeId(epoch))
     metadata = ClusterMetadata(ClusterId(7), epoch, auth=AuthTable(enabled=enabled))
+    metadata = submit(metadata, RESTORE_AWAITED) if restoring else metadata
     assert DiskNodeFiles(OsDisk(), data, WalConfig(), exit_process).save_metadata(metadata)
     data.set_cluster(metadata.cluster)
     data.close()
@@ -142,6 +145,12 @@ def test_a_member_of_an_open_cluster_is_refused_before_it_recovers(config: Confi
     check_auth_settings(replace(config, auth=replace(config.auth, required=False)))
     (home / "nodes").mkdir()
     save_member(home / "nodes" / "2", epoch=2, enabled=True)
+    check_auth_settings(config)
+
+
+def test_a_node_that_awaits_a_restore_may_start_again(config: Config) -> None:
+    """Access control is still off in its cluster, which gets its users from the backup."""
+    save_member(Path(config.node.data_dir), epoch=1, enabled=False, restoring=True)
     check_auth_settings(config)
 
 

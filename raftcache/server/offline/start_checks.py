@@ -25,7 +25,9 @@ def check_auth_settings(config: Config) -> None:
     if auth.bootstrap_token_file and not joined_nodes(data_dir):
         read_bootstrap_token(auth.bootstrap_token_file)
     # Without readable metadata the node starts: it refuses anonymous clients in any case, and its peers have a copy.
-    if auth.required and (metadata := _newest_metadata(data_dir)) is not None and not metadata.auth.enabled:
+    metadata = _newest_metadata(data_dir) if auth.required else None
+    # A cluster that awaits a restore gets its users from the backup.
+    if metadata is not None and not (metadata.auth.enabled or metadata.restoring):
         raise ConfigError(
             "auth.required: it is set, but access control was off in this node's cluster when the node last ran. Start the "
             "node with its earlier settings, run `raftcache auth enable` unless that was done meanwhile, and then change "
