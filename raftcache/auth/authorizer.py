@@ -223,6 +223,17 @@ class Authorizer:
         """Returns whether the client's credentials are known to be valid, or none are needed. It records no refusal."""
         return self.is_ready(login) and login.permissions is not None
 
+    def is_reusable(self, login: Login) -> bool:
+        """Returns whether a new request that repeats the credentials of `login` may share it, instead of getting a new
+        `Login`.
+
+        It may not once the password has been removed. That signs `login` out without any hashing, although the same
+        password may have been stored again with another salt, for example because its user was deleted and added.
+        """
+        if login.generation != self.generation:
+            self._resolve(login)
+        return not login.password_removed
+
     def _resolve(self, login: Login) -> None:
         """Checks the credentials in `login` against the current users and tokens. It stores in `login` the client's
         permissions, or why it is refused, or that its password must be hashed first.
@@ -284,6 +295,8 @@ class Authorizer:
             login.matched_hash = matched
             self._admit(login, "password", login.user, "")
         else:
+            if login.matched_hash:
+                login.password_removed = True
             login.matched_hash, login.rejected_hashes = "", hashes
             self._reject(login, "password", _WRONG_PASSWORD)
 

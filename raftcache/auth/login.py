@@ -38,6 +38,8 @@ class Login:
         """The stored password hash that the password is known to match, or ""."""
         self.rejected_hashes: tuple[str, ...] | None = None
         """The stored password hashes that the password is known not to match, or None if no check has failed."""
+        self.password_removed = False
+        """Whether the stored hash that the password had matched has been removed from the user."""
         self.audited = ""
         """The last result of signing in that was written to the audit log, so that it is written once."""
 

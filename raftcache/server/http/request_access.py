@@ -164,9 +164,10 @@ class RequestAccess:
         given = (address, header.encode(errors="surrogateescape"), tuple(names))
         if not header and not names:
             return Login(address)
-        if connection.last_login is None or connection.last_login[0] != given:
-            connection.last_login = given, login_from_header(*given)
-        return connection.last_login[1]
+        last = connection.last_login
+        if last is None or last[0] != given or not self._authorizer.is_reusable(last[1]):
+            last = connection.last_login = given, login_from_header(*given)
+        return last[1]
 
     def _refusal(self, request: web.Request, error: RaftCacheError) -> web.Response:
         """Returns the response for a request that has failed with `error`. If the credentials of the caller's session

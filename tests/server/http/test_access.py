@@ -350,6 +350,15 @@ async def test_guesses_wait_while_others_are_served(guarded: Guarded) -> None:
     scheduler.run()
 
 
+async def test_a_connection_signs_in_again_when_its_password_is_valid_again(guarded: Guarded) -> None:
+    """A user who is deleted and added with the same password between two scrapes is served, but its session is over."""
+    credentials = basic("ada", password_of("ada"))
+    cookie = await guarded.sign_in(credentials)
+    guarded.bench.change(lambda table: table.without_user("ada"))
+    guarded.bench.add_user("ada", "monitor")
+    assert [200, 401] == [await guarded.status(credentials), await guarded.status(cookie)]
+
+
 async def test_scrapes_that_wait_for_one_password_do_not_go_on_at_once() -> None:
     """Each event-loop iteration renders the metrics once, also when one check of a password releases many requests."""
     bench, metrics = AuthBench(), ScrapesByTurn()

@@ -113,7 +113,7 @@ class GrpcioServer:
         self._clients = clients
         self._message_bytes_max = message_bytes_max
         self._gate = SignInGate(handlers)
-        self._logins = LoginCache(clients.limits.connections_max)
+        self._logins = LoginCache(handlers.authorizer, clients.limits.connections_max)
         self._anonymous_streams = 0
         """The number of open health watches whose clients were not signed in. They do not count as in flight."""
         self._queue = CallQueue(handlers, clients, self, self._schedule)

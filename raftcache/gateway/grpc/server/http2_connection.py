@@ -129,7 +129,7 @@ class GrpcConnection(asyncio.Protocol):
         self._authorizer = server.gate.authorizer
         self._anonymous = False
         """Whether access control was on when the client connected, and none of its calls has signed in since."""
-        self._logins = LoginCache(LOGINS_MAX)
+        self._logins = LoginCache(self._authorizer, LOGINS_MAX)
         self._parked: dict[Login, dict[ParkedCall, None]] = {}
         """The calls that wait for each password check that is under way, in the order of their arrival."""
         self._limit_error: RaftCacheError | None = None
@@ -327,11 +327,12 @@ class GrpcConnection(asyncio.Protocol):
         headers, stream = event.headers, event.stream
         if stream.local_ended:
             return  # a later frame of the same read has reset it
-        if headers.parsed is None:
+        target: CallTarget | None = headers.parsed
+        if target is None or not self._authorizer.is_reusable(target.login):
             head = parse_request_head(headers)
             route = self.server.routes.get(head.method, self.server.unknown_route)
-            headers.parsed = CallTarget(head, route, self._login_of(authorization_of(head.fields)))
-        target: CallTarget = headers.parsed
+            target = CallTarget(head, route, self._login_of(authorization_of(head.fields)))
+            headers.parsed = target
         login = target.login
         if target.head.http_status != b"200":
             self.http2.sender.send_headers(stream, ((b":status", target.head.http_status),), end=True)

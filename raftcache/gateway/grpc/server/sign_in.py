@@ -32,7 +32,8 @@ class LoginCache:
     credentials are checked once. When it is full, it forgets the oldest.
     """
 
-    def __init__(self, logins_max: int) -> None:
+    def __init__(self, authorizer: Authorizer, logins_max: int) -> None:
+        self._authorizer = authorizer
         self._logins_max = logins_max
         self._logins: dict[tuple[str, bytes, tuple[str, ...]], Login] = {}
 
@@ -45,8 +46,8 @@ class LoginCache:
         # The names are a part of the key, because a later connection from the same address may have another certificate.
         key = (address, authorization, certificate_names)
         login = self._logins.get(key)
-        if login is None:
-            if len(self._logins) >= self._logins_max:
+        if login is None or not self._authorizer.is_reusable(login):
+            if login is None and len(self._logins) >= self._logins_max:
                 del self._logins[next(iter(self._logins))]
             login = login_from_header(address, authorization, certificate_names)
             self._logins[key] = login

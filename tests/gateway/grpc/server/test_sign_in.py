@@ -149,6 +149,21 @@ async def test_all_types_of_calls_wait_for_one_password_check(scene: Scene, kind
     assert ([7], 1) == ([response.request_id async for response in pipeline], scene.auth.scheduler.hashed)
 
 
+async def test_a_connection_signs_in_again_when_its_password_is_valid_again(scene: Scene, kind: str) -> None:
+    """The user is deleted and added with the same password between two calls, as a provisioning script would do."""
+    bench, metadata = await scene.start(kind), [("authorization", basic("ada", password_of("ada")))]
+    for _ in range(3):
+        scene.auth.add_user("ada", "readonly")
+        for _ in range(3):  # From the second call on, the client sends the same block of compressed headers.
+            call = bench.kv.Get(kv_pb2.GetRequest(key=b"k"), metadata=metadata)
+            await scene.hash_until(call.done)
+            assert grpc.StatusCode.OK == await call.code()
+        scene.auth.change(lambda table: table.without_user("ada"))
+    call = bench.kv.Get(kv_pb2.GetRequest(key=b"k"), metadata=metadata)
+    await scene.hash_until(call.done)
+    assert (grpc.StatusCode.UNAUTHENTICATED, 3) == (await call.code(), scene.auth.scheduler.hashed)
+
+
 async def test_a_password_check_that_was_one_too_many_can_be_retried(scene: Scene, kind: str) -> None:
     """A call is OVERLOADED while its host has too many guesses waiting, and later succeeds on the same connection."""
     bench, request = await scene.start(kind), kv_pb2.GetRequest(key=b"k")
@@ -218,7 +233,7 @@ async def test_parked_calls_keep_order_deadline_and_cancellation(scene: Scene) -
 
 def test_the_login_cache_is_bounded_and_tells_certificates_apart() -> None:
     """A later connection from the same address does not inherit a certificate, and the oldest login is forgotten."""
-    cache = LoginCache(2)
+    cache = LoginCache(AuthBench().authorizer, 2)
     first = cache.login_of(ADDRESS, b"", ("ada",))
     assert () == cache.login_of(ADDRESS, b"", ()).certificate_names
     assert first is cache.login_of(ADDRESS, b"", ("ada",))
