@@ -28,7 +28,7 @@ from raftcache.client.model.ops import Operation, put
 from raftcache.client.model.results import PutResult
 from raftcache.client.sync_client import Client
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, SystemClock
-from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError
+from raftcache.errors import InvalidRequest, NamespaceNotFound, PermissionDenied, RaftCacheError
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
 PAGE_KEYS = 250
@@ -94,7 +94,14 @@ def _eviction_count(target: Target, *, create: bool) -> int:
         except NamespaceNotFound:
             if not create:
                 raise
-        admin.create_namespace(name, admin_pb2.NamespaceSettings())
+        try:
+            admin.create_namespace(name, admin_pb2.NamespaceSettings())
+        except PermissionDenied as error:
+            raise CliError(
+                f"namespace {name} does not exist yet, and {error.message}",
+                code=ExitCode.PERMISSION,
+                hint=f"have an operator run `raftcache namespace create {name}`, or write a first key to it with a Redis client",
+            ) from error
     note(
         f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --max-bytes SIZE --evict s3fifo"
     )
@@ -201,9 +208,11 @@ class _RedisCopier:
         self.skipped_types.update(self._source.types(no_strings))
 
     def _write_batch(self, batch: dict[bytes, Operation[PutResult]]) -> None:
-        """Writes a batch of puts, by key. An invalid key or value is counted as refused; any other error is raised."""
+        """Writes a batch of puts, by key. An invalid key or value, or a key that the user may not write, is counted as
+        refused; any other error is raised.
+        """
         for key, outcome in zip(batch, self._client.batch(list(batch.values())), strict=True):
-            if isinstance(outcome, InvalidRequest):
+            if isinstance(outcome, InvalidRequest | PermissionDenied):
                 self._refuse(key, str(outcome))
             elif isinstance(outcome, RaftCacheError):
                 raise outcome

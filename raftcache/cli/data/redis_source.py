@@ -25,6 +25,7 @@ DATABASES_PROBED_MAX = 1024
 """The most databases that are counted one by one if INFO is denied. Each costs two round trips; Redis has 16 by default."""
 NO_TTL = -1
 """The reply of PTTL for a key that never expires. For a key that is gone it is -2."""
+_PASSWORD_HINT = "put Redis' password into REDISCLI_AUTH, or write redis://default@HOST to be asked for it"
 
 
 class RedisSource:
@@ -189,4 +190,5 @@ def _to_cli_error(error: RedisError) -> CliError:
     if error.status_code and not text.startswith(error.status_code):
         text = f"{error.status_code} {text}"
     denied = isinstance(error, AuthenticationError | NoPermissionError)
-    return CliError(f"Redis says: {text}", code=ExitCode.PERMISSION if denied else ExitCode.FAILURE)
+    hint = _PASSWORD_HINT if isinstance(error, AuthenticationError) else ""
+    return CliError(f"Redis says: {text}", code=ExitCode.PERMISSION if denied else ExitCode.FAILURE, hint=hint)

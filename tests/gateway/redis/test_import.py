@@ -134,6 +134,27 @@ def test_keys_that_the_user_may_not_read_are_named(both: Both) -> None:
     assert ("refused b'secret': Redis says: NOPERM" in said, [b"app:1"]) == (True, both.new.keys())
 
 
+def test_a_user_with_a_prefix_imports_its_keys(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keys that it may not write fail the command and stop no others. For a missing namespace it is told what to do."""
+    both.old.mset({f"{prefix}:{number}": 1 for prefix in ("app", "other") for number in range(15)})
+    both.new.set("app:0", 0)
+    both.run("role", "create", "app", "--write", "--namespace", "redis-*", "--prefix", "app:")
+    both.run("user", "add", "app", "--role", "app", "--no-password")
+    both.run("user", "add", "ada", "--role", "admin", "--generate-password")
+    app, ada = (re.findall(r"rct_\w+", both.run("token", "create", user))[0] for user in ("app", "ada"))
+    monkeypatch.setenv("RAFTCACHE_TOKEN", ada)
+    both.run("auth", "enable")
+    try:
+        with monkeypatch.context() as patch:
+            patch.setenv("RAFTCACHE_TOKEN", app)
+            said = both.run("import", both.url, code=ExitCode.FAILURE)
+            missing = both.run("import", both.url.removesuffix("2") + "9", code=ExitCode.PERMISSION)
+    finally:
+        both.run("auth", "disable")
+    assert ("15 keys could not be imported" in said, 15) == (True, len(both.new.keys("app:*")))
+    assert "raftcache namespace create redis-9" in missing
+
+
 def test_a_far_expiry_is_cut_like_a_long_ttl_at_the_redis_port(both: Both) -> None:
     """An expiry such as 9999999999, which programs write for "never", is shortened as at the Redis port."""
     both.old.set("far", 1, exat=9_999_999_999)
@@ -147,3 +168,8 @@ def test_errors_do_not_show_the_password(both: Both) -> None:
     said = both.run("import", both.url, code=ExitCode.PERMISSION, password="secret")
     said += both.run("import", both.url.replace("//", "//:secret@") + "x", code=ExitCode.USAGE)
     assert "secret" not in said
+
+
+def test_a_missing_password_is_answered_with_where_to_put_it(both: Both) -> None:
+    """Redis itself says only NOAUTH."""
+    assert "REDISCLI_AUTH" in both.run("import", both.url, code=ExitCode.PERMISSION, password="")
