@@ -129,7 +129,7 @@ class _RunningExec:
         """
         client = self._client
         try:
-            client.access.require(self._calls[position], client.namespace)
+            client.access.require_again(self._calls[position], client.namespace)
         except PermissionDenied as error:
             self._store_reply(position, encode(CommandError(f"{_RIGHTS_CHANGED}{error.message}"), 2), wrote=False)
             return True

@@ -146,6 +146,13 @@ class RedisClient(ClientState):
             self.env.pacer.start(self.services.pubsub.check_subscriptions(self))
         return True
 
+    def check_rights_again(self, commands: list[list[bytes]]) -> None:
+        """Raises `PermissionDenied` if the client may no longer run all these commands, which were admitted earlier."""
+        if self.env.gateway.authorizer.enabled:
+            for arguments in commands:
+                command = self.table.find(arguments)
+                self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), self.namespace)
+
     # --- Commands -----------------------------------------------------------------------------------------------------
 
     def is_ready(self) -> bool:

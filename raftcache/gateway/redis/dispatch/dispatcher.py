@@ -16,7 +16,7 @@ Rules of this file:
 from functools import partial
 from typing import Final
 
-from raftcache.clock import NS_PER_MS
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import (
     DeadlineExpired,
     InvalidRequest,
@@ -63,6 +63,10 @@ from raftcache.time_budget import TimeBudget
 
 RETRY_DELAY_SECONDS: Final = 0.02
 """The backoff before a failed request is sent again."""
+RIGHTS_VALID_NS: Final[int] = NS_PER_SECOND
+"""How long a command may wait to be sent before its user's rights are checked again. The commands of one transaction on
+thousands of slots can wait for minutes.
+"""
 
 
 class _PutGroup:
@@ -145,7 +149,7 @@ class Dispatcher:
         deduplication yet is queued to get one instead.
         """
         owners = self._gateway.routes.slot_owners()
-        name, namespace = "", 0
+        name, namespace, admitted_long_ago_ns = "", 0, self._now_ns - RIGHTS_VALID_NS
         for place, slot_request in enumerate(slot_requests):
             if place and slot_request.native_op is None and self._budget.spent():
                 # Only leader calls take long here, because they are encoded.
@@ -171,6 +175,8 @@ class Dispatcher:
                 if shard < 0:
                     raise Unavailable(f"this node knows no shard that owns slot {slot_request.slot}")
                 self._prepare(slot_request)
+                if slot_request.client.is_busy_since(admitted_long_ago_ns):
+                    slot_request.client.check_rights_again(slot_request.commands)
             except CommandError as error:
                 self._succeed(slot_request, [encode(error, slot_request.client.protocol)])
             except RaftCacheError as failure:

@@ -4,7 +4,8 @@ does.
 Rules of this file:
 - Before its next command, a connection calls `refresh` if rights may have changed. It starts no command while its
   password is being checked, so switching access control on causes no error for a client whose password is right.
-- A command is admitted when it starts. The commands of a transaction are checked again when EXEC runs them.
+- A command is admitted when it starts. It is checked again when EXEC runs it, and if it has waited long to be sent. That
+  does not rely on the connection, because both go on after it has ended.
 - Each message to a subscriber is checked when it is delivered.
 """
 
@@ -124,6 +125,7 @@ class ClientAccess:
             self._adopt(authorizer.permissions(login, "redis.auth"))
         except Unavailable:
             self.usable = False
+            self._adopt(_NOBODY)
 
     def _adopt(self, permissions: Permissions) -> None:
         """Checks the client's commands against `permissions` from now on."""
@@ -219,6 +221,18 @@ class ClientAccess:
             if rights is not self._encoded_rights:
                 self.script_rights, self._encoded_rights = rights.encode(), rights
             self.script_user = self.permissions.user_id
+
+    def require_again(self, call: CommandCall, namespace: str) -> None:
+        """Does what `require` does for a command that was admitted earlier, by the rights that the client has now. While
+        its password is being checked, because access control was just switched on, it keeps those that it had.
+        """
+        if not self.is_current():
+            if self._authorizer.is_ready(self._connection.login):
+                # Not `refresh`: the connection must still notice the change, and check its subscriptions.
+                self._load_permissions()
+            else:
+                self.refresh()
+        self.require(call, namespace)
 
     def _require_keys(self, call: CommandCall, namespace: str) -> None:
         """Raises `PermissionDenied` unless the user may do in `namespace` what `call` does to each of its keys."""

@@ -77,6 +77,14 @@ class ClientState:
         """Returns whether no command is running and every reply has been taken by `take_replies`."""
         return not self._pending
 
+    def is_busy_since(self, time_ns: int) -> bool:
+        """Returns whether the client still waits for a reply to a command that it sent by the monotonic `time_ns`."""
+        return bool(self._pending) and self._pending[0].begun_ns <= time_ns
+
+    def check_rights_again(self, commands: list[list[bytes]]) -> None:
+        """Raises `PermissionDenied` if the client may no longer run all these commands, which were admitted earlier."""
+        raise NotImplementedError
+
     def has_reply(self) -> bool:
         """Returns whether `take_replies` has something to return."""
         return bool(self._pending) and self._pending[0].reply is not None

@@ -1,0 +1,66 @@
+"""A transaction that takes long does not keep the rights that its user had when it began."""
+
+from collections.abc import Callable
+
+import pytest
+
+from raftcache.auth.authorizer import TableState
+from raftcache.clock import NS_PER_SECOND
+from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX
+from raftcache.gateway.redis.execution.leader_call import TOPIC
+from raftcache.statemachine.model.slots import slot_of
+from tests.framework.auth import prefix_role
+from tests.framework.gateway.redis_servers import SecuredServers, Wire
+
+Revocation = Callable[[SecuredServers], None]
+REVOCATIONS: dict[str, Revocation] = {
+    "user deleted": lambda servers: servers.auth.change(lambda table: table.without_user("ada")),
+    "role revoked": lambda servers: servers.auth.set_roles("ada", prefix_role(b"other:")),
+    "table expired": lambda servers: servers.authorizer.set_table(servers.authorizer.table, TableState.EXPIRED),
+}
+
+
+def begin_held(servers: SecuredServers, commands: list[str]) -> Wire:
+    """Returns a client of `ada` whose EXEC of `commands` has begun, and whose leader calls are held up on their way."""
+    wire = servers.signed_in("ada", prefix_role(b"m:"))
+    wire.pipeline("MULTI", *commands)
+    servers.nodes.hold_calls = lambda call: TOPIC in call.payload
+    wire.send("EXEC")
+    servers.until(lambda: bool(servers.nodes.held))
+    return wire
+
+
+def finish(servers: SecuredServers, wire: Wire) -> list[bytes]:
+    """Lets the held leader calls go, and returns all keys once the client's EXEC has ended."""
+    nodes = servers.nodes
+    held, nodes.held, nodes.hold_calls = nodes.held, [], lambda call: False
+    for call in held:
+        nodes.let_go(call)
+    servers.until(wire.connection.client.is_idle)
+    servers.authorizer.set_table(servers.authorizer.table)
+    keys = servers.signed_in("root").call("KEYS *")
+    assert isinstance(keys, list)
+    return keys
+
+
+@pytest.mark.parametrize("revoke", REVOCATIONS.values(), ids=REVOCATIONS)
+def test_exec_loses_its_rights_after_its_connection_was_aborted(revoke: Revocation) -> None:
+    """A client can have its connection aborted on purpose, by falling behind as a subscriber."""
+    servers = SecuredServers(3)
+    wire = begin_held(servers, ["SETRANGE m:before 0 x", "SELECT 0", "SET m:after x"])
+    wire.connection.abort()
+    revoke(servers)
+    assert [b"m:before"] == finish(servers, wire)
+
+
+@pytest.mark.parametrize(("prefix", "written"), [(b"other:", IN_FLIGHT_MAX), (b"m", IN_FLIGHT_MAX + 2)])
+def test_commands_that_have_waited_for_other_slots_are_checked_again(prefix: bytes, written: int) -> None:
+    """Slow scripts on thousands of slots would otherwise run for minutes. A change that keeps the right fails nothing."""
+    servers = SecuredServers(3)
+    keys = list({slot_of(b"m:%d" % number): f"m:{number}" for number in range(2 * IN_FLIGHT_MAX)}.values())
+    wire = begin_held(servers, [f"SETRANGE {key} 0 x" for key in keys[: IN_FLIGHT_MAX + 2]])
+    servers.auth.set_roles("ada", prefix_role(prefix))
+    clock = servers.nodes[1].clock
+    later_ns = clock.monotonic_ns() + NS_PER_SECOND
+    servers.until(lambda: clock.monotonic_ns() > later_ns)
+    assert written == len(finish(servers, wire))
