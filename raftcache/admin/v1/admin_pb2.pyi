@@ -1880,6 +1880,7 @@ class Namespace(_message.Message):
     EXPIRATIONS_FIELD_NUMBER: _builtins.int
     SHARES_FIELD_NUMBER: _builtins.int
     SILENT_SHARDS_FIELD_NUMBER: _builtins.int
+    STATISTICS_HIDDEN_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     used_bytes: _builtins.int
@@ -1894,6 +1895,10 @@ class Namespace(_message.Message):
     """The number of keys evicted since the namespace was created."""
     expirations: _builtins.int
     """The number of expired keys removed since the namespace was created."""
+    statistics_hidden: _builtins.bool
+    """Whether all but the name and the settings is left out, because the caller may neither read all keys of the
+    namespace nor monitor the cluster.
+    """
     @_builtins.property
     def settings(self) -> Global___NamespaceSettings:
         """Its settings."""
@@ -1919,10 +1924,11 @@ class Namespace(_message.Message):
         expirations: _builtins.int = ...,
         shares: _abc.Iterable[Global___NamespaceShare] | None = ...,
         silent_shards: _abc.Iterable[_builtins.int] | None = ...,
+        statistics_hidden: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "misses", b"misses", "name", b"name", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "misses", b"misses", "name", b"name", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from raftcache.cli.toolkit.admin_client import AdminClient
 
 NONE = "none"
+HIDDEN = "hidden"
+"""What a table shows in place of a statistic that the user may not see."""
 COUNTS = ("keys", "used_bytes", "hits", "misses", "evictions", "expirations")
 
 
@@ -201,12 +203,14 @@ def _fetch_namespaces(name: str, target: Target) -> list[dict[str, Any]]:
         found = admin.namespaces(name)
     if silent := sorted({shard for each in found for shard in each.silent_shards}):
         note(f"the statistics are incomplete; these shards did not report: {', '.join(map(str, silent))}")
+    if any(each.statistics_hidden for each in found):
+        note("statistics need the right to read all keys of a namespace, or the privilege monitor")
     return [_namespace_document(each) for each in found]
 
 
 def _namespace_document(found: "admin_pb2.Namespace") -> dict[str, Any]:
     """Returns a namespace's limits, eviction policy, default TTL and statistics, and its usage on each shard, as a JSON
-    document.
+    document. The statistics are None if the user may not see them.
     """
     from raftcache.admin.v1 import admin_pb2
 
@@ -215,7 +219,7 @@ def _namespace_document(found: "admin_pb2.Namespace") -> dict[str, Any]:
         **_limits(found.settings),
         "eviction": admin_pb2.Eviction.Name(found.settings.eviction).removeprefix("EVICTION_").lower(),
         "default_ttl_ms": found.settings.default_ttl_ms or None,
-        **{name: getattr(found, name) for name in COUNTS},
+        **{name: None if found.statistics_hidden else getattr(found, name) for name in COUNTS},
         "shares": [
             {"shard": share.shard, "keys": share.keys, "used_bytes": share.used_bytes, **_limits(share)}
             for share in found.shares
@@ -236,7 +240,8 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
     rows = []
     for each in documents:
         ttl = format_duration(each["default_ttl_ms"], unit="ms") if each["default_ttl_ms"] else NONE
-        rows.append((each["name"], *_usage_cells(each), each["eviction"], ttl, *[each[name] for name in COUNTS[2:]]))
+        counts = [HIDDEN if each[name] is None else each[name] for name in COUNTS[2:]]
+        rows.append((each["name"], *_usage_cells(each), each["eviction"], ttl, *counts))
     headings = ("NAME", "KEYS", "BYTES", "EVICT", "DEFAULT TTL", "HITS", "MISSES", "EVICTED", "EXPIRED")
     return table(headings, rows, right=frozenset(range(5, 9)))
 
@@ -245,9 +250,13 @@ def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:
     """Returns the table cells for the keys and the bytes of a namespace or shard, each as "USED of LIMIT" if it has a
     limit.
     """
-    keys = [str(count) for count in (document["keys"], document["keys_max"]) if count is not None]
-    sizes = [_format_size(count) for count in (document["used_bytes"], document["bytes_max"]) if count is not None]
-    return " of ".join(keys), " of ".join(sizes)
+
+    def cell(used: int | None, limit: int | None, as_text: Callable[[int], str]) -> str:
+        return (HIDDEN if used is None else as_text(used)) + ("" if limit is None else f" of {as_text(limit)}")
+
+    return cell(document["keys"], document["keys_max"], str), cell(
+        document["used_bytes"], document["bytes_max"], _format_size
+    )
 
 
 def _format_size(count: int) -> str:

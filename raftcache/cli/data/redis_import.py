@@ -83,7 +83,7 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
 
 def _eviction_count(target: Target, *, create: bool) -> int:
     """Returns how many keys the target's namespace has evicted so far, plus one if it is over its quota and about to
-    evict. With `create`, a missing namespace is created.
+    evict. With `create`, a missing namespace is created. It returns 0 to a user who may not see the statistics.
     """
     name = target.namespace
     with AdminClient(target) as admin:

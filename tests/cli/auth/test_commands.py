@@ -140,6 +140,17 @@ def test_namespace_admin_needs_no_right_to_see_the_cluster(command: Command, clu
     assert ["NAME", "team-a"] == [row.split()[0] for row in command("namespace list", env=tina).stdout.splitlines()]
 
 
+def test_hidden_statistics_are_not_shown_as_zero(command: Command, cluster: AuthCluster) -> None:
+    """A user with one prefix sees the namespace's limits, and is told which right the statistics need."""
+    command("namespace create shop --max-keys 7")
+    command("role create cart --read --namespace shop --prefix cart:")
+    cluster.add_user("web", "cart")
+    shown = command("namespace show shop", env=as_user("web", password_of("web").decode()))
+    assert ["shop", "hidden", "of", "7", "hidden"] == shown.stdout.splitlines()[1].split()[:5]
+    assert 6 == shown.stdout.count("hidden")
+    assert "privilege monitor" in shown.stderr
+
+
 def test_init_with_an_admin_can_be_repeated(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     """It closes the cluster, finds it again by the admin's password alone, and does not pass an open one for closed."""
     cluster = AuthCluster(monkeypatch, init=False)

@@ -59,7 +59,8 @@ class NamespaceService:
         self, request: admin_pb2.ListNamespacesRequest, caller: AdminCaller
     ) -> admin_pb2.ListNamespacesResponse:
         """Returns the settings and usage statistics of all namespaces (separate key spaces), or of the one that the
-        request names. A caller without the privilege `monitor` sees only those in which it has a grant.
+        request names. A caller without the privilege `monitor` sees only those in which it has a grant, and the
+        statistics only of those that it may read entirely.
         """
         permissions = caller.permissions()
 
@@ -67,10 +68,16 @@ class NamespaceService:
             allowed = permissions.in_namespace(name)
             return permissions.has(Privilege.MONITOR) or bool(allowed.readable.ranges or allowed.writable.ranges)
 
+        def message(info: NamespaceInfo) -> admin_pb2.Namespace:
+            whole, name = _namespace_message(info), info.namespace.name
+            if permissions.has(Privilege.MONITOR) or permissions.in_namespace(name).readable.everything:
+                return whole
+            return admin_pb2.Namespace(name=name, settings=whole.settings, statistics_hidden=True)
+
         if request.name and not visible(request.name):
             raise caller.deny(f"see namespace {request.name[:64]!r}")
         found = await self._admin.namespaces.describe(request.name, visible)
-        return admin_pb2.ListNamespacesResponse(namespaces=[_namespace_message(info) for info in found])
+        return admin_pb2.ListNamespacesResponse(namespaces=[message(info) for info in found])
 
 
 def _to_change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:

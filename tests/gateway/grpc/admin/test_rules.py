@@ -170,6 +170,22 @@ def test_users_see_only_their_namespaces(cluster: AuthCluster, logins: dict[str,
             cluster.call("ListNamespaces", logins["reader"], name=name)
 
 
+def test_statistics_of_a_namespace_need_the_right_to_read_all_of_it(
+    cluster: AuthCluster, logins: dict[str, Login]
+) -> None:
+    """Exact counts per shard would show when others create keys, how large the values are, and which gets miss."""
+    cluster.call("CreateNamespace", logins["admin"], name="shop", settings={"keys_max": 7})
+    shown = set()
+    for user in ("reader", "writer", "readonly", "shop-admin", "monitor"):
+        (found,) = cluster.call("ListNamespaces", logins[user], name="shop").namespaces
+        assert 7 == found.settings.keys_max
+        if found.shares:
+            shown.add(user)
+        else:
+            assert ["name", "settings", "statistics_hidden"] == [field.name for field, _ in found.ListFields()]
+    assert {"readonly", "shop-admin", "monitor"} == shown
+
+
 def test_only_an_admin_cancels_a_restore(cluster: AuthCluster, logins: dict[str, Login]) -> None:
     """Cancelling an awaited restore opens the cluster, which is not an operator's decision."""
     peers = PeerClient(cluster.nodes[1].server)  # type: ignore[arg-type]
