@@ -7,7 +7,9 @@ Rules of this file:
   user on the same host. After a few failures every attempt of the pair waits, the right password too. Otherwise a
   guesser would not wait for answers, and take the lack of a quick one as a no.
 - The same wrong password counts once. So a program with an old password does not delay its neighbours.
-- Hosts take turns at the one thread that hashes.
+- An attempt that is not delayed is never refused. It would go uncounted, so a guesser could try any number until one gets
+  the quick yes of a remembered password.
+- Hosts take turns at the one thread that hashes, and within a host so do the attempts that were delayed and the others.
 - An unknown user is refused after about the same time as a wrong password, and costs no hashing.
 
 Caveat: a guesser who shares both host and user name with a client cannot be told from it. It can delay that client's
@@ -46,7 +48,9 @@ PAIRS_MAX: Final = 10_000
 have a password and to all other names.
 """
 ATTEMPTS_PER_HOST_MAX: Final = 4_096
-"""The most attempts that one host may have waiting for all users together. Hashing that many takes two minutes."""
+"""The number of waiting sign-ins of one host, for all users together, from which on those that would be delayed are
+refused. Hashing that many passwords takes two minutes.
+"""
 
 
 class HashScheduler(Protocol):
@@ -69,6 +73,7 @@ class _PasswordAttempt:
     digest: bytes
     hashes: tuple[str, ...]
     """The user's stored password hashes when the attempt began."""
+    was_delayed: bool
     callbacks: list[Callable[[str | None], None]]
 
 
@@ -110,8 +115,9 @@ class PasswordVerifier:
         apart stops a guesser from clearing its record by trying made-up names.
         """
         self._waiting_by_host: dict[str, int] = {}
-        self._hash_queues: dict[str, deque[_PasswordAttempt]] = {}
-        """The attempts that wait for the hashing thread, by host. The first host is next."""
+        """The number of callbacks that wait for each host. Clients that share an attempt count singly."""
+        self._hash_queues: dict[tuple[str, bool], deque[_PasswordAttempt]] = {}
+        """The attempts that wait for the hashing thread, by host and by whether they were delayed. The first is next."""
         self._hashing = False
         self._hash_ns = 30 * NS_PER_MS
         """How long the last hashing took. A wrong password that needs no hashing is refused only after this
@@ -145,15 +151,20 @@ class PasswordVerifier:
         """
         host, digest = host_of(address), self._digest(password)
         pair = self._pair(host, user, has_password=bool(hashes))
-        if (same := pair.waiting.get((digest, hashes))) is not None:
-            same.callbacks.append(done)
-            return True
-        if len(pair.waiting) >= ATTEMPTS_WAITING_MAX or self._waiting_by_host.get(host, 0) >= ATTEMPTS_PER_HOST_MAX:
-            return False
+        attempt, of_host = pair.waiting.get((digest, hashes)), self._waiting_by_host.get(host, 0)
         excess = pair.suspicion(self._clock.monotonic_ns()) - FAILURES_WITHOUT_DELAY
-        delay_ns = 0 if excess < 0 else DELAY_NS_MAX >> max(0, 3 - excess)
-        attempt = pair.waiting[digest, hashes] = _PasswordAttempt(host, pair, password, digest, hashes, [done])
-        self._waiting_by_host[host] = self._waiting_by_host.get(host, 0) + 1
+        is_delayed = excess >= 0 if attempt is None else attempt.was_delayed
+        if (is_delayed and of_host >= ATTEMPTS_PER_HOST_MAX) or (
+            attempt is None and len(pair.waiting) >= ATTEMPTS_WAITING_MAX
+        ):
+            return False
+        self._waiting_by_host[host] = of_host + 1
+        if attempt is not None:
+            attempt.callbacks.append(done)
+            return True
+        attempt = _PasswordAttempt(host, pair, password, digest, hashes, is_delayed, [done])
+        pair.waiting[digest, hashes] = attempt
+        delay_ns = DELAY_NS_MAX >> max(0, 3 - excess) if is_delayed else 0
         self._scheduler.call_later(delay_ns, partial(self._enqueue, attempt))
         return True
 
@@ -184,7 +195,7 @@ class PasswordVerifier:
         whether it is right.
         """
         if not self._maybe_finish_without_hashing(attempt):
-            self._hash_queues.setdefault(attempt.host, deque()).append(attempt)
+            self._hash_queues.setdefault((attempt.host, attempt.was_delayed), deque()).append(attempt)
             self._hash_next()
 
     def _maybe_finish_without_hashing(self, attempt: _PasswordAttempt) -> bool:
@@ -200,13 +211,13 @@ class PasswordVerifier:
         return True
 
     def _hash_next(self) -> None:
-        """Gives the hashing thread, if it is idle, the oldest attempt of the host whose turn it is."""
+        """Gives the hashing thread, if it is idle, the oldest attempt of the queue whose turn it is."""
         while self._hash_queues and not self._hashing:
-            host = next(iter(self._hash_queues))
-            queue = self._hash_queues.pop(host)
+            key = next(iter(self._hash_queues))
+            queue = self._hash_queues.pop(key)
             attempt = queue.popleft()
             if queue:
-                self._hash_queues[host] = queue
+                self._hash_queues[key] = queue
             if not self._maybe_finish_without_hashing(attempt):
                 self._hashing = True
                 done = partial(self._on_hashed, attempt, self._clock.monotonic_ns())
@@ -228,7 +239,7 @@ class PasswordVerifier:
         """
         pair = attempt.pair
         del pair.waiting[attempt.digest, attempt.hashes]
-        self._waiting_by_host[attempt.host] -= 1
+        self._waiting_by_host[attempt.host] -= len(attempt.callbacks)
         if not self._waiting_by_host[attempt.host]:
             del self._waiting_by_host[attempt.host]
         # A success clears no failures: a guesser would otherwise profit from every sign-in of the real user.

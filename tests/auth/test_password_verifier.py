@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 
 from raftcache.auth.password_verifier import (
+    ATTEMPTS_PER_HOST_MAX,
     ATTEMPTS_WAITING_MAX,
     DELAY_NS_MAX,
     FORGET_FAILURES_NS,
@@ -114,6 +115,48 @@ def test_hosts_take_turns_at_hashing(bench: Bench) -> None:
     bench.begin(OTHER, "ada")
     bench.scheduler.run()
     assert bench.results.index(("ada", True)) <= 2
+
+
+def fill_host(bench: Bench) -> None:
+    """Makes `GUESSER` have as many attempts waiting as a host may, all for names that are made up."""
+    for number in range(ATTEMPTS_PER_HOST_MAX):
+        assert "waits" == bench.begin(GUESSER, f"nobody{number // ATTEMPTS_WAITING_MAX}", b"guess %d" % number)
+
+
+def test_host_at_its_limit_gets_no_free_guesses(bench: Bench) -> None:
+    """If its wrong guesses were refused uncounted, it could try any number until one is answered with a quick yes."""
+    bench.delay_ns(OTHER, "ada")
+    fill_host(bench)
+    for number in range(100):
+        bench.begin(GUESSER, "ada", b"guess %d" % number)
+    assert "refused" == bench.begin(GUESSER, "ada")
+
+
+def test_host_at_its_limit_locks_out_no_other_user(bench: Bench) -> None:
+    """A neighbour behind the same proxy signs in, even if this node has never seen its password."""
+    fill_host(bench)
+    assert "waits" == bench.begin(GUESSER, "bob")
+    bench.scheduler.run()
+    assert ("bob", True) in bench.results
+
+
+def test_delayed_guesses_do_not_keep_a_neighbour_waiting_for_the_thread(bench: Bench) -> None:
+    """Another user on the guesser's host waits only for the few guesses that were not delayed."""
+    for number in range(ATTEMPTS_WAITING_MAX):
+        bench.begin(GUESSER, "ada", b"guess %d" % number)
+    bench.begin(GUESSER, "bob")
+    bench.scheduler.run()
+    assert bench.results.index(("bob", True)) < 10
+
+
+def test_repeating_a_delayed_guess_counts_against_the_host(bench: Bench) -> None:
+    """Each repetition keeps a callback and its connection in memory, even if the client has gone."""
+    for number in range(3):
+        bench.begin(GUESSER, "ada", b"guess %d" % number)
+    outcomes = [bench.begin(GUESSER, "ada", b"the same") for _ in range(ATTEMPTS_PER_HOST_MAX)]
+    assert 3 == outcomes.count("refused")
+    bench.scheduler.run()
+    assert "waits" == bench.begin(GUESSER, "ada", b"another")
 
 
 def test_ipv6_network_counts_as_one_host() -> None:
