@@ -4,7 +4,7 @@ Rules of this file:
 - A line never holds a password, a token, a key or a value.
 - Recording never blocks and never raises. Lines beyond a rate limit are counted, and a later line reports the count.
 - Each kind of record has its own limit, so a flood of failed sign-ins cannot hide a change of the cluster. Within a
-  kind, one host does not use up the limit of the others.
+  kind, one host does not use up the limit of the others, and no user that of another's changes.
 """
 
 import json
@@ -15,19 +15,22 @@ from typing import Final
 
 from raftcache.auth.password_verifier import host_of
 from raftcache.clock import NS_PER_SECOND, Clock
+from raftcache.errors import OutcomeUnknown
 
 WINDOW_NS: Final = 10 * NS_PER_SECOND
 """The length of a rate-limit window of the audit log. When a window ends, the log reports how many records it
 suppressed.
 """
 LINES_PER_KIND_MAX: Final = 2_000
-"""The most lines of one `AuditKind` in one window. A flood of one kind thus writes about 40 kB a second."""
+"""The most lines of one `AuditKind` in one window; for changes, of each user. A flood thus writes about 40 kB a second."""
 LINES_PER_HOST_MAX: Final = 200
 """The most audit lines about one host in one rate-limit window. Sign-ins, failed sign-ins and refusals each have this
 limit.
 """
 REPEATS_MAX: Final = 10
-"""The most sign-ins or refusals with the same user, host, action and result that are written in one window."""
+"""The most records with the same user, host, action and result that are written in one window. It does not limit
+changes that have taken effect, or may have.
+"""
 TEXT_LENGTH_MAX: Final = 512
 """The most characters of one field of a line. Clients choose some of them, so the rest is cut off."""
 
@@ -58,8 +61,10 @@ class AuditLog:
         self._clock = clock
         self._node = node
         self._window_ends_ns = clock.monotonic_ns() + WINDOW_NS
-        self._written = dict.fromkeys(AuditKind, 0)
-        """The number of lines of each kind in the current window."""
+        self._written: dict[tuple[AuditKind, str], int] = {}
+        """The number of lines of each kind in the current window. The second part of the key is the user for changes,
+        and otherwise "".
+        """
         self._written_by_host: dict[tuple[AuditKind, str], int] = {}
         """The number of lines of each kind and host in the current window. Changes are not counted."""
         self._repeats: dict[tuple[AuditKind, str, str, str, str], int] = {}
@@ -80,14 +85,18 @@ class AuditLog:
         host = host_of(address)
         repeat = (kind, user[:TEXT_LENGTH_MAX], host, action[:TEXT_LENGTH_MAX], result)
         count, of_host = self._repeats.get(repeat, 0), self._written_by_host.get((kind, host), 0)
+        is_change = kind is AuditKind.CHANGE
+        share = (kind, user if is_change else "")
         if count >= REPEATS_MAX:
             self._repeats[repeat] = count + 1
-        elif self._written[kind] >= LINES_PER_KIND_MAX or of_host >= LINES_PER_HOST_MAX:
+        elif self._written.get(share, 0) >= LINES_PER_KIND_MAX or of_host >= LINES_PER_HOST_MAX:
             self._dropped[kind] += 1
         else:
-            self._written[kind] += 1
-            if kind is not AuditKind.CHANGE:
-                self._repeats[repeat], self._written_by_host[kind, host] = count + 1, of_host + 1
+            self._written[share] = self._written.get(share, 0) + 1
+            if not is_change:
+                self._written_by_host[kind, host] = of_host + 1
+            if not is_change or result not in ("ok", OutcomeUnknown.reason):
+                self._repeats[repeat] = count + 1
             self._emit(kind, user=user, address=address, action=action, result=result, detail=detail)
 
     def tick(self) -> None:
@@ -104,8 +113,8 @@ class AuditLog:
             if count:
                 self._emit(kind, count)
         self._window_ends_ns = self._clock.monotonic_ns() + WINDOW_NS
-        self._written, self._dropped = dict.fromkeys(AuditKind, 0), dict.fromkeys(AuditKind, 0)
-        self._written_by_host, self._repeats = {}, {}
+        self._dropped = dict.fromkeys(AuditKind, 0)
+        self._written, self._written_by_host, self._repeats = {}, {}, {}
 
     def _emit(self, kind: AuditKind, suppressed: int = 0, **fields: str) -> None:
         """Writes one line with the time, the node and `fields`. `suppressed` is the number of records that it stands

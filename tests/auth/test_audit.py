@@ -75,6 +75,20 @@ def test_flood_hides_neither_another_host_nor_another_kind() -> None:
     assert 1001 == bench.lines[-1]["suppressed"]
 
 
+def test_user_cannot_hide_the_changes_of_another() -> None:
+    """Each user has its own limit for changes, and calls that fail the same way are summed up as repeats."""
+    bench = Bench()
+    for _ in range(LINES_PER_KIND_MAX):
+        bench.log.record(AuditKind.CHANGE, user="ada", address="192.0.2.1:1", action="revoke", result="OVERLOADED")
+    assert REPEATS_MAX == len(bench.lines)
+    for _ in range(LINES_PER_KIND_MAX):
+        bench.record(AuditKind.CHANGE)
+    for _ in range(REPEATS_MAX + 1):
+        bench.log.record(AuditKind.CHANGE, user="root", address="192.0.2.1:1", action="add", result="OUTCOME_UNKNOWN")
+    users = [line["user"] for line in bench.lines]
+    assert (LINES_PER_KIND_MAX, REPEATS_MAX + 1) == (users.count("ada"), users.count("root"))
+
+
 def output_in(directory: Path, *, free_bytes_min: int = 0) -> AuditOutput:
     return AuditOutput(
         Config(
