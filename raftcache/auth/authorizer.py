@@ -22,7 +22,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.auth.audit import AuditKind, AuditLog
-from raftcache.auth.hashing import SECRET_BYTES_MAX, TOKEN_PREFIX, token_id_of, token_matches
+from raftcache.auth.hashing import SECRET_BYTES_MAX, TOKEN_PREFIX, digests_match
 from raftcache.auth.login import Login
 from raftcache.auth.password_verifier import HashScheduler, PasswordVerifier
 from raftcache.auth.permissions import Permissions
@@ -94,12 +94,16 @@ class Authorizer:
         self._clock = clock
         self._verifier = verifier
         self._permissions: dict[str, Permissions] = {}
-        """The permissions of the users who have signed in since `set_table` last changed anything, by name."""
+        """The permissions of the users who have signed in, by name. They are kept until the user or a role of it changes."""
+        self._permissions_by_roles: dict[tuple[str, ...], Permissions] = {}
+        """For each list of roles, the permissions of a user who has it and has signed in since the table last changed."""
         self._users_by_certificate: dict[str, str] = {}
         self._next_expiry_ms = _NEVER
         """The wall-clock time at which the first of the tokens in use expires."""
         self._subscribers: dict[Callable[[], None], None] = {}
         self._announced_generation = 0
+        self._unannounced: list[Callable[[], None]] = []
+        """The subscribers that have yet to hear of `_announced_generation`, the next one last."""
         self._anonymous = _unrestricted("", NO_USER)
         self._node_admin = _unrestricted(NODE_ADMIN_NAME, NODE_ADMIN)
 
@@ -115,10 +119,22 @@ class Authorizer:
             users = table.users
             self._users_by_certificate = {u.certificate_name: name for name, u in users.items() if u.certificate_name}
             self._verifier.forget_all_but({each for user in users.values() for each in user.password_hashes})
-        self.table, self.state = table, state
-        self.enabled = table.enabled or self.always_enabled or state is TableState.MISSING
-        self._permissions = {}
+        enabled = table.enabled or self.always_enabled or state is TableState.MISSING
+        self._permissions = self._permissions_unchanged_by(table) if enabled == self.enabled else {}
+        self._permissions_by_roles = {}
+        self.table, self.state, self.enabled = table, state, enabled
         self.generation += 1
+
+    def _permissions_unchanged_by(self, table: AuthTable) -> dict[str, Permissions]:
+        """Returns the cached permissions of those users who are the same in the new `table`, as are their roles."""
+        old = self.table
+        # A patch keeps the objects that it does not change, so most comparisons end at the identity.
+        changed = {name for name, role in old.roles.items() if not _same(role, table.roles.get(name))}
+        return {
+            name: permissions
+            for name, permissions in self._permissions.items()
+            if _same(old.users[name], table.users.get(name)) and changed.isdisjoint(old.users[name].roles)
+        }
 
     def set_node_secrets(self, digests: Sequence[str]) -> None:
         """Replaces the hashes of the tokens that sign in as an administrator at this node without belonging
@@ -138,9 +154,12 @@ class Authorizer:
             self.generation += 1
         if self._announced_generation != self.generation:
             self._announced_generation = self.generation
-            for callback in list(self._subscribers):
-                if callback in self._subscribers:
-                    callback()
+            self._unannounced = list(self._subscribers)[::-1]
+        # If a subscriber raises, the next tick goes on with the others.
+        while self._unannounced:
+            callback = self._unannounced.pop()
+            if callback in self._subscribers:
+                callback()
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Registers `callback`, which `tick` then calls whenever the rights of any client may have changed."""
@@ -242,7 +261,7 @@ class Authorizer:
         secret = login.secret
         if not self.enabled:
             login.permissions = self._claimed_permissions(login)
-        elif self._is_node_secret(secret):
+        elif secret and self._is_node_secret(login):
             login.permissions = self._node_admin
             self._audit_sign_in(login, "node secret", "ok", "")
         elif self.state is TableState.MISSING:
@@ -256,17 +275,17 @@ class Authorizer:
         else:
             login.refusal = _NOT_SIGNED_IN
 
-    def _is_node_secret(self, secret: bytes) -> bool:
-        """Returns whether `secret` is one of the tokens that sign in as an administrator at this node alone."""
-        return bool(secret) and any(token_matches(secret, digest) for digest in self.node_secret_digests)
+    def _is_node_secret(self, login: Login) -> bool:
+        """Returns whether the client gave one of the tokens that sign in as an administrator at this node alone."""
+        return any(digests_match(login.secret_digest, digest) for digest in self.node_secret_digests)
 
     def _resolve_token(self, login: Login) -> None:
         """Signs the client in as the user of its API token, or stores why it cannot. A user name that it gave with the
         token must be that user's, or `default`.
         """
-        token_id = token_id_of(login.secret)
+        token_id = login.token_id
         token = self.table.tokens.get(token_id)
-        if token is None or not token_matches(login.secret, token.digest):
+        if token is None or not digests_match(login.secret_digest, token.digest):
             self._reject(login, "token", _WRONG_TOKEN)
         elif login.user not in ("", DEFAULT_USER, token.user):
             self._reject(login, "token", f"the token {token_id} belongs to another user")
@@ -316,7 +335,7 @@ class Authorizer:
         """Returns the unrestricted permissions of a client while access control is off, with the id of the user that it
         claims to be. That id keeps the client's sessions and leases its own when access control is switched on.
         """
-        token = self.table.tokens.get(token_id_of(login.secret))
+        token = self.table.tokens.get(login.token_id)
         name = token.user if token is not None else login.user or self._user_of_certificate(login)
         if name not in self.table.users:
             return self._anonymous
@@ -330,7 +349,10 @@ class Authorizer:
         """
         if name not in self._permissions:
             user = self.table.users[name]
-            self._permissions[name] = Permissions(name, user.id, self.table.rights_of(user))
+            like = self._permissions_by_roles.get(user.roles)
+            merged = Permissions(name, user.id, self.table.rights_of(user) if like is None else like.rights, like)
+            self._permissions[name] = merged
+            self._permissions_by_roles[user.roles] = merged
         login.permissions = self._permissions[name]
         self._audit_sign_in(login, method, "ok", detail)
 
@@ -477,6 +499,11 @@ class Authorizer:
 def _unrestricted(user: str, user_id: UserId) -> Permissions:
     """Returns permissions that allow everything, under the given name and id."""
     return Permissions(user, user_id, BUILTIN_ROLES[ADMIN_ROLE])
+
+
+def _same(old: object, new: object) -> bool:
+    """Returns whether two versions of a user or role are equal. It is quick if they are the same object."""
+    return old is new or old == new
 
 
 def _claimed_name(login: Login) -> str:

@@ -84,6 +84,6 @@ def token_digest(token: bytes) -> str:
     return hashlib.sha256(token).hexdigest()
 
 
-def token_matches(token: bytes, digest: str) -> bool:
-    """Returns whether `digest` is the stored hash of `token`. The time that it takes does not depend on the answer."""
-    return hmac.compare_digest(token_digest(token).encode(), digest.encode())
+def digests_match(given: str, stored: str) -> bool:
+    """Returns whether two results of `token_digest` are equal. The time that it takes does not depend on the answer."""
+    return hmac.compare_digest(given.encode(), stored.encode())

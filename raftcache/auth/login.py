@@ -2,6 +2,7 @@
 
 from base64 import b64decode
 
+from raftcache.auth.hashing import token_digest, token_id_of
 from raftcache.auth.permissions import Permissions
 
 
@@ -22,6 +23,10 @@ class Login:
         """The name of the user that the client claims to be, or "" if it gave only a token or nothing."""
         self.secret = secret
         """The password or token that the client gave, or no bytes."""
+        self.secret_digest: str = token_digest(secret) if secret else ""
+        """The hash of `secret` as a token, or "" without one. It is compared again after every change of the users."""
+        self.token_id: str = token_id_of(secret)
+        """The public id inside `secret`, or "" if that does not have the form of a token."""
         self.certificate_names = certificate_names
         """The names in the client's verified certificate. They count only if the client gave no user and no secret."""
 

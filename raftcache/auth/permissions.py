@@ -101,21 +101,22 @@ class NamespacePermissions:
 class Permissions:
     """Everything that one user may do, as of one version of the cluster's users and roles. It never changes."""
 
-    def __init__(self, user: str, user_id: UserId, rights: Role) -> None:
+    def __init__(self, user: str, user_id: UserId, rights: Role, like: "Permissions | None" = None) -> None:
+        """Merges `rights` for the named user. `like` may be the permissions of another user with the same rights, whose
+        merged form is then shared.
+        """
         self.user = user
         """The user's name, or "" for a client that has named no user while access control is off."""
         self.user_id = user_id
         self.rights = rights
         """The grants and privileges of all the user's roles together."""
-        self.subscribable = PrefixSet([grant.prefix for grant in rights.channels if grant.access is Access.READ])
+        self.subscribable: PrefixSet = _channels(rights, Access.READ) if like is None else like.subscribable
         """The pub/sub channels to which the user may subscribe."""
-        self.publishable = PrefixSet([grant.prefix for grant in rights.channels if grant.access is Access.WRITE])
+        self.publishable: PrefixSet = _channels(rights, Access.WRITE) if like is None else like.publishable
         """The pub/sub channels to which the user may publish."""
-        # Only grants for all namespaces match a name that no namespace can have.
-        everywhere = NamespacePermissions(rights, "")
-        self.all_keys: bool = everywhere.readable.everything and everywhere.writable.everything
+        self.all_keys: bool = _grants_all_keys(rights) if like is None else like.all_keys
         """Whether the user may read and write every key of every namespace, so that keys need no check."""
-        self._namespaces: dict[str, NamespacePermissions] = {}
+        self._namespaces: dict[str, NamespacePermissions] = {} if like is None else like._namespaces
 
     def has(self, privilege: Privilege) -> bool:
         """Returns whether one of the user's roles grants `privilege`."""
@@ -130,3 +131,15 @@ class Permissions:
             found = NamespacePermissions(self.rights, name)
             self._namespaces[name] = found
         return found
+
+
+def _channels(rights: Role, access: Access) -> PrefixSet:
+    """Returns the pub/sub channels on which `rights` grant `access`."""
+    return PrefixSet([grant.prefix for grant in rights.channels if grant.access is access])
+
+
+def _grants_all_keys(rights: Role) -> bool:
+    """Returns whether `rights` allow reading and writing every key of every namespace."""
+    # Only grants for all namespaces match a name that no namespace can have.
+    everywhere = NamespacePermissions(rights, "")
+    return everywhere.readable.everything and everywhere.writable.everything

@@ -3,6 +3,7 @@
 import json
 from base64 import b64encode
 from dataclasses import replace
+from functools import partial
 from unittest.mock import Mock, patch
 
 import pytest
@@ -13,6 +14,7 @@ from raftcache.auth.hashing import matching_hash, new_token, token_digest
 from raftcache.auth.login import Login, login_from_header
 from raftcache.auth.roles import Access, Privilege
 from raftcache.errors import PermissionDenied, RaftCacheError, Unavailable
+from raftcache.gateway.grpc.server.sign_in import RightsSubscription
 from tests.framework.auth import ADDRESS, AuthBench, cheap_hash, password_of, prefix_role
 from tests.framework.fakes.clock import ManualClock
 
@@ -120,6 +122,42 @@ def test_revocations_reach_logins_and_subscribers(bench: AuthBench) -> None:
     bench.change(lambda table: table.without_user("ada"))
     authorizer.tick()
     assert ("UNAUTHENTICATED", 2) == (outcome(bench, login), len(heard))
+
+
+def test_change_costs_only_the_streams_that_it_concerns(bench: AuthBench) -> None:
+    """Those of other users keep their merged rights and are not checked again, but all hear of an expired table."""
+    authorizer, heard = bench.authorizer, list[str]()
+    logins = {"ada": Login(ADDRESS, secret=bench.tokens["ada"]), "bob": bench.add_user("bob", prefix_role(b"b:"))}
+    for name, login in logins.items():
+        assert name == outcome(bench, login)
+        RightsSubscription(authorizer, login, partial(heard.append, name))
+    bench.add_user("eve", "readonly")
+    assert [] == heard
+    bench.change(lambda table: table.with_role("bob-0", prefix_role(b"c:")))
+    assert ["bob"] == heard
+    assert [b"c:"] == authorizer.permissions(logins["bob"], "test").subscribable.prefixes
+    authorizer.set_table(authorizer.table, TableState.EXPIRED)
+    authorizer.tick()
+    assert ["bob", "ada", "bob"] == heard
+
+
+def test_users_with_the_same_roles_share_the_work_of_merging_them(bench: AuthBench) -> None:
+    """Each keeps its own name and id. Otherwise a change of a large role would be merged once for every user."""
+    logins = [bench.add_user(name, "ada-0") for name in ("bob", "eve")]
+    bob, eve = [bench.authorizer.permissions(login, "test") for login in logins]
+    assert bob.in_namespace("default") is eve.in_namespace("default")
+    assert [("bob", 3), ("eve", 4)] == [(each.user, each.user_id) for each in (bob, eve)]
+
+
+def test_subscriber_that_raises_hides_no_revocation_from_the_others(bench: AuthBench) -> None:
+    """They hear of it at the next tick."""
+    heard = list[None]()
+    bench.authorizer.subscribe(partial(heard.remove, None))
+    bench.authorizer.subscribe(partial(heard.append, None))
+    with pytest.raises(ValueError, match="not in list"):
+        bench.change(lambda table: table.without_user("ada"))
+    bench.authorizer.tick()
+    assert [None] == heard
 
 
 def test_token_ends_at_its_expiry() -> None:

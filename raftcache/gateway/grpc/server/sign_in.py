@@ -15,8 +15,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.auth.authorizer import Authorizer
+from raftcache.auth.authorizer import Authorizer, TableState
 from raftcache.auth.login import Login, login_from_header
+from raftcache.auth.permissions import Permissions
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, Handlers
 
@@ -103,13 +104,15 @@ class RightsSubscription:
     """
 
     def __init__(self, authorizer: Authorizer, login: Login, on_change: Callable[[], None]) -> None:
-        """Subscribes to `authorizer`, and calls `on_change` whenever rights may have changed, until `close`. If the
-        password of `login` must be checked first, `on_change` is called after that check.
+        """Subscribes to `authorizer`, and calls `on_change` whenever the rights of `login` may have changed, until
+        `close`. If its password must be checked first, `on_change` is called after that check.
         """
         self.checking_password = False
         """Whether `on_change` waits for a password check. Until then, nobody knows who the client is."""
         self._authorizer = authorizer
         self._login = login
+        self._permissions: Permissions | None = self._usable_permissions()
+        """The client's permissions when the stream was opened or last told of a change."""
         self._on_change: Callable[[], None] | None = on_change
         self._subscriber: Callable[[], None] = self._on_announced
         authorizer.subscribe(self._subscriber)
@@ -120,16 +123,23 @@ class RightsSubscription:
         self._authorizer.unsubscribe(self._subscriber)
 
     def _on_announced(self) -> None:
-        """Calls `on_change` because rights may have changed, after a check of the client's password if one
-        is needed.
+        """Calls `on_change` unless the client has the same permissions as before, after a check of its password if
+        one is needed.
         """
-        if not self.checking_password:
+        if self.checking_password:
+            return
+        if self._permissions is None or self._usable_permissions() is not self._permissions:
             self.checking_password = True
             self._authorizer.when_ready(self._login, self._on_ready)
 
+    def _usable_permissions(self) -> Permissions | None:
+        """Returns the client's permissions, or None if it is not signed in or this node cannot tell."""
+        authorizer, login = self._authorizer, self._login
+        return login.permissions if authorizer.is_ready(login) and authorizer.state is TableState.CURRENT else None
+
     def _on_ready(self) -> None:
         """Calls `on_change`, unless the subscription was closed while it waited for a password check."""
-        self.checking_password = False
+        self.checking_password, self._permissions = False, self._usable_permissions()
         on_change = self._on_change
         if on_change is not None:
             on_change()
