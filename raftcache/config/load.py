@@ -42,6 +42,10 @@ Value = str | int | float | bool
 
 
 _SEE_CHANGES = "(CHANGELOG.md lists the settings that were renamed or removed)"
+_USERS_ARE_NO_SETTINGS = (
+    "the commands `raftcache user add` and `raftcache auth enable` switch access control on, and auth.required keeps "
+    "it on (docs/operating/access-control.md)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -216,6 +220,8 @@ def _require_key(section: str, key: str, *, where: str) -> None:
     if key in known:
         return
     path = f"{section}.{key}"
+    if path in ("auth.enable", "auth.enabled") or key in ("password", "requirepass", "user", "users"):
+        raise _error(path, where, f"there is no such setting; {_USERS_ARE_NO_SETTINGS}")
     # Many settings share an ending such as `_bytes_max`, so only a very similar name is likely to be the intended one.
     similar = _suggest_similar(key, known, similarity_min=0.8)
     hint = _suggest_section(key) or similar or f"; the valid names are {', '.join(known)}"

@@ -45,9 +45,13 @@ class ConfigViolation:
 
 
 def check(config: Config) -> None:
-    """Checks that the settings are consistent with each other. Raises: `ConfigError` for the first violation."""
-    for violation in violations(config):
-        raise ConfigError(f"{violation.path}: {violation.problem}", metadata={"path": violation.path})
+    """Checks that the settings are consistent with each other.
+
+    Raises: `ConfigError` for the first violation. Its `metadata["others"]` has one line for each further one.
+    """
+    if found := list(violations(config)):
+        first, *others = (f"{violation.path}: {violation.problem}" for violation in found)
+        raise ConfigError(first, metadata={"path": found[0].path, "others": "\n".join(others)})
 
 
 def violations(config: Config) -> Iterator[ConfigViolation]:

@@ -98,6 +98,13 @@ def test_a_removed_setting_is_not_taken_for_a_misspelt_one(name: str) -> None:
     assert "CHANGELOG.md" in message
 
 
+@pytest.mark.parametrize("path", ["auth.enabled", "auth.password", "auth.users", "redis.requirepass"])
+def test_a_guessed_setting_for_passwords_leads_to_the_commands(path: str) -> None:
+    """Access control is switched on by a command, so nobody is advised to set `console.enabled` instead."""
+    message = refusal(flags={path: "true"})
+    assert ("`raftcache auth enable`" in message, "did you mean" in message) == (True, False)
+
+
 def test_unknown_names_in_environment_and_flags_say_where_they_stand() -> None:
     """The message names the variable, so that nobody searches the file for it."""
     assert "(environment variable RAFTCACHE_RAFT__TICKMS)" in refusal(environ={"RAFTCACHE_RAFT__TICKMS": "1"})

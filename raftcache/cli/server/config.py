@@ -64,9 +64,9 @@ def check(path: Path | None, file: Path | None, assignments: tuple[str, ...], ou
     except ConfigError as error:
         if output == JSON:
             write_json("config-check", {"ok": False, "problem": error.message})
-        raise CliError(
-            error.message, code=ExitCode.FAILURE, hint="`raftcache config sample` explains every setting"
-        ) from None
+        lines = [f"also {other}" for other in error.metadata.get("others", "").splitlines()]
+        hint = "\n".join([*lines, "`raftcache config sample` explains every setting"])
+        raise CliError(error.message, code=ExitCode.FAILURE, hint=hint) from None
     if output == JSON:
         write_json("config-check", {"ok": True})
     else:
