@@ -22,7 +22,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.auth.audit import AuditKind, AuditLog
-from raftcache.auth.hashing import SECRET_BYTES_MAX, TOKEN_PREFIX, digests_match
+from raftcache.auth.hashing import NODE_TOKEN_ID, SECRET_BYTES_MAX, TOKEN_PREFIX, digests_match
 from raftcache.auth.login import Login
 from raftcache.auth.password_verifier import HashScheduler, PasswordVerifier
 from raftcache.auth.permissions import Permissions
@@ -39,10 +39,14 @@ NODE_ADMIN_NAME: Final = "(node admin)"
 
 _NOT_SIGNED_IN: Final = (
     "access control is on, and the request has no credentials: give a user and password, a token or a client "
-    "certificate (for the command line: `raftcache login`)"
+    "certificate"
 )
 _WRONG_PASSWORD: Final = "the user name or the password is wrong"
 _WRONG_TOKEN: Final = "the token is incomplete, unknown or revoked"
+_WRONG_NODE_TOKEN: Final = (
+    "this is an admin.token, which only the node that wrote it accepts, until it restarts: give that node's address as "
+    "the only endpoint"
+)
 _NEVER: Final = 1 << 62
 
 
@@ -286,7 +290,7 @@ class Authorizer:
         token_id = login.token_id
         token = self.table.tokens.get(token_id)
         if token is None or not digests_match(login.secret_digest, token.digest):
-            self._reject(login, "token", _WRONG_TOKEN)
+            self._reject(login, "token", _WRONG_NODE_TOKEN if token_id == NODE_TOKEN_ID else _WRONG_TOKEN)
         elif login.user not in ("", DEFAULT_USER, token.user):
             self._reject(login, "token", f"the token {token_id} belongs to another user")
         elif self._clock.wall_ms() >= token.expires_ms:

@@ -17,6 +17,8 @@ SECRET_BYTES_MAX: Final = 1024
 """The most bytes of a password or token. A longer one is refused without being hashed."""
 TOKEN_PREFIX: Final = b"rct_"
 """The beginning of every API token, by which nodes tell it from a password, and secret scanners find it."""
+NODE_TOKEN_ID: Final = "node"
+"""The id of the token in a node's file `admin.token`. No API token has it."""
 
 ARGON2_MEMORY_KIB: Final = 19 * 1024
 """The memory that hashing one password takes. With two passes and one lane this is OWASP's recommendation, and takes

@@ -162,7 +162,10 @@ class AuthTable:
         for role in user.roles:
             self.role(role)
         if len(user.password_hashes) > PASSWORDS_MAX:
-            raise PreconditionFailed(f"user {name} has {PASSWORDS_MAX} passwords already: first remove the old one")
+            raise PreconditionFailed(
+                f"user {name} has {PASSWORDS_MAX} passwords already: first remove the old one, with "
+                f"`raftcache user password {name} --remove-old`"
+            )
         if user.certificate_name:
             _check_text("certificate_name", user.certificate_name)
             for other_name, other in self.users.items():

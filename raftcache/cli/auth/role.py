@@ -1,13 +1,16 @@
 """`raftcache role`: manages roles, which are named sets of rights."""
 
+import re
 from typing import TYPE_CHECKING
 
 import click
 
 from raftcache.cli.auth.calls import fetch_all, print_change, send_change
 from raftcache.cli.auth.rights import rights_document, rights_options, rights_rows, rights_text
+from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, Document, output_option, table, write_json
+from raftcache.errors import RaftCacheError
 
 if TYPE_CHECKING:
     from raftcache.admin.v1.auth_pb2 import Rights, Role
@@ -43,7 +46,9 @@ def create(name: str, rights: "Rights", target: Target, output: str) -> None:
     """
     from raftcache.admin.v1 import auth_pb2
 
-    print_change(send_change(target, auth_pb2.CreateRoleRequest(name=name, rights=rights)).change, output)
+    change = send_change(target, auth_pb2.CreateRoleRequest(name=name, rights=rights)).change
+    change.warnings.extend(_warnings_of_missing_namespaces(target, rights))
+    print_change(change, output)
 
 
 @role.command()
@@ -61,7 +66,9 @@ def grant(name: str, rights: "Rights", target: Target, output: str) -> None:
     from raftcache.admin.v1 import auth_pb2
 
     _require_some(rights)
-    print_change(send_change(target, auth_pb2.ChangeRoleRequest(name=name, grant=rights)).change, output)
+    change = send_change(target, auth_pb2.ChangeRoleRequest(name=name, grant=rights)).change
+    change.warnings.extend(_warnings_of_missing_namespaces(target, rights))
+    print_change(change, output)
 
 
 @role.command()
@@ -143,6 +150,27 @@ def _require_some(rights: "Rights") -> None:
     """Raises `UsageError` if the options name no right."""
     if not rights.ListFields():
         raise click.UsageError("name a right, as in --read --namespace default, --channels PREFIX or --scripts")
+
+
+def _warnings_of_missing_namespaces(target: Target, rights: "Rights") -> list[str]:
+    """Returns a warning for each namespace that `rights` names and the cluster lacks, or none if the cluster cannot
+    say. Patterns get no warning, nor do Redis databases, which are created by their first write.
+    """
+    from raftcache.cli.toolkit.admin_client import AdminClient
+
+    names = {each.namespace for each in rights.keys if not re.fullmatch(r"default|redis-\d+|.*\*", each.namespace)}
+    if not names:
+        return []
+    try:
+        with AdminClient(target) as admin:
+            names -= {namespace.name for namespace in admin.namespaces("")}
+    except (CliError, RaftCacheError):
+        return []
+    return [
+        f"there is no namespace {name!r}, so the right has no effect until one is created; "
+        + (f"for the Redis database write --db {name}" if name.isdecimal() else "see `raftcache namespace list`")
+        for name in sorted(names)
+    ]
 
 
 def _role_document(found: "Role") -> Document:

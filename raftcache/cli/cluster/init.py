@@ -33,6 +33,12 @@ one may seem dead meanwhile.
 LEADERS_SECONDS = 10.0
 """How long `init` waits for every shard to elect its first leader. That usually takes one or two seconds."""
 POLL_SECONDS = 0.1
+SIGN_IN_HINT = (
+    "a node without a cluster has no users: on its machine add `--token-file DATA/admin.token`, and elsewhere\n"
+    "--token-file with a copy of its auth.bootstrap_token_file. If the cluster exists already, sign in as an admin\n"
+    "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates"
+)
+"""The advice for an `init` whose credentials a node has refused."""
 DEFAULT_SHARDS_NOTE = (
     "The number of shards suits these nodes and their cores, and stays. More (--shards) would let the cluster spread over more cores.\n"
     "An idle replica costs its node about 0.2 MB, and 3 ms of CPU at each start; writes over more shards form smaller batches and take more CPU."
@@ -97,10 +103,10 @@ def init(
     with translate_errors(writes=True):
         try:
             identity, existing = _create_or_find(one, request)
-        except Unauthenticated:
+        except Unauthenticated as refusal:
             # An earlier `init` may have got far enough to switch access control on at this node.
             if as_admin is one or not _signs_in(as_admin):
-                raise
+                raise CliError(refusal.message, code=ExitCode.PERMISSION, hint=SIGN_IN_HINT) from refusal
             identity, existing = _create_or_find(as_admin, request)
     if existing is not None:
         _report_existing(existing, request, output)

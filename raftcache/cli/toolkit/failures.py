@@ -51,7 +51,8 @@ HINTS: dict[str, str] = {
     "DEADLINE_EXCEEDED": _TIMEOUT_HINT,
     "UNAUTHENTICATED": (
         "`raftcache login` signs you in; --user or --token-file does so for one command\n"
-        "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates"
+        "--tls-cert and --tls-key name your certificate, --tls-ca the authority of the nodes' certificates\n"
+        "if no admin's password is known, `--token-file DATA/admin.token` signs you in on a node's own machine"
     ),
     "PERMISSION_DENIED": "`raftcache auth whoami` shows your roles; an admin gives you more with `raftcache user grant`",
 }

@@ -220,7 +220,9 @@ class TextCommand(click.Command):
             return super().parse_args(ctx, args)
         except click.NoSuchOption as error:
             hint = "If it is a key or a value, write -- before it."
-            if self.name == "lock":
+            if error.option_name in ("--password", "--token"):
+                hint = "No option takes a secret, because others could read it in the process list."
+            elif self.name == "lock":
                 hint = "If it belongs to the program, write -- before the program."
             elif error.option_name == "--prefix":
                 hint = "`raftcache scan PREFIX` reads by prefix, and `raftcache del-range --prefix PREFIX` deletes."

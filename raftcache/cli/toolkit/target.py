@@ -181,7 +181,7 @@ def with_typed_password(target: Target) -> Target:
     if not known.get((target.endpoints, user)):
         if not has_terminal():
             raise click.UsageError(
-                "the user has no password, and there is no terminal to ask on: use --password-file or RAFTCACHE_PASSWORD"
+                "no password is given, and there is no terminal to ask on: use --password-file or RAFTCACHE_PASSWORD"
             )
         known[target.endpoints, user] = click.prompt(f"Password of {user}", hide_input=True, err=True)
     return replace(target, credentials=replace(target.credentials, password=known[target.endpoints, user]))

@@ -10,7 +10,7 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from raftcache.auth.hashing import SECRET_BYTES_MAX, new_token, token_digest
+from raftcache.auth.hashing import NODE_TOKEN_ID, SECRET_BYTES_MAX, new_token, token_digest
 from raftcache.errors import ConfigError
 from raftcache.storage.data_directory import ADMIN_TOKEN
 
@@ -29,7 +29,7 @@ def write_admin_token(data_dir: str) -> str:
 
     Raises: `OSError`, for example if the disk is full. No partial file is left then.
     """
-    path, token = f"{data_dir}/{ADMIN_TOKEN}", new_token("node")
+    path, token = f"{data_dir}/{ADMIN_TOKEN}", new_token(NODE_TOKEN_ID)
     # A new file, because somebody may have the old one open, or have widened its mode. This also frees its block.
     with suppress(FileNotFoundError):
         os.unlink(path)

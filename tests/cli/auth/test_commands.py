@@ -3,11 +3,13 @@
 import json
 import shlex
 from collections.abc import Callable
+from functools import partialmethod
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftcache.auth.hashing import new_token
 from raftcache.auth.roles import Access, ChannelGrant, KeyGrant, Privilege, Role
 from raftcache.cli.toolkit import target
 from raftcache.cli.toolkit.exits import ExitCode
@@ -85,11 +87,51 @@ def test_one_line_grants_keys_channels_and_scripts(command: Command, cluster: Au
         ("token create ada --endpoints 192.0.2.1:7400", "unencrypted"),
         ("init n1:7401 --admin ada --password-stdin --endpoints 192.0.2.1:7400", "unencrypted"),
         ("token create ada --expires 30", "90d"),
+        ("get key --password secret", "process list"),
+        ("put key value --token secret", "process list"),
+        ("user list --user ada", "no password is given"),
     ],
 )
 def test_mistake_is_refused_before_anything_is_sent(command: Command, line: str, advice: str) -> None:
     """A command that would grant too much, or expose a secret, ends with advice and without a cluster."""
     assert advice in command(line, ExitCode.USAGE, input="").stderr
+
+
+def test_grant_on_a_namespace_that_does_not_exist_is_made_with_a_warning(
+    command: Command, cluster: AuthCluster
+) -> None:
+    """A mistyped name and a database number get a warning; patterns and databases that are not in use yet get none."""
+    command("namespace create pages")
+    assert "" == command("role create r --read --namespace pages --namespace default --namespace 'a*' --db 3").stderr
+    assert "no namespace 'defualt'" in command("role create typo --read --namespace defualt").stderr
+    (warning,) = json.loads(command("role grant r --read --write --namespace 0 -o json").stdout)["warnings"]
+    assert "--db 0" in warning
+    assert KeyGrant(Access.WRITE, "0") in cluster.table.roles["r"].keys
+
+
+def test_failed_sign_in_names_the_way_back_in(command: Command, cluster: AuthCluster) -> None:
+    """A wrong password leads to the node's admin token, and another node's admin token to the right node."""
+    assert "admin.token" in command("user list", ExitCode.PERMISSION, env=as_user("root", "forgotten")).stderr
+    elsewhere = {"RAFTCACHE_TOKEN": new_token("node").decode(), "RAFTCACHE_USER": None, "RAFTCACHE_PASSWORD": None}
+    assert "only the node that wrote it" in command("user list", ExitCode.PERMISSION, env=elsewhere).stderr
+
+
+def test_init_without_credentials_does_not_advise_to_log_in(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A fresh node with `auth.required` has no users, so the advice names the two tokens that it accepts."""
+    monkeypatch.setattr(AuthCluster, "attach", partialmethod(AuthCluster.attach, required=True))
+    cluster = AuthCluster(monkeypatch, 1, init=False)
+    cluster.serve_commands()
+    line = f"init {cluster.nodes[1].address} --admin ada --password-stdin"
+    said = command(line, ExitCode.PERMISSION, input="ada's password").stderr
+    assert [True, True, False] == [
+        words in said for words in ("admin.token", "bootstrap_token_file", "raftcache login")
+    ]
+
+
+def test_config_check_lists_all_that_a_public_port_lacks(command: Command) -> None:
+    """One run names the advertised address, TLS and `auth.required`, so that they need not be found one by one."""
+    said = command("config check --set listen.client=0.0.0.0:7400", ExitCode.FAILURE).stderr
+    assert [] == [name for name in ("listen.advertise_client", "tls.client_cert", "auth.required") if name not in said]
 
 
 def test_generated_password_is_printed_alone_and_rotated(command: Command, cluster: AuthCluster) -> None:

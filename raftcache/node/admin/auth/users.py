@@ -15,9 +15,9 @@ from raftcache.node.admin.auth.table_updater import AuthChange, AuthTableUpdater
 class PasswordAction(Enum):
     """What to do with the passwords of a user. The value is the phrase that reports the change."""
 
-    SET = "has this password and no other"
-    ADD = "has this password as its newest"
-    REMOVE_OLD = "has no password but its newest"
+    SET = "has only the new password"
+    ADD = "has the new password too"
+    REMOVE_OLD = "has only its newest password"
     REMOVE_ALL = "has no password"
 
     def apply_to(self, hashes: tuple[str, ...], new: str) -> tuple[str, ...]:
@@ -135,8 +135,8 @@ class UserAdmin:
             if proof not in _password_hashes(caller.authorizer.table, name):
                 caller.require(Privilege.ADMIN)
 
-        state = f"user {name} {action.value}"
-        return await self._updater.update(caller, change, done=f"{state} now", unchanged=state, authorize=authorize)
+        state, done = f"user {name} {action.value}", f"user {name} now {action.value}"
+        return await self._updater.update(caller, change, done=done, unchanged=state, authorize=authorize)
 
 
 async def _prove_password(caller: AdminCaller, *, current: bytes, new: bytes) -> str:
