@@ -106,6 +106,10 @@ class AuthSync:
                     tasks.create_task(self._pull_from(peer), name=f"pull metadata from {peer}")
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(START_WAIT_SECONDS):
+                if len(engine.metadata.nodes) == 1:
+                    # A crash or a full disk may have kept the last change out of the saved copy.
+                    with contextlib.suppress(RaftCacheError):
+                        await PeerClient(self._node).read_metadata()
                 while self._authorizer.state is not TableState.CURRENT:  # noqa: ASYNC110 - `tick` changes it
                     await asyncio.sleep(0.02)
 

@@ -1,5 +1,6 @@
 """A revocation reaches every node that reaches the catalog, and a node that does not refuses after its grace period."""
 
+import asyncio
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -161,3 +162,29 @@ def test_node_that_starts_over_stays_closed_until_it_is_in_a_cluster_again() -> 
     assert "UNAVAILABLE" == cluster.outcome(b"")
     join(cluster.nodes, successor, cluster.nodes.lead(CATALOG_SHARD))
     assert ("UNAUTHENTICATED", "ok") == (cluster.outcome(b""), cluster.outcome())
+
+
+def test_sole_node_that_could_not_save_the_switch_learns_it_before_it_serves() -> None:
+    """After a crash or with a full disk, only its catalog says that access control is on, and it has no peer to ask."""
+    nodes, table = InProcessCluster(1), AuthBench().authorizer.table
+    node = nodes.lead(CATALOG_SHARD)
+    assert node.server is not None
+    node.engine.metadata_cache._save = lambda _: False
+    administer(nodes, PeerClient(node.server).update_metadata(lambda metadata: replace(metadata, auth=table)))
+    node.crash()
+    node.start()
+    authorizer, sync = attach(node)
+    assert not authorizer.enabled
+
+    async def is_closed_when_ports_open() -> bool:
+        ticker = asyncio.create_task(tick())
+        await sync.catch_up()
+        ticker.cancel()
+        return authorizer.enabled
+
+    async def tick() -> None:
+        while True:
+            sync.tick()
+            await asyncio.sleep(0)
+
+    assert administer(nodes, is_closed_when_ports_open())
