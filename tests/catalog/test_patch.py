@@ -135,7 +135,8 @@ def test_node_that_missed_changes_catches_up(missed: int, way: str, monkeypatch:
 
 def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
     """A node that cannot use its file builds the metadata from the catalog's base document and patches."""
-    node = InProcessCluster(1).lead(CATALOG)
+    nodes = InProcessCluster(1)
+    node = nodes.lead(CATALOG)
     grow(node, 400)
     grow(node)
     last = grow(node)
@@ -145,7 +146,9 @@ def test_node_with_a_damaged_patch_file_reads_the_catalog() -> None:
     with pytest.raises(Corruption, match=r"metadata\.patch"):
         read_metadata(node.disk, DATA)
     node.start()
-    assert last == node.engine.metadata == read_metadata(node.disk, DATA)
+    assert last == node.engine.metadata
+    nodes.until(lambda: not node.engine.metadata_cache.in_doubt, "the catalog to confirm the metadata")
+    assert last == read_metadata(node.disk, DATA)
 
 
 @pytest.mark.parametrize("count", [1, 400], ids=["patch", "whole"])

@@ -2,14 +2,16 @@
 
 import asyncio
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
 import grpc
 
 from raftcache.clock import SystemClock
+from raftcache.gateway.caller import Peer
 from raftcache.gateway.gateway import Gateway, GatewaySettings
+from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.gateway.grpc.server.health import HealthService
 from raftcache.gateway.grpc.services import SERVICES, build_handlers
 from raftcache.gateway.listener import ClientLimiter, ClientLimits, ClientListener, ServedConnection
@@ -109,3 +111,18 @@ async def until(condition: Callable[[], bool]) -> None:
 
 async def put(bench: ServerHarness, key: bytes) -> None:
     await bench.kv.Put(kv_pb2.PutRequest(key=key, value=b"v"))
+
+
+async def witnessed(kind: str, tls: ClientPortTls | None) -> tuple[ServerHarness, list[Peer]]:
+    """Starts a gRPC server whose method `Get` only remembers its callers, and returns it with the list of them."""
+    callers: list[Peer] = []
+
+    async def remember(call: GrpcCall) -> bytes:
+        callers.append(call.peer)
+        return b""
+
+    bench = ServerHarness(kind)
+    handlers = replace(bench.handlers, unary={}, awaited={"/raftcache.v1.KvService/Get": remember})
+    bench.server = build_grpc_server(kind, handlers, bench.clients, message_bytes_max=1 << 20)
+    await bench.start(tls)
+    return bench, callers

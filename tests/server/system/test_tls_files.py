@@ -10,17 +10,12 @@ import grpc
 import pytest
 from cryptography import x509
 
-from raftcache.auth.login import Login
-from raftcache.clock import SystemClock
 from raftcache.config.settings import TlsSection
 from raftcache.errors import ConfigError
-from raftcache.gateway.caller import Peer
-from raftcache.gateway.gateway import Gateway, GatewaySettings
 from raftcache.server.system.dev_ca import create_authority, issue_client, issue_node
 from raftcache.server.system.tls_files import load_node_tls
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
-from tests.framework.gateway.grpc_server import serving
-from tests.framework.gateway.memory_node import MemoryNode
+from tests.framework.gateway.grpc_server import witnessed
 from tests.framework.network.certificates import SERVER_AND_CLIENT, Authority, Certificate
 
 AUTHORITY = Authority()
@@ -105,11 +100,6 @@ async def test_both_grpc_servers_see_the_same_user(
     tmp_path: Path, kind: str, mode: str, expected: list[object]
 ) -> None:
     """A client without a certificate, a user, a node and a stranger fare as the setting says, also after a reload."""
-    node, logins = MemoryNode(clock=SystemClock()), list[Login]()
-
-    class Witness(Gateway):
-        def authorize(self, peer: Peer, method: str, operation: object) -> None:
-            logins.append(peer.login)
 
     async def outcome(client: Certificate | None) -> object:
         shown = () if client is None else (client.key, client.chain)
@@ -119,11 +109,10 @@ async def test_both_grpc_servers_see_the_same_user(
                 await kv_pb2_grpc.KvServiceStub(channel).Get(kv_pb2.GetRequest(key=b"k"))
             except grpc.aio.AioRpcError:
                 return "refused"
-        return logins.pop().certificate_names
+        return callers.pop().login.certificate_names
 
     tls = settings(tmp_path, grpc_client_auth=mode)
-    gateway = Witness(node, node, node.clock, node.limits, GatewaySettings())
-    bench = await serving(kind, tls=load_node_tls(tls).ports["client"], node=node, gateway=gateway)
+    bench, callers = await witnessed(kind, load_node_tls(tls).ports["client"])
     for _ in range(2):
         assert expected == [await outcome(client) for client in (None, ADA, OTHER_NODE, STRANGER)]
         bench.server.reload_tls(load_node_tls(tls).ports["client"])

@@ -36,6 +36,7 @@ def test_a_watcher_ends_with_its_namespace() -> None:
     routes = SimpleNamespace(
         cluster=GATEWAY.routes.cluster,
         namespace=lambda name: node.engine.registry.metadata.namespaces.named(name).number,
+        namespace_name=lambda number: "n",
     )
     administer(nodes, namespaces.create("n", NamespaceChange()))
     default, named = watching(node), Stream(node, replace(GATEWAY, routes=routes)).watch(namespace="n")

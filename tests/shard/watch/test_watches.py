@@ -134,7 +134,7 @@ def test_a_large_revision_travels_in_pieces() -> None:
     """A large revision is split into fragments between nodes and to the client, and only the last one has a
     position.
     """
-    nodes = cluster(frame_bytes_max=1 << 20, segment_bytes=4 << 20)
+    nodes = cluster(frame_bytes_max=1 << 20, entry_bytes_max=1 << 19, append_bytes_max=1 << 19, segment_bytes=4 << 20)
     stream = watching(nodes[WITHOUT_REPLICA])
     transaction = Transaction((), tuple(Put(b"{t}%d" % number, bytes(600_000)) for number in range(3)))
     request = Request(None, transaction, slot_of(b"t"), nodes[LEADER].clock.monotonic_ns() + TIMEOUT_NS)

@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcache.gateway.grpc.kv.fast_decode import fast_decode_get, fast_decode_put, fast_decode_put_batch
+from raftcache.ids import NO_USER
 from raftcache.statemachine.operations import SessionStamp
 from raftcache.v1 import kv_pb2, types_pb2
 
@@ -52,7 +53,7 @@ def test_a_batch_is_read_as_it_was_written(sizes: list[tuple[int, int, bytes]], 
     assert (keys, values, stamps or [None] * len(keys)) == (
         found.keys,
         found.values,
-        [found.stamp(at) for at in range(len(keys))],
+        [found.stamp(at, NO_USER) for at in range(len(keys))],
     )
 
 

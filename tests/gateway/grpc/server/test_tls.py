@@ -6,36 +6,17 @@ import errno
 import re
 import socket
 import ssl
-from dataclasses import replace
 
 import grpc
 import pytest
 
 from raftcache.gateway import listener
-from raftcache.gateway.caller import Peer
-from raftcache.gateway.grpc.server.handlers import GrpcCall
 from raftcache.net import tls_server
 from raftcache.net.http2.frames import PREFACE, settings
 from raftcache.net.tls import ClientPortTls
-from raftcache.server.listeners import build_grpc_server
 from raftcache.v1 import kv_pb2, kv_pb2_grpc
-from tests.framework.gateway.grpc_server import ServerHarness, serving
+from tests.framework.gateway.grpc_server import ServerHarness, serving, witnessed
 from tests.framework.network.certificates import Authority
-
-
-async def witnessed(kind: str, tls: ClientPortTls | None) -> tuple[ServerHarness, list[Peer]]:
-    """Starts a gRPC server whose method `Get` only remembers its callers, and returns it with the list of them."""
-    callers: list[Peer] = []
-
-    async def remember(call: GrpcCall) -> bytes:
-        callers.append(call.peer)
-        return b""
-
-    bench = ServerHarness(kind)
-    handlers = replace(bench.handlers, unary={}, awaited={"/raftcache.v1.KvService/Get": remember})
-    bench.server = build_grpc_server(kind, handlers, bench.clients, message_bytes_max=1 << 20)
-    await bench.start(tls)
-    return bench, callers
 
 
 async def get(channel: grpc.aio.Channel) -> None:
