@@ -160,11 +160,22 @@ def test_subscriber_that_raises_hides_no_revocation_from_the_others(bench: AuthB
     assert [None] == heard
 
 
-def test_token_ends_at_its_expiry() -> None:
-    """That also holds for a client that signed in before, and subscribers hear of it."""
+@pytest.mark.parametrize("hi", [b"a;\0", None])
+@pytest.mark.parametrize("writes", [False, True])
+def test_range_needs_the_right_up_to_its_end(bench: AuthBench, hi: bytes | None, writes: bool) -> None:
+    """A range that begins inside the user's prefix and ends behind it is refused, for reading and for writing."""
+    login, accesses = Login(ADDRESS, secret=bench.tokens["ada"]), {"reads": not writes, "writes": writes}
+    bench.authorizer.require_range(login, "test", "default", b"a:", b"a;", **accesses)
+    with pytest.raises(PermissionDenied, match=f"may not {'write' if writes else 'read'} all these keys"):
+        bench.authorizer.require_range(login, "test", "default", b"a:", hi, **accesses)
+
+
+@pytest.mark.parametrize("lifetimes_ms", [(2000, 1000), (1000, 2000)])
+def test_token_ends_at_its_expiry(lifetimes_ms: tuple[int, int]) -> None:
+    """That also holds for clients that signed in before, in either order, and subscribers hear of it."""
     clock = ManualClock()
     bench, heard = AuthBench(clock), list[None]()
-    logins = [bench.add_user(f"u{ms}", "readonly", expires_ms=clock.wall_ms() + ms) for ms in (2000, 1000)]
+    logins = [bench.add_user(f"u{ms}", "readonly", expires_ms=clock.wall_ms() + ms) for ms in lifetimes_ms]
     bench.authorizer.subscribe(lambda: heard.append(None))
     for step_ms, signed_in in ((999, 2), (1, 1), (999, 1), (1, 0)):
         clock.advance_ms(step_ms)

@@ -55,6 +55,12 @@ def test_grants_apply_to_their_namespaces_and_accesses_only() -> None:
     assert not permissions.all_keys
 
 
+def test_check_of_keys_is_not_skipped_for_a_user_who_lacks_one_access() -> None:
+    """The right to write all keys and read some is not enough, and neither is the reverse."""
+    for whole, partly in ((Access.WRITE, Access.READ), (Access.READ, Access.WRITE)):
+        assert not Permissions("ada", UserId(1), Role((KeyGrant(whole, "*"), KeyGrant(partly, "*", b"a")))).all_keys
+
+
 def test_only_admin_and_readwrite_skip_the_check_of_keys() -> None:
     """The other built-in roles write no key, and only `readonly` reads any."""
     permissions = {name: Permissions("ada", UserId(1), role) for name, role in BUILTIN_ROLES.items()}

@@ -104,6 +104,16 @@ def test_node_that_is_cut_off_says_so_and_refuses_after_its_grace_period() -> No
     assert ("ok", {}) == (cluster.outcome(), cluster.sync.problems())
 
 
+def test_grace_period_counts_from_the_start_of_a_read() -> None:
+    """A node that is paused during a read of the catalog gains no time by the late response."""
+    cluster = Cluster()
+    cluster.change(cluster.table)
+    cluster.sync.tick()
+    cluster.outer.clock.advance_ms(1000)
+    cluster.nodes.run()
+    assert 1000 * NS_PER_MS == cluster.sync.unconfirmed_ns()
+
+
 def test_node_that_was_away_during_a_revocation_never_admits_the_user() -> None:
     """It starts with the old table from its disk, and gets no grace period."""
     cluster = Cluster()

@@ -94,6 +94,16 @@ def test_the_nodes_of_a_host_share_its_admin_token(config: Config, monkeypatch: 
     DataDirectory.open(OsDisk(), config.node.data_dir, process_id=1, new_node_id=lambda: NodeId(1)).close()
 
 
+def test_a_node_without_a_supervisor_ignores_a_digest_in_its_environment(
+    config: Config, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It writes a token of its own, so a variable that it has inherited by accident lets nobody in."""
+    monkeypatch.setenv(DIGEST_VARIABLE, write_admin_token(config.node.data_dir))
+    inherited = admin_token(config)
+    authorizer = attach(config, InProcessCluster(1)[1])
+    assert (False, True) == (admits(authorizer, inherited), admits(authorizer, admin_token(config)))
+
+
 def test_the_bootstrap_token_ends_with_init(config: Config) -> None:
     """A member refuses it, also after a restart with the same settings."""
     nodes = InProcessCluster(1, init=False)

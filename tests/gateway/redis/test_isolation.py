@@ -2,7 +2,7 @@
 
 import pytest
 
-from raftcache.auth.roles import Access, Privilege, Role
+from raftcache.auth.roles import Access, ChannelGrant, Privilege, Role
 from raftcache.statemachine.indexes.slot_index import cursor_of
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX
@@ -94,6 +94,8 @@ def test_pubsub_shows_only_the_channels_of_the_user(servers: SecuredServers) -> 
         "PUBSUB SHARDNUMSUB o:s",
     ]
     assert [[b"m:c"], [b"m:c", 1, b"o:c", 0], 0, [], [b"o:s", 0]] == servers.signed_in("ada").pipeline(*asked)
+    all_channels = Role(channels=(ChannelGrant(Access.READ),))
+    assert [b"m:c", b"o:c"] == sorted(servers.signed_in("bob", all_channels).call("PUBSUB CHANNELS"))
 
 
 def test_info_and_client_list_show_others_only_with_the_privilege_monitor(servers: SecuredServers) -> None:

@@ -165,7 +165,8 @@ def test_users_manage_only_their_own_tokens(one: AuthCluster) -> None:
     own, foreign = one.call("CreateToken", by_password("ada")), one.call("CreateToken", ROOT, lifetime_ms=365 * DAY_MS)
     ada = by_token(own.secret)
     assert (90 * DAY_MS, own.token) == (own.token.expires_ms - own.token.created_ms, one.call("WhoAmI", ada).token)
-    for login, lifetime_ms in ((ada, 1), (by_password("ada"), 91 * DAY_MS)):
+    as_password = by_password("ada", own.secret)
+    for login, lifetime_ms in ((ada, 1), (as_password, 1), (by_password("ada"), 91 * DAY_MS)):
         with pytest.raises(PermissionDenied):
             one.call("CreateToken", login, lifetime_ms=lifetime_ms)
     assert [own.token] == list(one.call("ListTokens", ada).tokens)
@@ -198,6 +199,33 @@ def test_call_under_way_cannot_undo_a_revocation(one: AuthCluster, user: str, mo
     with pytest.raises(Unauthenticated):
         one.call("ChangePassword", by_password(user), action=SET, password=NEW)
     assert () == one.table.users[user].password_hashes
+
+
+@pytest.mark.parametrize("lost", ["role", "password"])
+def test_call_under_way_needs_its_right_until_it_writes(
+    one: AuthCluster, lost: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A caller who stays signed in changes nothing after losing the role admin, or the password that it has proved."""
+    one.add_user("eve", "admin" if lost == "role" else "readonly")
+    eve = by_token(one.call("CreateToken", ROOT, user="eve").secret)
+    stored_hash, methods, tables = password_hasher.stored_hash, one.access[1].methods, list[AuthTable]()
+
+    async def hash_slowly(password: bytes, existing: tuple[str, ...]) -> str:
+        if lost == "role":
+            await call_method(methods, "ChangeUser", ROOT, name="eve", revoke_roles=["admin"])
+        else:
+            await call_method(methods, "ChangePassword", ROOT, user="eve", action=REMOVE_ALL)
+        tables.append(one.table)
+        return await stored_hash(password, existing)
+
+    monkeypatch.setattr(password_hasher, "stored_hash", hash_slowly)
+    method, fields = {
+        "role": ("AddUser", {"name": "second-eve", "roles": ["admin"]}),
+        "password": ("ChangePassword", {"action": SET, "current_password": password_of("eve")}),
+    }[lost]
+    with pytest.raises(PermissionDenied):
+        one.call(method, eve, password=NEW, **fields)
+    assert [one.table] == tables
 
 
 async def test_new_passwords_are_hashed_by_one_other_thread(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -142,6 +142,18 @@ def test_all_new_folders_are_private(shard: Shard, tmp_path: Path) -> None:
     assert [0o700] * 3 == [path.stat().st_mode & 0o777 for path in tmp_path.rglob("*") if path.is_dir()]
 
 
+def test_an_error_of_a_store_does_not_repeat_the_password_of_its_url(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The library of a store may quote the whole URL in its own message."""
+
+    def refuse(url: str, **_: object) -> None:
+        raise OSError(f"cannot connect to {url}")
+
+    monkeypatch.setattr("raftcache.storage.backup.archive.url_to_fs", refuse)
+    with pytest.raises(ArchiveError, match="host/backups") as refusal:
+        BackupArchive("sftp://ada:hunter2@host/backups", "one")
+    assert "hunter2" not in str(refusal.value)
+
+
 def test_a_backup_that_is_stripped_of_its_users_is_damaged(shard: Shard, tmp_path: Path) -> None:
     """Even with a fitting checksum, a manifest without them does not pass for that of an open cluster."""
     archive = saved(tmp_path, shard.records)

@@ -149,6 +149,8 @@ def test_only_the_owner_closes_a_session(world: World) -> None:
     for other in (world.mal, world.root):
         other.ok("CloseSession", shard=1, session=session)
     world.ada.ok("Put", key=b"a:k", stamp=stamp(session))
+    world.ada.ok("CloseSession", shard=1, session=session)
+    assert "SESSION_EXPIRED" == world.ada.outcome("Put", key=b"a:k", stamp=stamp(session, 2))
 
 
 def test_no_client_can_use_a_session_of_the_redis_server(world: World) -> None:
@@ -162,7 +164,7 @@ def test_no_client_can_use_a_session_of_the_redis_server(world: World) -> None:
 
 
 def test_a_cached_value_is_not_returned_after_its_right_is_revoked(world: World) -> None:
-    """An old stamp fetches its cached value neither with the old key, nor with a key or form that is still allowed."""
+    """An old stamp fetches its cached value neither with the old key, nor with an allowed key, form or namespace."""
     session = world.ada.open_session()
     world.ada.ok("Put", key=b"a:k", value=b"secret")
     first = {"key": b"a:k", "return_previous": True, "stamp": stamp(session)}
@@ -171,6 +173,8 @@ def test_a_cached_value_is_not_returned_after_its_right_is_revoked(world: World)
     assert DENIED == world.ada.outcome("Put", **first)
     assert "INVALID_REQUEST" == world.ada.outcome("Put", **first | {"key": b"b:k"})
     assert "INVALID_REQUEST" == world.ada.outcome("Put", **first | {"return_previous": False})
+    world.auth.set_roles("ada", prefix_role(b"a:", namespace="other"))
+    assert "INVALID_REQUEST" == world.ada.outcome("Put", **first, namespace="other")
 
 
 def test_a_stamp_is_refused_for_an_operation_that_its_reply_does_not_fit(world: World) -> None:
@@ -212,15 +216,17 @@ def attempts_on(user: User, lease: int) -> list[object]:
     ]
 
 
-@pytest.mark.parametrize(("granted_to", "role"), [("ada", None), ("ada", "readwrite"), ("anonymous", None)])
-def test_a_foreign_lease_looks_like_a_missing_one(world: World, granted_to: str, role: str | None) -> None:
+@pytest.mark.parametrize(
+    ("granted_to", "role"), [("ada", ""), ("ada", "readwrite"), ("ada", "operator"), ("anonymous", "")]
+)
+def test_a_foreign_lease_looks_like_a_missing_one(world: World, granted_to: str, role: str) -> None:
     """Another user's lease cannot be renewed, read, joined or revoked, and gives the replies of one that has ended."""
     world.switch(on=granted_to == "ada")
     owner = getattr(world, granted_to)
     lease = owner.grant(b"a:{t}")
     owner.ok("Put", key=b"a:{t}k", value=b"v", lease=lease)
     world.switch(on=True)
-    world.auth.set_roles("mal", role or prefix_role(b"m:"))
+    world.auth.set_roles("mal", prefix_role(b"m:"), *role.split())
     foreign = attempts_on(world.mal, lease)
     assert [b"a:{t}k"] == world.root.ok("GetLease", lease=lease).keys
     assert world.root.ok("RevokeLease", lease=lease).found
@@ -275,7 +281,9 @@ def test_a_lease_without_an_owner_goes_to_a_user_who_could_have_made_it(world: W
     eve.peer.login = world.auth.add_user("eve", prefix_role(b"e:"))
     world.switch(on=True)
     assert "SESSION_EXPIRED" == eve.outcome("Put", key=b"e:k", stamp=stamp(session))
-    assert "LEASE_EXPIRED" == world.mal.outcome("KeepAlive", lease=claim)
+    for role in (prefix_role(b"m:"), prefix_role(b"e:", Access.READ), prefix_role(b"e:", Access.WRITE)):
+        world.auth.set_roles("mal", role)
+        assert "LEASE_EXPIRED" == world.mal.outcome("KeepAlive", lease=claim)
     assert claim == eve.ok("ObserveLock", name=b"e:{t}", lease=claim).lease
     assert HOUR_MS == eve.ok("GetLease", lease=claim).ttl_ms
     eve.ok("KeepAlive", lease=claim)

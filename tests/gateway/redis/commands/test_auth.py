@@ -200,6 +200,16 @@ def test_a_node_whose_table_has_expired_serves_nobody(servers: SecuredServers) -
     assert wire.call("GET m:a") is None
 
 
+def test_a_subscriber_gets_no_forged_event_and_nothing_by_an_expired_table(servers: SecuredServers) -> None:
+    """A node that has access control still off may relay a PUBLISH to a keyspace channel, which no right lets through."""
+    access, authorizer = servers.signed_in("root").connection.client.access, servers.auth.authorizer
+    sources = [("", b"c"), ("redis-0", b"key"), ("", b"__keyevent@0__:del")]
+    assert [True, True, False] == [access.may_receive(*each) for each in sources]
+    authorizer.set_table(authorizer.table, TableState.EXPIRED)
+    assert access.refresh()
+    assert [False] * 3 == [access.may_receive(*each) for each in sources]
+
+
 def test_exec_checks_the_rights_again_after_a_revocation(servers: SecuredServers) -> None:
     """As in Redis, the command that is no longer allowed gets NOPERM, and the others run."""
     wire = servers.signed_in("bob", prefix_role(b"m:"), prefix_role(b"b:"))

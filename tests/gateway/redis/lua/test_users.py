@@ -40,6 +40,17 @@ def test_a_script_may_use_the_undeclared_keys_of_its_user_and_no_others(servers:
     assert ("ada", "redis.eval", "PERMISSION_DENIED") in servers.audited("refusal")
 
 
+def test_a_script_gets_the_present_rights_of_its_connection(servers: SecuredServers) -> None:
+    """An undeclared key that an earlier script could read is refused after a revocation, and after AUTH as another user."""
+    roles = [prefix_role(b"cy:"), SCRIPTS]
+    revoked, changed = servers.signed_in("cy", *roles, prefix_role(b"bob:")), servers.signed_in("bob")
+    assert [b"bob"] * 2 == [revoked.call(reading("cy", "bob:{t}s")), changed.call(reading("bob", "bob:{t}s"))]
+    servers.auth.set_roles("cy", *roles)
+    changed.call([b"AUTH", servers.auth.tokens["cy"]])
+    for wire in (revoked, changed):
+        assert "user cy may not read this key" in str(wire.call(reading("cy", "bob:{t}s")))
+
+
 @pytest.mark.interpreted
 def test_a_script_in_a_batch_does_not_get_the_rights_or_values_of_another_user(
     servers: SecuredServers, monkeypatch: pytest.MonkeyPatch
