@@ -15,6 +15,7 @@ What a node does with it:
 - `permissions`: all rights of one user, merged for quick checks.
 - `password_verifier`: checks passwords off the event loop, and slows down guessing.
 - `authorizer`: `Authorizer`, the one place that decides, for every protocol.
+- `password_wait`: lets an asyncio task wait for the check of a password.
 - `audit`: the audit log.
 
 Access is decided once, on the client's node, before anything is proposed. The state machine never reads the table,

@@ -11,7 +11,6 @@ Rules of this file:
   dialog of its own, and go on sending that password after its user has signed out.
 """
 
-import asyncio
 import json
 import re
 
@@ -20,6 +19,7 @@ from aiohttp.typedefs import Handler
 
 from raftcache.auth.authorizer import Authorizer
 from raftcache.auth.login import Login, login_from_header
+from raftcache.auth.password_wait import wait_for_password_check
 from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import Privilege
 from raftcache.clock import Clock
@@ -142,10 +142,7 @@ class RequestAccess:
         """Returns the credentials of `request`, after waiting for the check of their password if that is due."""
         if _LOGIN not in request:
             login = request[_LOGIN] = self._find_login(request)
-            if not self._authorizer.is_ready(login):
-                checked = asyncio.Event()
-                self._authorizer.when_ready(login, checked.set)
-                await checked.wait()
+            if await wait_for_password_check(self._authorizer, login):
                 await connection_of(request).server.wait_for_turn()
         return request[_LOGIN]
 

@@ -32,6 +32,7 @@ from urllib.parse import unquote
 import grpc
 
 from raftcache.auth.login import Login
+from raftcache.auth.password_wait import wait_for_password_check
 from raftcache.clock import NS_PER_SECOND
 from raftcache.gateway.caller import BUG, NO_DEADLINE
 from raftcache.gateway.grpc.server.call_queue import CallQueue
@@ -258,7 +259,7 @@ class GrpcioServer:
         """
         if call.method in self._handlers.open_methods:
             return None
-        await self._gate.wait_until_ready(call.peer.login)
+        await wait_for_password_check(self._gate.authorizer, call.peer.login)
         return self._gate.refusal(call.peer.login, call.method)
 
     async def _read_and_run(self, call: GrpcCall, context: _Context, handle_call: AwaitedMethod) -> bytes | ErrorStatus:
@@ -377,7 +378,7 @@ class GrpcioServer:
         """Yields the messages of a streaming call, each as soon as no check of the call's password is outstanding."""
         async for message in requests:
             if call.method not in self._handlers.open_methods:
-                await self._gate.wait_until_ready(call.peer.login)
+                await wait_for_password_check(self._gate.authorizer, call.peer.login)
             yield message
 
 

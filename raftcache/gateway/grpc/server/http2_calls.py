@@ -21,6 +21,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final
 
 from raftcache.auth.login import Login
+from raftcache.auth.password_wait import wait_for_password_check
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.gateway.caller import BUG, NO_DEADLINE
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall, StreamHandler
@@ -370,7 +371,7 @@ class AwaitedCall(UnaryCall):
         assert self.route.awaited is not None, f"{call.method} is not awaited"
         try:
             if not self.route.is_open:
-                await server.gate.wait_until_ready(self.login)
+                await wait_for_password_check(server.gate.authorizer, self.login)
             response = await self.route.awaited(call)
         except asyncio.CancelledError as cancel:
             if self.finished:

@@ -11,7 +11,6 @@ Rules of this file:
   once more just before they pass a message to a service.
 """
 
-import asyncio
 from collections.abc import Callable
 from typing import Final
 
@@ -63,15 +62,6 @@ class SignInGate:
         self._handlers = handlers
         self._statuses: dict[str, ErrorStatus] = {}
         """The statuses of recent refusals, by their message. Building one costs more than serving a call."""
-
-    async def wait_until_ready(self, login: Login) -> None:
-        """Returns when the client's password, if it gave one, has been checked, or the check was refused because too
-        many were waiting.
-        """
-        if not self.authorizer.is_ready(login):
-            checked = asyncio.Event()
-            self.authorizer.when_ready(login, checked.set)
-            await checked.wait()
 
     def refusal(self, login: Login, method: str) -> ErrorStatus | None:
         """Returns None if the client is signed in. Otherwise it records the refused call of `method` in the audit log,

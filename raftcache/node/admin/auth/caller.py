@@ -1,17 +1,16 @@
 """`AdminCaller`: the client that makes one admin call, with the checks of its rights."""
 
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from raftcache.auth.authorizer import Authorizer
 from raftcache.auth.hashing import TOKEN_PREFIX
 from raftcache.auth.login import Login
+from raftcache.auth.password_wait import wait_for_password_check
 from raftcache.auth.permissions import Permissions
 from raftcache.auth.roles import Privilege
 from raftcache.catalog.jobs import JobOrigin
 from raftcache.errors import PermissionDenied
 from raftcache.ids import NODE_ADMIN
-from raftcache.node.admin.peer_client import wait_for_callback
 
 
 @dataclass(slots=True, frozen=True)
@@ -27,12 +26,7 @@ class AdminCaller:
 
     async def sign_in(self) -> None:
         """Waits until the client's password has been checked, if it gave one. The result shows in `permissions`."""
-        if not self.authorizer.is_ready(self.login):
-
-            def start(done: Callable[[None], None]) -> None:
-                self.authorizer.when_ready(self.login, lambda: done(None))
-
-            await wait_for_callback(start)
+        await wait_for_password_check(self.authorizer, self.login)
 
     def permissions(self) -> Permissions:
         """Returns what the client may do now. Raises: the errors of `Authorizer.permissions`."""
