@@ -94,6 +94,8 @@ class NamespacePermissions:
         grants = [grant for grant in rights.keys if grant.matches(namespace)]
         self.readable = PrefixSet([grant.prefix for grant in grants if grant.access is not Access.WRITE])
         self.writable = PrefixSet([grant.prefix for grant in grants if grant.access is not Access.READ])
+        self.any_key: bool = bool(grants)
+        """Whether the user may read or write at least one key of the namespace."""
         self.admin: bool = any(grant.access is Access.ADMIN for grant in grants)
         """Whether the user may create, change and drop the namespace."""
 

@@ -224,8 +224,7 @@ class Gateway:
         authorizer, login = self.authorizer, peer.login
         permissions = authorizer.permissions(login, method)
         if not permissions.all_keys:
-            allowed = permissions.in_namespace(name[:_NAME_LENGTH_CUT])
-            if not (allowed.readable.ranges or allowed.writable.ranges):
+            if not permissions.in_namespace(name[:_NAME_LENGTH_CUT]).any_key:
                 raise authorizer.deny(login, method, f"read or write any key in namespace {name[:_NAME_LENGTH_CUT]!r}")
         return self.routes.namespace(name)
 

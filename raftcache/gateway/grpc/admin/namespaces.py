@@ -65,8 +65,7 @@ class NamespaceService:
         permissions = caller.permissions()
 
         def visible(name: str) -> bool:
-            allowed = permissions.in_namespace(name)
-            return permissions.has(Privilege.MONITOR) or bool(allowed.readable.ranges or allowed.writable.ranges)
+            return permissions.has(Privilege.MONITOR) or permissions.in_namespace(name).any_key
 
         def message(info: NamespaceInfo) -> admin_pb2.Namespace:
             whole, name = _namespace_message(info), info.namespace.name

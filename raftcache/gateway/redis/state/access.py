@@ -278,8 +278,7 @@ class ClientAccess:
 
     def has_right_in(self, namespace: str) -> bool:
         """Returns whether the user may read or write any key of `namespace`."""
-        allowed = self.permissions.in_namespace(namespace)
-        return bool(allowed.readable.ranges or allowed.writable.ranges)
+        return self.permissions.in_namespace(namespace).any_key
 
     def may_monitor(self) -> bool:
         """Returns whether the user may see the counters of the whole node, and the connections of other users."""
