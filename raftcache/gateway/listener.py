@@ -14,8 +14,6 @@ Rules of this file:
 
 import asyncio
 import contextlib
-import os
-import socket
 import ssl
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,7 +22,7 @@ from typing import Any, Final, Protocol
 from raftcache.clock import NS_PER_MS, Clock
 from raftcache.errors import Overloaded, RaftCacheError, Unavailable
 from raftcache.net.tls import ClientPortTls
-from raftcache.net.tls_server import OnRefused, TlsServer
+from raftcache.net.tls_server import OnRefused, TlsServer, take_over_sockets
 
 TIMEOUT_CHECK_SECONDS: Final = 0.25
 """The interval at which a listener calls `ServedConnection.check_timeouts` on each of its connections."""
@@ -327,12 +325,8 @@ class ClientListener:
         """Returns a TLS server that takes over the sockets of the asyncio server `bound`, which must not have started
         serving.
         """
-        sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in bound.sockets]
-        bound.close()
-        for listening in sockets:
-            listening.listen(BACKLOG)
         return TlsServer(
-            sockets,
+            take_over_sockets(bound, BACKLOG),
             self._make_connection,
             context,
             handshakes_max=TLS_HANDSHAKES_MAX,

@@ -15,6 +15,7 @@ Rules of this file:
 """
 
 import asyncio
+import os
 import socket
 import ssl
 from collections import Counter
@@ -371,3 +372,14 @@ def certificate_errors() -> tuple[type[Exception], ...]:
     from cryptography import x509
 
     return ValueError, TypeError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType
+
+
+def take_over_sockets(bound: asyncio.Server, backlog: int) -> list[socket.socket]:
+    """Closes the asyncio server `bound`, which must not have started serving, and returns its sockets for a `TlsServer`.
+    Each listens with room for `backlog` connections that have not been accepted yet.
+    """
+    sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in bound.sockets]
+    bound.close()
+    for listening in sockets:
+        listening.listen(backlog)
+    return sockets

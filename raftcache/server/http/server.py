@@ -18,7 +18,6 @@ Rules of this file:
 """
 
 import asyncio
-import os
 import re
 import socket
 from collections.abc import Callable
@@ -28,7 +27,7 @@ from typing import Protocol, cast
 
 from raftcache.auth.login import Login
 from raftcache.clock import SystemClock
-from raftcache.net.tls_server import OnRefused, TlsServer
+from raftcache.net.tls_server import OnRefused, TlsServer, take_over_sockets
 from raftcache.server.http.supervisor_socket import is_from_own_account
 from raftcache.server.system.tls_reload import CertificateReloader
 from raftcache.time_budget import SharedBudget
@@ -39,6 +38,8 @@ CONNECTIONS_MAX = 64
 """The maximum number of open connections: enough for probes, two Prometheus servers and a few people. Each costs a
 socket and a few KiB.
 """
+TLS_BACKLOG = 128
+"""The most connections to a TLS port that the kernel holds until the server accepts them."""
 TLS_HANDSHAKES_MAX = 8
 """The maximum number of TLS handshakes in progress on the admin port. A browser opens six connections at once."""
 HEAD_SECONDS_MAX = 5.0
@@ -118,13 +119,9 @@ class AdminHttpServer:
         if tls is None:
             self._listeners.append(server)
         else:
-            sockets = [socket.socket(fileno=os.dup(each.fileno())) for each in server.sockets]
-            server.close()
-            for listening in sockets:
-                listening.listen()
             self._listeners.append(
                 TlsServer(
-                    sockets,
+                    take_over_sockets(server, TLS_BACKLOG),
                     connect,
                     tls,
                     handshakes_max=TLS_HANDSHAKES_MAX,
