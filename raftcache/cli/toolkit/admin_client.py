@@ -138,29 +138,29 @@ class AdminClient:
 
     def init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
         """Creates a cluster from the node at the first endpoint and the peers that `request` names."""
-        return self._change("Init", request, admin_pb2.InitResponse)
+        return self.change("Init", request, admin_pb2.InitResponse)
 
     def join_node(self, request: admin_pb2.JoinNodeRequest) -> admin_pb2.JoinNodeResponse:
         """Adds a running node that belongs to no cluster to this one."""
-        return self._change("JoinNode", request, admin_pb2.JoinNodeResponse)
+        return self.change("JoinNode", request, admin_pb2.JoinNodeResponse)
 
     def replace_node(self, request: admin_pb2.ReplaceNodeRequest) -> admin_pb2.ReplaceNodeResponse:
         """Submits the jobs that move all replicas of the given nodes to a fresh node or host."""
-        return self._change("ReplaceNode", request, admin_pb2.ReplaceNodeResponse)
+        return self.change("ReplaceNode", request, admin_pb2.ReplaceNodeResponse)
 
     def remove_node(self, request: admin_pb2.RemoveNodeRequest) -> admin_pb2.RemoveNodeResponse:
         """Removes a node that holds no replicas from the cluster."""
-        return self._change("RemoveNode", request, admin_pb2.RemoveNodeResponse)
+        return self.change("RemoveNode", request, admin_pb2.RemoveNodeResponse)
 
     def change_replicas(self, request: admin_pb2.ChangeReplicasRequest) -> admin_pb2.ChangeReplicasResponse:
         """Submits a job that adds, removes, moves or promotes one replica of a shard."""
-        return self._change("ChangeReplicas", request, admin_pb2.ChangeReplicasResponse)
+        return self.change("ChangeReplicas", request, admin_pb2.ChangeReplicasResponse)
 
     def change_nodes(self, request: admin_pb2.ChangeNodesRequest) -> admin_pb2.ChangeNodesResponse:
         """Submits a job (an operation that the cluster carries out in the background) that drains, undrains, labels or
         decommissions nodes.
         """
-        return self._change("ChangeNodes", request, admin_pb2.ChangeNodesResponse)
+        return self.change("ChangeNodes", request, admin_pb2.ChangeNodesResponse)
 
     def jobs(self, *, ended: bool) -> list[admin_pb2.Job]:
         """Returns the cluster's jobs (long operations, such as replica moves) that are still open, or with `ended`
@@ -178,38 +178,38 @@ class AdminClient:
 
     def cancel_job(self, request: admin_pb2.CancelJobRequest) -> admin_pb2.Job:
         """Cancels a job (a long cluster operation, such as a drain), and returns it in its new state."""
-        return self._change("CancelJob", request, admin_pb2.CancelJobResponse).job
+        return self.change("CancelJob", request, admin_pb2.CancelJobResponse).job
 
     def transfer_leader(self, request: admin_pb2.TransferLeaderRequest) -> admin_pb2.TransferLeaderResponse:
         """Transfers the leadership of a shard to another voter."""
-        return self._change("TransferLeader", request, admin_pb2.TransferLeaderResponse)
+        return self.change("TransferLeader", request, admin_pb2.TransferLeaderResponse)
 
     def raise_feature_level(self, request: admin_pb2.RaiseFeatureLevelRequest) -> admin_pb2.RaiseFeatureLevelResponse:
         """Raises the cluster's feature level, which enables the formats and features that all nodes support after an
         upgrade.
         """
-        return self._change("RaiseFeatureLevel", request, admin_pb2.RaiseFeatureLevelResponse)
+        return self.change("RaiseFeatureLevel", request, admin_pb2.RaiseFeatureLevelResponse)
 
     def change_setting(self, request: admin_pb2.ChangeSettingRequest) -> admin_pb2.ChangeSettingResponse:
         """Changes a setting of the whole cluster."""
-        return self._change("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
+        return self.change("ChangeSetting", request, admin_pb2.ChangeSettingResponse)
 
     def create_namespace(self, name: str, settings: admin_pb2.NamespaceSettings) -> str:
         """Creates a namespace, and returns a sentence that describes the change."""
         request = admin_pb2.CreateNamespaceRequest(name=name, settings=settings)
-        return self._change("CreateNamespace", request, admin_pb2.CreateNamespaceResponse).description
+        return self.change("CreateNamespace", request, admin_pb2.CreateNamespaceResponse).description
 
     def change_namespace(self, name: str, settings: admin_pb2.NamespaceSettings) -> str:
         """Changes those settings of a namespace that are present in `settings`, and returns a sentence that describes
         the change.
         """
         request = admin_pb2.ChangeNamespaceRequest(name=name, settings=settings)
-        return self._change("ChangeNamespace", request, admin_pb2.ChangeNamespaceResponse).description
+        return self.change("ChangeNamespace", request, admin_pb2.ChangeNamespaceResponse).description
 
     def drop_namespace(self, name: str) -> str:
         """Drops a namespace with all its keys, and returns a sentence that describes the change."""
         request = admin_pb2.DropNamespaceRequest(name=name)
-        return self._change("DropNamespace", request, admin_pb2.DropNamespaceResponse).description
+        return self.change("DropNamespace", request, admin_pb2.DropNamespaceResponse).description
 
     def namespaces(self, name: str) -> list[admin_pb2.Namespace]:
         """Returns the namespace `name` with its settings and statistics, or all namespaces if `name` is empty."""
@@ -229,14 +229,6 @@ class AdminClient:
         """
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
         return self._read(name, request, response)
-
-    def change(self, name: str, request: Message, response: type[Response]) -> Response:
-        """Calls the admin method `name`, which changes the cluster, and returns its reply as a message of type
-        `response`. It tries one endpoint after the other until a node carries out or refuses the request.
-
-        Raises: `OutcomeUnknown` if the call timed out and the change may be under way; the node's error if it refuses.
-        """
-        return self._change(name, request, response)
 
     def choose_endpoint(self) -> None:
         """Selects the endpoint that later calls try first: the node that sees most of the cluster or, if the user may
@@ -296,15 +288,16 @@ class AdminClient:
         self._endpoints.remove(endpoint)
         self._endpoints.insert(0, endpoint)
 
-    def _change(self, name: str, request: Message, response: type[Response]) -> Response:
-        """Sends a call that changes the cluster to one endpoint after the other, until a node makes the change or
-        refuses it for a reason that holds on every node.
+    def change(self, name: str, request: Message, response: type[Response]) -> Response:
+        """Calls the admin method `name`, which changes the cluster, and returns its reply, of the type `response`. It
+        tries one endpoint after the other, until a node makes the change or refuses it for a reason that holds on every
+        node.
 
         A node may take the whole deadline to respond. Commands read the cluster's status before they change it, so the
         first endpoint is the one that sees most of it. A node waits only a few seconds for the catalog; then the next
         node is tried, or the same one again, while there is time for a definite response.
 
-        Raises: `OutcomeUnknown` if the call timed out and the change may be under way.
+        Raises: `OutcomeUnknown` if the call timed out and the change may be under way; the node's error if it refuses.
         """
         while True:
             failed: list[CallFailure] = []

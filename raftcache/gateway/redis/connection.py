@@ -121,7 +121,7 @@ class RedisConnection(ClientSocket):
             transport.abort()
             return
         self._transport, self._tls = transport, transport.get_extra_info("ssl_object") is not None
-        self.identities = list(self._listener.certificate_names(transport))
+        self.certificate_names = self._listener.certificate_names(transport)
         self.client.access.sign_out()
         self.client.services.connected[self.client.id] = self.client
         if not self.client.access.signed_in:

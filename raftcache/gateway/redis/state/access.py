@@ -165,7 +165,7 @@ class ClientAccess:
     def sign_out(self) -> None:
         """Forgets the client's password or token. A client with a certificate is then that certificate's user."""
         connection = self._connection
-        self._use(Login(connection.address, certificate_names=tuple(connection.identities)))
+        self._use(Login(connection.address, certificate_names=connection.certificate_names))
 
     def _use(self, login: Login) -> None:
         """Makes `login` the client's credentials, and loads its permissions. It must need no further password check."""

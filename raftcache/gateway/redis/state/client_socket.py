@@ -24,7 +24,7 @@ class ClientSocket(asyncio.Protocol):
         self.active_ns = now_ns
         """The monotonic time of the client's last command or, while the connection closes, of its last input."""
         self.held_bytes = 0
-        self.identities: list[str] = []
+        self.certificate_names: tuple[str, ...] = ()
         """The names in the verified client certificate."""
         self.lost = False
         """Whether the socket is closed and no further command will start. Replies are then dropped, because no limit

@@ -79,7 +79,7 @@ def test_a_certificate_signs_in_until_a_password_replaces_it(servers: SecuredSer
     """RESET returns to the certificate's user."""
     servers.auth.change(lambda table: table.with_new_user("app", roles=("readonly",), certificate_name="app.test"))
     wire = servers.anonymous()
-    wire.connection.identities = ["app.test"]
+    wire.connection.certificate_names = ("app.test",)
     replies = wire.pipeline("RESET", "ACL WHOAMI", "AUTH wrong", "ACL WHOAMI", ADA, "ACL WHOAMI", "RESET", "ACL WHOAMI")
     assert [b"app", b"app", b"ada", b"app"] == replies[1::2]
 
