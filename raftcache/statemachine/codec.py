@@ -166,9 +166,10 @@ def _encode_run(parts: list[bytes], run: PutRun) -> None:
     number.
     """
     session, sequence, first_unacked = run.stamp.session, run.stamp.sequence, run.stamp.first_unacked
+    user = run.stamp.user
     for key, value, slot in zip(run.keys, run.values, run.slots, strict=True):
         head = _head(_PUT, STAMPED, slot, len(key), len(value))
-        parts += (head, _stamp(session, sequence, first_unacked, run.stamp.user), key, value)
+        parts += (head, _stamp(session, sequence, first_unacked, user), key, value)
         sequence += 1
 
 

@@ -498,7 +498,7 @@ class StateMachine:
             return admitted if cached is None or is_retry(command.operation, cached) else _STAMP_REUSED
         result = self._execute(command, index, position)
         if _is_final(result):
-            digest = b"" if is_plain(result) or not is_compared(stamp) else digest_of_operation(command.operation)
+            digest = digest_of_operation(command.operation) if is_compared(stamp) and not is_plain(result) else b""
             self._sessions.cache_reply(admitted, stamp.sequence, result, digest)
         return result
 

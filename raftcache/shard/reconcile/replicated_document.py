@@ -211,13 +211,9 @@ class ReplicatedDocument(Generic[D]):
         # Cache what the other nodes will decode from the patch, and not `changed` itself.
         outcome = self._cache.patched(current, patch, epoch)
         operation = self._store.write_patch(patch, outcome, has_base=self._has_base)
-        settings = self._env.settings
+        settings, size = self._env.settings, operation.request_bytes()
         # An entry that does not fit into a frame could never be replicated, and would stop the catalog for good.
-        if (
-            operation.request_bytes() + max(settings.entry_bytes_max, settings.append_bytes_max)
-            > settings.frame_bytes_max
-        ):
-            size = operation.request_bytes()
+        if size + max(settings.entry_bytes_max, settings.append_bytes_max) > settings.frame_bytes_max:
             done(BatchTooLarge(f"this change of the cluster metadata takes {size} bytes: raise limits.frame_bytes_max"))
             return
 
