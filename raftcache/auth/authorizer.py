@@ -100,7 +100,9 @@ class Authorizer:
         self._permissions: dict[str, Permissions] = {}
         """The permissions of the users who have signed in, by name. They are kept until the user or a role of it changes."""
         self._permissions_by_roles: dict[tuple[str, ...], Permissions] = {}
-        """For each list of roles, the permissions of a user who has it and has signed in since the table last changed."""
+        """A cache of merged permissions by list of role names, so that users with the same roles share the work of
+        merging them. It is emptied whenever a user, role or token changes.
+        """
         self._users_by_certificate: dict[str, str] = {}
         self._next_expiry_ms = _NEVER
         """The wall-clock time at which the first of the tokens in use expires."""

@@ -146,7 +146,9 @@ def _sign_in(target: Target, lifetime_ms: int) -> Profile:
 
 
 def _text_of(secret: "Secret") -> str:
-    """Returns the present value of a password or token as text. Bytes that are not UTF-8 become surrogates."""
+    """Returns a password or token as a string. If `secret` is a function, such as one that reads a file, it is called.
+    Bytes that are not UTF-8 are decoded with the error handler "surrogateescape", so that none is lost.
+    """
     value = secret() if callable(secret) else secret
     return value if isinstance(value, str) else value.decode("utf-8", "surrogateescape")
 

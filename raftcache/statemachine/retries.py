@@ -55,10 +55,9 @@ def digest_of_operation(operation: Operation) -> bytes:
 
 
 def is_retry(operation: Operation, digest: bytes) -> bool:
-    """Returns whether `operation` may get a cached reply that was stored with the operation digest `digest`.
-
-    A reply that holds nothing but a revision is stored without a digest, so that plain writes need no hashing. Every
-    operation that can have such a reply may get it.
+    """Returns whether `operation` matches the write whose reply is cached, and so may get that reply. `digest` is that
+    write's `digest_of_operation`. It is empty if the reply is only a revision; then every type of operation that can
+    have such a reply matches.
     """
     if not digest:
         return isinstance(operation, (Put, Delete, CompareAndSwap, Touch, RevokeLease))

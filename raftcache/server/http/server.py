@@ -216,9 +216,9 @@ class HttpConnection(asyncio.Protocol):
         self._buffer = bytearray()
         """The bytes that have arrived, from the start of the request that is being received."""
         self._passed_bytes = 0
-        """How many bytes of `_buffer` the application has been given."""
+        """How many of the buffered request bytes have been passed on to aiohttp's HTTP parser."""
         self._busy = False
-        """Whether the connection waits for its turn, or for the response to its request."""
+        """Whether a request of this connection is queued behind those of other connections, or is being answered."""
         self._idle = False
         """Whether a response was sent, and no byte of the next request has been looked at."""
         self._writing_paused = False
@@ -246,7 +246,7 @@ class HttpConnection(asyncio.Protocol):
             self._http.connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Buffers bytes from the client, and reads no more until the application has been given them."""
+        """Buffers bytes from the client, and stops reading until they have been passed on to aiohttp's HTTP parser."""
         if self.is_open():
             self._buffer += data
             self._transport.pause_reading()
@@ -289,8 +289,9 @@ class HttpConnection(asyncio.Protocol):
             self.advance()
 
     def advance(self) -> None:
-        """Queues the connection for a turn if it has bytes for the application, and otherwise reads more. It does
-        nothing while a response is being built or waits to be read.
+        """Queues the connection, so that its buffered bytes reach aiohttp in a later event-loop iteration, and loads
+        aiohttp first if necessary. Without such bytes it resumes reading. It does nothing while a response is being
+        built or waits to be read.
         """
         if self._busy or self._writing_paused or not self.is_open():
             return

@@ -76,7 +76,7 @@ class LeaseTerms:
     owner: UserId
     """The user to whom the lease belongs, or `NO_USER` if it was granted to an anonymous client."""
     namespace: int
-    """The namespace of `key`. The keys that are attached to the lease may lie in others."""
+    """The id of the namespace for which the lease was granted. Keys of other namespaces may be attached to it too."""
     key: bytes
     """The key that determines the lease's slot, or the name of the lock that the lease claims."""
     is_claim: bool = False

@@ -128,7 +128,7 @@ class LeaseResult:
     left_ms: int
     keys: list[bytes]
     namespaces: list[int] = field(default_factory=list)
-    """The namespace of each of `keys`."""
+    """For each key that is attached to the lease, the id of its namespace, in the same order as `keys`."""
     terms: bytes = b""
     """The encoded `LeaseTerms`, by which the client's node decides what the client may do with the lease."""
 

@@ -47,8 +47,8 @@ class KeyAccess:
 
 
 def lock_access(name: bytes, namespace: int, *, writes: bool) -> KeyAccess:
-    """Returns the `KeyAccess`, by which rights are checked, of an operation that reads the lock `name` in `namespace`,
-    and changes it if `writes`.
+    """Returns the `KeyAccess` for using the lock `name` in `namespace`. It requires the right to read the key `name`,
+    and with `writes` also the right to write it.
     """
     return KeyAccess(name, name + b"\0", True, writes, namespace, True)
 

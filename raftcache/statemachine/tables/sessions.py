@@ -284,7 +284,9 @@ class SessionTable:
     # --- For the machine, while it applies ---
 
     def opening_work_bytes(self) -> int:
-        """Returns the work, in `KeyTable.work_bytes`, that the next `open` takes to choose a session to close."""
+        """Returns the CPU cost of choosing a session to evict at the next `open`, in the units of
+        `KeyTable.work_bytes`. It is 0 while the shard has room for another session.
+        """
         return OWNER_WORK_BYTES * len(self._by_owner) if len(self._sessions) >= self._limits.sessions_max else 0
 
     def open(self, owner: UserId, index: Index, position: int, number_min: int) -> int:
@@ -345,8 +347,8 @@ class SessionTable:
         return self._refuse(session, sequence)
 
     def cached_digest(self, stamp: SessionStamp) -> bytes | None:
-        """Returns the operation digest that `cache_reply` was given with the reply for `stamp`, which is empty if there
-        was none. Returns None if no such reply is cached. Call it after `admit`.
+        """Returns the hash of the operation whose reply is cached for the write `stamp`. It is empty if the reply was
+        cached without one, and None if no reply is cached. Call it after `admit`.
         """
         session = self._find(stamp.session, stamp.user)
         reply = None if session is None else session.replies.get(stamp.sequence)

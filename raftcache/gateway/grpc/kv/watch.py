@@ -163,7 +163,9 @@ class WatchStream:
             self._resume_watchers()
 
     def _refuse(self, error: RaftCacheError) -> None:
-        """Ends all watchers with `error`, over several event-loop iterations if they are many, and then the stream."""
+        """Cancels every watch of this gRPC stream with `error`, and then closes the stream. Many watches are cancelled
+        in batches, so that the event loop is not blocked.
+        """
         self._refusal = error
         self._subscription.close()
         if self._watchers:

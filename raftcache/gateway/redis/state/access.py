@@ -46,7 +46,7 @@ class ClientAccess:
 
     def __init__(self, env: RedisEnv, connection: ClientSocket) -> None:
         self.permissions: Permissions = _NOBODY
-        """What the client may do, as of its last command or the last `refresh`."""
+        """The client's permissions, as they were when they were last fetched from the node's `Authorizer`."""
         self.signed_in = False
         """Whether the client's credentials are valid, or none are needed."""
         self.usable = False
@@ -67,11 +67,13 @@ class ClientAccess:
         self._generation = -1
         """The `Authorizer.generation` at the last `refresh`, or -1 if the client has given other credentials since."""
         self._unchecked = False
-        """Whether `permissions` dates from a time when access control was off."""
+        """Whether the client's permissions were fetched while access control was off, so that its credentials have not
+        been checked.
+        """
         self._key_rights: KeyRights | None = None
-        """A cache of the part of `permissions` that concerns the database that was used last."""
+        """The cached rights on the keys of the Redis database that the client has used last."""
         self._encoded_rights: KeyRights | None = None
-        """The rights of which `script_rights` is the encoding."""
+        """The key rights that were last encoded for a script. The encoding is reused while they stay the same."""
         self._on_signed_in: OnSignedIn | None = None
         """The callback of the AUTH or HELLO that waits for the check of its password."""
 

@@ -13,7 +13,7 @@ class NodeAuthState(Struct, kw_only=True):
     """
 
     epoch: int
-    """The version of the cluster metadata from which the node has its users and roles."""
+    """The version of the cluster metadata that the node's copy of the users and roles was taken from."""
     enabled: bool
     """Whether the node makes clients sign in."""
     required: bool

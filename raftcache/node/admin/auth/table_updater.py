@@ -31,7 +31,7 @@ class AuthChange:
 
     description: str
     changed: bool
-    """Whether anything was changed. It is False if the users, roles and tokens were as requested already."""
+    """Whether the request has changed a user, role or token. It is False if they already were as requested."""
     lagging_nodes: list[str]
     """The names of the nodes that have not confirmed that they have the change."""
     warnings: list[str] = field(default_factory=list)
