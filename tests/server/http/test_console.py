@@ -14,6 +14,7 @@ from raftcache.clock import NS_PER_SECOND
 from raftcache.config import settings
 from raftcache.config.settings import Config
 from raftcache.node.node import Node
+from raftcache.server.http import console_api
 from raftcache.server.http.console import CACHE_NS, CachedDocument
 from raftcache.server.http.console_api import fetch_cluster, fetch_jobs
 from raftcache.server.http.console_load import (
@@ -30,6 +31,7 @@ from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Get, PutMany
 from raftcache.telemetry.metrics import Metrics
 from tests.framework.network.admin_port import fake_documents, node_pages, serving
+from tests.framework.network.raw_http2_node import until
 from tests.framework.nodes.cluster import InProcessCluster, administer
 
 HERE, ELSEWHERE = "127.0.0.1", "192.0.2.9"
@@ -62,6 +64,31 @@ async def test_only_addresses_and_known_names_are_served() -> None:
         ):
             assert {421} == {(await client.ask(method, path, host=host))[0] for host in bad}
         assert {404} == {(await client.get(path))[0] for path in ("/site.py", "/../console/index.html")}
+
+
+async def test_a_caller_who_leaves_does_not_cancel_the_shared_document(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two requests wait for the same document. The connection of one is evicted, and the other gets its response."""
+    built, handlers, cached_get = asyncio.Event(), [], CachedDocument.get
+
+    async def build_late(node: Node) -> dict[str, str]:
+        await built.wait()
+        return {"about": "the cluster"}
+
+    def get(cached: CachedDocument) -> object:
+        handlers.append(asyncio.current_task())
+        return cached_get(cached)
+
+    monkeypatch.setattr(console_api, "fetch_cluster", build_late)
+    monkeypatch.setattr(CachedDocument, "get", get)
+    async with serving(node_pages(), connections_max=2) as port:
+        evicted, patient = [await port.open() for _ in range(2)]
+        for count, client in enumerate((evicted, patient)):
+            client.send(b"GET /api/v1/cluster HTTP/1.1\r\nHost: localhost\r\n\r\n")
+            await until(lambda count=count: len(handlers) > count)
+        assert 200 == (await (await port.open()).get("/livez"))[0]
+        await until(handlers[0].cancelled)
+        built.set()
+        assert 200 == (await patient.response())[0]
 
 
 async def test_without_the_console_only_probes_and_metrics_are_left() -> None:
