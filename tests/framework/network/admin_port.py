@@ -37,12 +37,6 @@ def basic(user: str, password: bytes) -> str:
     return f"Authorization: Basic {b64encode(user.encode() + b':' + password).decode()}\r\n"
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Lets the event loop run until `condition` holds. The test's own timeout is the bound."""
-    while not condition():  # noqa: ASYNC110 - nothing signals the change
-        await asyncio.sleep(0.001)
-
-
 class ScrapesByTurn:
     """Stands in for the rendering of metrics, and counts how often it is called in each event-loop iteration."""
 

@@ -26,7 +26,7 @@ from raftcache.node.admin.peer_client import PeerClient
 from raftcache.node.auth_sync import AuthSync
 from raftcache.node.status import ProcessFindings
 from tests.framework.auth import ADDRESS, cheap_hash, password_of
-from tests.framework.gateway.memory_node import MemoryNode, NobodyPeer
+from tests.framework.gateway.memory_node import MemoryNode, SignedInPeer
 from tests.framework.network.grpc_errors import details_of
 from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, administer
 
@@ -50,8 +50,10 @@ def by_token(token: bytes) -> Login:
 async def call_method(methods: dict[str, AwaitedMethod], method: str, login: Login, /, **fields: Any) -> Any:
     """Returns the response of the admin method to a request with `fields`, or raises its error."""
     found = METHOD_BY_NAME[method]
-    path, peer = f"/{found.containing_service.full_name}/{method}", NobodyPeer()
-    peer.login = Login(login.address, user=login.user, secret=login.secret, certificate_names=login.certificate_names)
+    path = f"/{found.containing_service.full_name}/{method}"
+    peer = SignedInPeer(
+        Login(login.address, user=login.user, secret=login.secret, certificate_names=login.certificate_names)
+    )
     request = GetMessageClass(found.input_type)(**fields)
     response = await methods[path](GrpcCall(path, request.SerializeToString(), NO_DEADLINE, peer, None))
     if isinstance(response, ErrorStatus):

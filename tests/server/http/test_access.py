@@ -37,8 +37,8 @@ from tests.framework.network.admin_port import (
     fake_documents,
     node_pages,
     serving,
-    until,
 )
+from tests.framework.network.raw_http2_node import until
 
 PUBLIC = {
     "GET /livez": 200,

@@ -13,7 +13,8 @@ from raftcache.server.http import server as admin_http
 from raftcache.server.http.readiness import ReadinessCheck
 from raftcache.server.http.server import HEAD_BYTES_MAX, AdminHttpServer
 from raftcache.version import VERSION
-from tests.framework.network.admin_port import AdminPort, Response, ScrapesByTurn, node_pages, serving, until
+from tests.framework.network.admin_port import AdminPort, Response, ScrapesByTurn, node_pages, serving
+from tests.framework.network.raw_http2_node import until
 
 
 def running(

@@ -20,7 +20,7 @@ from raftcache.statemachine.operations import OpenSession, Operation, Requester,
 from raftcache.statemachine.tables.namespaces import Namespace, QuotaAllocation, QuotaShare
 from raftcache.v1 import kv_pb2, lease_pb2
 from tests.framework.auth import ADDRESS, AuthBench, password_of, prefix_role
-from tests.framework.gateway.memory_node import CollectingSink, MemoryNode, NobodyPeer
+from tests.framework.gateway.memory_node import CollectingSink, MemoryNode, SignedInPeer
 from tests.framework.network.grpc_errors import details_of
 
 HOUR_MS = 3_600_000
@@ -31,8 +31,7 @@ class User:
     """Calls the key-value service with the credentials of one user."""
 
     def __init__(self, node: MemoryNode, auth: AuthBench, login: Login) -> None:
-        self.peer = NobodyPeer()
-        self.peer.login = login
+        self.peer = SignedInPeer(login)
         self.sink = CollectingSink()
         self._submit = KvService(node.gateway(auth=auth)).attach(self.sink)
 
