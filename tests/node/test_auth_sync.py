@@ -108,6 +108,9 @@ def test_grace_period_counts_from_the_start_of_a_read() -> None:
     """A node that is paused during a read of the catalog gains no time by the late response."""
     cluster = Cluster()
     cluster.change(cluster.table)
+    cluster.nodes.tick(2)
+    assert cluster.authorizer.enabled
+    cluster.outer.clock.advance_ms(2000)
     cluster.sync.tick()
     cluster.outer.clock.advance_ms(1000)
     cluster.nodes.run()

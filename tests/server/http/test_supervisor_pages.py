@@ -140,6 +140,17 @@ async def test_a_node_learns_the_address_of_the_supervisors_caller() -> None:
     assert ["127.0.0.5", "127.0.0.6"] == [json.loads(line)["address"].split(":")[0] for line in bench.audit_lines]
 
 
+async def test_a_caller_does_not_inherit_the_certificate_of_the_one_before() -> None:
+    """The supervisor's callers may share a connection to the node, and an address."""
+    bench = AuthBench()
+    bench.change(lambda table: table.with_new_user("scraper", roles=("monitor",), certificate_name="scraper.test"))
+    async with host_of(bench.authorizer) as (_, addresses):
+        client = RawClient(*await asyncio.open_unix_connection(addresses["h.1"]))
+        for name, status in (("scraper.test", 200), ("stranger.test", 401)):
+            assert status == (await client.get("/metrics", f'{CALLER_HEADER}: ["192.0.2.7:1", ["{name}"]]\r\n'))[0]
+        await client.close()
+
+
 async def test_another_account_cannot_pose_as_the_supervisor(monkeypatch: pytest.MonkeyPatch) -> None:
     """Any process of the machine can reach a node's private socket, and only the node's own account is served."""
     other_account = os.geteuid() + 1
