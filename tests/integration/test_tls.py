@@ -27,6 +27,8 @@ from tests.framework.network.grpc_errors import refused
 from tests.framework.processes.cluster import Cluster, Node, running, wait_until
 from tests.framework.processes.ports import free_ports
 
+pytestmark = pytest.mark.slow
+
 
 def certs(directory: Path, *arguments: str) -> None:
     """Runs `raftcache certs`, as an operator would."""
@@ -133,7 +135,6 @@ def test_command_with_a_wrong_certificate_ends_with_code_8(
         assert (ExitCode.PERMISSION, True) == (result.exit_code, "certificate" in result.stderr), result.output
 
 
-@pytest.mark.slow
 def test_clients_with_a_certificate_work_under_gevent(cluster: Cluster, ours: Path) -> None:
     """gevent replaces Python's TLS sockets with its own."""
     files = [str(ours / name) for name in ("ca.crt", "client-app.crt", "client-app.key")]
@@ -188,7 +189,6 @@ def test_client_does_not_take_a_stranger_for_the_cluster(cluster: Cluster, their
     assert "certificate" in refusal.message.lower()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("certified", [True, False], ids=["another authority", "no TLS"])
 def test_node_of_another_authority_cannot_join(cluster: Cluster, theirs: Path, certified: bool) -> None:
     """The handshake with a node of another authority fails before any cluster information is sent."""
@@ -213,7 +213,6 @@ def cluster_of(node: Node) -> int:
     return cluster
 
 
-@pytest.mark.slow
 def test_member_with_a_wrong_certificate_is_shut_out_until_it_has_the_right_one(
     cluster: Cluster, ours: Path, theirs: Path
 ) -> None:

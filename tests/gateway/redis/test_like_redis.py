@@ -163,7 +163,7 @@ return {loadstring('(', 'n')}
 """.strip().splitlines()
 
 
-@pytest.mark.parametrize("protocol", [2, 3])
+@pytest.mark.parametrize("protocol", [pytest.param(2, marks=pytest.mark.slow), 3])
 @pytest.mark.parametrize("groups", [200, pytest.param(600, marks=pytest.mark.long)])
 def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups: int) -> None:
     """A lone command runs as a native operation, and one in a pipeline or MULTI mostly on a view. Both count hits alike."""

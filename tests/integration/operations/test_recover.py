@@ -23,6 +23,8 @@ from raftcache.storage.quarantine import quarantine
 from raftcache.storage.state.manifest import read_manifest, write_manifest
 from tests.framework.processes.cluster import running, wait_until
 
+pytestmark = pytest.mark.slow
+
 VALUES = [b"<value %d>" % number for number in range(10)]
 EARLY = 6
 """So many were written before n3 stopped."""

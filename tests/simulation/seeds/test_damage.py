@@ -36,7 +36,9 @@ def violates(invariant: str, budget: str | None, first_seed: int) -> bool:
     return any(problem.kind == invariant for seed in seeds for problem in damaged(seed, budget).problems)
 
 
-@pytest.mark.parametrize(("budget", "seeds"), [("minority", range(29, 31)), ("scattered", range(76, 78))])
+@pytest.mark.parametrize(
+    ("budget", "seeds"), [pytest.param("minority", range(29, 31), marks=pytest.mark.slow), ("scattered", range(76, 78))]
+)
 def test_damage_within_the_budget_loses_nothing_and_heals(budget: str, seeds: range) -> None:
     """Logs that are damaged within the budget are repaired without an operator."""
     assert {"log_refilled", "log_repaired"} <= passed(budget, seeds)

@@ -15,13 +15,15 @@ from tests.simulation.zoo import BUGS, Patches, broken
 
 SEEDS = range(1000, 1060)
 """The seeds that the tests run. Together they take about a minute of CPU time."""
+QUICK_SEED = 1002
+"""The seed that `make test` runs, because it is a short one."""
 
 
 @pytest.mark.parametrize(
     "seed",
     [
-        *SEEDS[:1],
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[1:12]),
+        QUICK_SEED,
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[:12] if seed != QUICK_SEED),
         *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[12:]),
     ],
 )
