@@ -166,14 +166,22 @@ class Gateway:
         """
         operation, stamp, consistency = decoded
         slot = operation.check(self.kv_limits)
-        self.authorize(peer, method, operation)
+        self.admit(peer, method, operation)
         if stamp is not None:
             stamp.user = self.authorizer.permissions(peer.login, method).user_id
-        if operation.needs_requester():
-            operation.set_requester(self.requester(peer, method))
         return Request(
             None, operation, slot, deadline_ns, stamp=stamp, consistency=consistency, traceparent=self.traceparent(peer)
         )
+
+    def admit(self, peer: Peer, method: str, operation: Operation) -> None:
+        """Checks that `peer` has the rights on all keys of `operation`, and stores its user in an operation whose lease
+        or session has an owner. `method` names the gRPC method for the audit log.
+
+        Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`.
+        """
+        self.authorize(peer, method, operation)
+        if operation.needs_requester():
+            operation.set_requester(self.requester(peer, method))
 
     def requester(self, peer: Peer, method: str) -> Requester:
         """Returns the user of `peer` as the state machine needs it to check who owns a lease or a session. `method`

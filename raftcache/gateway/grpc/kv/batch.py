@@ -5,6 +5,7 @@ Rules of this file:
 - The node gets one list of requests per event-loop iteration, from however many batches.
 - Operations are parsed and checked in order, within the gateway's time budget. Parsing runs ahead of the results by
   only a part of `limits.in_flight_bytes_max`, because a parsed operation takes up to forty times its size on the wire.
+- An operation can wait for seconds behind others on its slot. If rights change meanwhile, it is authorized again.
 - Responses are bounded. A result beyond the bound is replaced by an error, never truncated.
 - A batch is reported to its owner only when every operation has its result.
 """
@@ -23,7 +24,7 @@ from raftcache.gateway.grpc.server.parsing import LazyOperation, parse
 from raftcache.gateway.grpc.server.status import fill_detail
 from raftcache.gateway.routes import LeaderHints
 from raftcache.ids import Slot
-from raftcache.shard.request import Reply
+from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.operations import Operation, value_bytes
 from raftcache.v1 import kv_pb2
 
@@ -87,10 +88,32 @@ class Batch:
         return encode_within_limit(self.response, self.serialised, self.response_bytes_max)
 
 
-_Token = tuple[Batch, int, kv_pb2.OperationResult, Operation, Slot, int]
-"""The token that links a node's reply to its place in a batch: the batch, the result's position and message, the
-operation, its slot, and the bytes counted for it.
-"""
+class _StartedOperation:
+    """An operation of a batch that was accepted and has no result yet. It is the `token` of the operation's request, and
+    so links the node's reply to its place in the batch.
+    """
+
+    __slots__ = ("batch", "generation", "method", "operation", "position", "request_bytes", "result", "slot")
+
+    def __init__(
+        self,
+        batch: Batch,
+        position: int,
+        result: kv_pb2.OperationResult,
+        request: Request,
+        method: str,
+        generation: int,
+    ) -> None:
+        self.batch = batch
+        self.position = position
+        self.result = result
+        self.operation: Operation = request.operation
+        self.slot: Slot = request.slot
+        self.request_bytes: int = request.operation.request_bytes()
+        self.method = method
+        """The gRPC method under which the audit log records a refusal of the operation."""
+        self.generation = generation
+        """The `Authorizer.generation` at which the operation was authorized."""
 
 
 class _QueuedBatch:
@@ -124,6 +147,8 @@ class BatchRunner:
         """Whether this runner waits in the queue of the gateway's time budget, or for the check of its client's password."""
         self._request_bytes = 0
         """The bytes of this runner's operations that were checked and have no result yet."""
+        self._refusals: list[Reply] = []
+        """The errors of operations that lost their right while they waited. They are delivered in the next iteration."""
         self.unfinished_bytes = 0
         """The bytes of the values that this runner holds in the responses of incomplete batches."""
 
@@ -148,17 +173,18 @@ class BatchRunner:
 
     def _resume(self) -> None:
         """Continues to start the queued operations of the batches. It is the callback for a later event-loop iteration,
-        after an earlier one has run out of time.
+        after an earlier one has run out of time or has refused operations that had waited.
         """
         self._deferred = False
-        self._advance([])
+        refusals, self._refusals = self._refusals, []
+        self.deliver(refusals)
 
     def _advance(self, complete: list[Batch]) -> None:
         """Starts queued operations unless the client's password must be checked first, which happens if access control
         is switched on meanwhile. It reports the batches in `complete` as finished.
         """
-        authorizer = self._gateway.authorizer
-        if self._queued and not self._deferred and not authorizer.is_ready(self._peer.login):
+        authorizer, has_work = self._gateway.authorizer, bool(self._queued) or self._request_bytes > 0
+        if has_work and not self._deferred and not authorizer.is_ready(self._peer.login):
             self._deferred = True
             authorizer.when_ready(self._peer.login, self._on_password_checked)
         self._start_operations(complete)
@@ -180,11 +206,31 @@ class BatchRunner:
                 gateway.budget.defer(self._resume)
             else:
                 self._start_next_operation(self._queued[0], complete)
-        ready = self._sequencer.take_ready()
-        if ready:
-            gateway.node.submit(ready, self)
+        if not self._deferred or gateway.authorizer.is_ready(self._peer.login):
+            self._submit_ready()
         if complete:
             self._on_complete(complete)
+
+    def _submit_ready(self) -> None:
+        """Submits the operations that no longer wait for others on their slot, unless they have lost their right."""
+        gateway = self._gateway
+        ready = [request for request in self._sequencer.take_ready() if self._authorize_again(request)]
+        if self._refusals and not self._deferred:
+            self._deferred = True
+            gateway.budget.defer(self._resume)
+        if ready:
+            gateway.node.submit(ready, self)
+
+    def _authorize_again(self, request: Request) -> bool:
+        """Returns whether the client may still run the operation of `request`. If not, it queues the refusal."""
+        started: _StartedOperation = request.token
+        if started.generation != self._gateway.authorizer.generation:
+            try:
+                self._gateway.admit(self._peer, started.method, started.operation)
+            except RaftCacheError as error:
+                self._refusals.append(Reply(started, error))
+                return False
+        return True
 
     def _start_next_operation(self, queued: _QueuedBatch, complete: list[Batch]) -> None:
         """Parses and checks the next operation of a batch, and queues its request for the node.
@@ -211,11 +257,10 @@ class BatchRunner:
             fill_detail(result.error, error)
             self._count_result(batch, complete)
             return
-        request_bytes = request.operation.request_bytes()
-        self._request_bytes += request_bytes
-        unfinished.request_bytes += request_bytes
-        token: _Token = (batch, position, result, request.operation, request.slot, request_bytes)
-        request.token = token
+        started = _StartedOperation(batch, position, result, request, converter.method, gateway.authorizer.generation)
+        self._request_bytes += started.request_bytes
+        unfinished.request_bytes += started.request_bytes
+        request.token = started
         self._sequencer.admit(request)
 
     def deliver(self, replies: list[Reply]) -> None:
@@ -229,9 +274,10 @@ class BatchRunner:
         setting_max = self._gateway.settings.batch_reply_bytes_max
         unfinished, unfinished_max = self._gateway.in_flight, self._gateway.settings.in_flight_bytes_max
         for reply in replies:
-            batch, position, result, operation, slot, request_bytes = _token_of(reply)
-            self._request_bytes -= request_bytes
-            unfinished.request_bytes -= request_bytes
+            started: _StartedOperation = reply.token
+            batch, result, operation = started.batch, started.result, started.operation
+            self._request_bytes -= started.request_bytes
+            unfinished.request_bytes -= started.request_bytes
             size = 0 if isinstance(reply.result, RaftCacheError) else value_bytes(reply.result)
             if size and batch.value_bytes + size > min(setting_max, batch.response_bytes_max):
                 by_setting = batch.value_bytes + size > setting_max
@@ -252,10 +298,10 @@ class BatchRunner:
                 unfinished.bytes += size
                 self.unfinished_bytes += size
                 if size and batch.value_bytes > SERIALISED_AT_ONCE_BYTES:
-                    batch.serialise_result(position, operation, reply, hints)
+                    batch.serialise_result(started.position, operation, reply, hints)
                 else:
                     fill_result(result, operation, reply, hints)
-            on_reply(slot)
+            on_reply(started.slot)
             self._count_result(batch, complete)
         self._advance(complete)
 
@@ -281,12 +327,3 @@ class BatchRunner:
         self.unfinished_bytes = self._request_bytes = 0
         self._queued.clear()
         self._sequencer.drop_waiting()
-
-
-def _token_of(reply: Reply) -> _Token:
-    """Returns the bookkeeping that was attached to the request which `reply` answers: its batch, the position and
-    message of its result, the operation, its slot, and the bytes counted for it.
-    """
-    token = reply.token
-    assert isinstance(token, tuple), f"the token of a batch's request came back as {token!r}"
-    return token

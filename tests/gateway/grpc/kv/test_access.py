@@ -1,6 +1,7 @@
 """What users with rights on some keys see and change through batches, pipelines, scans, range deletes and watches."""
 
 import struct
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -15,6 +16,7 @@ from raftcache.ids import Index, Term
 from raftcache.net.http2.grpc_wire import STATUS_NAMES
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.operations import PutMany, Scan
+from raftcache.time_budget import SharedBudget
 from raftcache.v1 import kv_pb2, types_pb2
 from tests.framework.auth import ADDRESS, AuthBench, password_of, prefix_role
 from tests.framework.fakes.clock import ManualClock
@@ -37,12 +39,18 @@ class Scene:
     def __init__(self, *roles: str | Role) -> None:
         self.clock = ManualClock()
         self.node, self.auth = MemoryNode(), AuthBench(self.clock)
-        self.gateway = self.node.gateway(auth=self.auth)
+        self.soon: list[Callable[[], None]] = []
+        self.gateway = replace(self.node.gateway(auth=self.auth), budget=SharedBudget(self.clock, self.soon.append))
         self.login = self.auth.add_user("ada", *(roles or ROLES), expires_ms=self.clock.wall_ms() + 1_000)
         self.ada = Caller(self.node, self.gateway, self.login)
         self.root = Caller(self.node, self.gateway, Login(ADDRESS, secret=self.auth.tokens["root"]))
         self.root.batch(*[put_item(key, b"v") for key in OWN + FOREIGN])
         self.node.submitted.clear()
+
+    def run_deferred(self) -> None:
+        """Runs the work that the gateway has left for later event-loop iterations."""
+        while self.soon:
+            self.soon.pop(0)()
 
 
 def delete_user(scene: Scene) -> None:
@@ -189,6 +197,50 @@ def test_a_batch_waits_for_the_password_check_when_access_control_is_switched_on
     response = ada.sink.answers[0]
     assert isinstance(response, bytes)
     assert ["", reason] == [result.error.reason for result in kv_pb2.BatchResponse.FromString(response).results]
+
+
+def waiting_batch(scene: Scene, login: Login) -> Client:
+    """Returns a pipeline whose batch has its first put in flight. Each later operation waits for the one before it."""
+    client, scene.node.hold = Client(scene.node, gateway=scene.gateway, login=login), True
+    client.request(1, put_item(b"m:1", b"first"), get_item(b"m:1"), put_item(b"m:1", b"last"), get_item(b"m:1"))
+    assert 1 == len(scene.node.requests)
+    scene.node.hold = False
+    return client
+
+
+@pytest.mark.parametrize(
+    ("change", "reasons"),
+    [
+        (delete_user, ["UNAUTHENTICATED"] * 3),
+        (expire_token, ["UNAUTHENTICATED"] * 3),
+        (expire_table, ["UNAVAILABLE"] * 3),
+        (lambda scene: scene.auth.set_roles("ada", "readonly"), ["", "PERMISSION_DENIED", ""]),
+        (lambda scene: scene.auth.set_roles("ada", prefix_role(b"m")), [""] * 3),
+    ],
+)
+def test_operations_that_wait_for_their_slot_are_authorized_again(change: Any, reasons: list[str]) -> None:
+    """A batch that alternately writes and reads one key would otherwise go on for many seconds after a revocation."""
+    scene = Scene()
+    client = waiting_batch(scene, scene.login)
+    change(scene)
+    scene.node.release()
+    scene.run_deferred()
+    assert ["", *reasons] == [result.error.reason for result in client.received[0].results]
+    assert 1 + reasons.count("") == len(scene.node.requests)
+    assert (0, 0) == (scene.gateway.in_flight.request_bytes, scene.gateway.in_flight.bytes)
+
+
+@pytest.mark.parametrize(("password", "reason"), [(password_of("ada"), ""), (b"a wrong one", "UNAUTHENTICATED")])
+def test_operations_that_wait_for_their_slot_also_wait_for_the_password_check(password: bytes, reason: str) -> None:
+    """When access control is switched on, they neither run unchecked nor fail as OVERLOADED."""
+    scene, login = before_switching_on(password)
+    client = waiting_batch(scene, login)
+    scene.auth.change(lambda table: table.with_enabled(True))
+    scene.node.release()
+    assert 1 == len(scene.node.requests)
+    scene.auth.scheduler.run()
+    scene.run_deferred()
+    assert ["", *[reason] * 3] == [result.error.reason for result in client.received[0].results]
 
 
 # --- Scans, counts, random keys and range deletes ---------------------------------------------------------------------
