@@ -34,6 +34,9 @@ if settings().derandomize:
     # ran before in the same worker, and would change with every edit of the product. No setting turns that off.
     providers._get_local_constants = lambda: providers._local_constants
 
+# With the default of 700, the garbage collector takes a quarter of the time in which the tests are collected.
+gc.set_threshold(100_000)
+
 TOP = Path(__file__).parents[1]
 STARTS_PROCESSES = (
     "tests/integration",
@@ -121,7 +124,5 @@ def _processes_in_one_worker(request: pytest.FixtureRequest) -> None:
 
 
 def _starts_processes(item: pytest.Item) -> bool:
-    if not item.path.is_relative_to(TOP):
-        return False
-    path = item.path.relative_to(TOP).as_posix()
+    path = item.path.as_posix().removeprefix(f"{TOP.as_posix()}/")
     return path.startswith(STARTS_PROCESSES) and not path.startswith(STARTS_NONE)

@@ -25,7 +25,6 @@ from raftcache.shard.watch.hub import WatchHub
 from raftcache.statemachine.codec import PutRun, encode_batch, put_run_of
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.operations import Command, Failure, PutMany, Result
 from tests.framework.auth import AuthBench
 from tests.framework.fakes.clock import ManualClock
@@ -148,7 +147,10 @@ class MemoryNode:
         return 0 < shard <= len(self.ranges)
 
     def slot_owners(self) -> Sequence[ShardId]:
-        return [self.shard_of(Slot(slot)) for slot in range(SLOT_COUNT)]
+        owners: list[ShardId] = []
+        for number, (lo, hi) in enumerate(self.ranges, 1):
+            owners += [ShardId(number)] * (hi - lo)
+        return owners
 
     def namespace(self, name: str) -> int:
         return self.namespaces.named(name or "default").number
