@@ -18,6 +18,9 @@ STAMP := $(VENV)/.installed
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check --no-input
 PYTEST := -m pytest -q -n 2 --dist loadgroup
 PYTEST_ARGS ?=
+# These tests only read the sources and the documents, as a linter does.
+CONVENTIONS := tests/project tests/deploy/test_spell_out.py
+WITHOUT_CONVENTIONS := $(addprefix --ignore=,$(CONVENTIONS))
 EXAMPLES_NODE := $(patsubst %/package.json,%/node_modules/.installed,$(wildcard examples/*/package.json))
 
 # `RUN` is Python in the tree that NATIVE chooses: this one, or the copy with the compiled wheel unpacked over it.
@@ -37,12 +40,12 @@ demo: native-tree ## Start three nodes, kill them under load, and check every ac
 	$(RUN) examples/demo.py
 
 test: setup $(EXAMPLES_NODE) ## Run the quick tests, which cover every feature (under five minutes).
-	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python $(PYTEST) -m "not slow and not long" $(PYTEST_ARGS)
+	HYPOTHESIS_PROFILE=$${HYPOTHESIS_PROFILE:-quick} $(BIN)/python $(PYTEST) -m "not slow and not long" $(WITHOUT_CONVENTIONS) $(PYTEST_ARGS)
 
 # The compiler uses only one core for its first minutes, so the static checks run beside it. The tests that start processes
 # leave a core idle too, so the slow tests of the interpreted build run beside them.
 check: setup ## Run everything that CI runs (half an hour).
-	@$(MAKE) --jobs=2 --output-sync=target native lint types contracts proto-drift
+	@$(MAKE) --jobs=2 --output-sync=target native lint types contracts conventions proto-drift
 	@$(MAKE) test
 	@$(MAKE) --jobs=2 --output-sync=target test-native test-interpreted
 	@$(MAKE) other-python
@@ -86,6 +89,9 @@ types: setup ## Check types with mypy.
 contracts: setup ## Check the layers, and that imports form no cycle.
 	$(BIN)/lint-imports --no-logo
 
+conventions: setup ## Check the rules of CONTRIBUTING.md, and the names and links in the documents.
+	$(BIN)/python -m pytest -q $(CONVENTIONS) $(PYTEST_ARGS)
+
 proto: setup ## Generate the protobuf code and the Python client's methods.
 	PYTHON=$(BIN)/python proto/generate.sh
 	$(BIN)/python proto/client_methods.py
@@ -99,14 +105,11 @@ docs: setup ## Generate the reference pages and figures in docs/.
 
 ##@ More tests
 
-# These tests read the sources and the documents, which are the same for both builds.
-TESTS_OF_SOURCES := tests/project tests/deploy/test_spell_out.py
-
 test-native: NATIVE := 1
 test-native: native-tree $(EXAMPLES_NODE) ## Run the quick and slow tests, and a short fault run, on the compiled build.
 	@for each in $(EXAMPLES_NODE:/.installed=); do [ ! -d $$each ] || ln -sfnT $(CURDIR)/$$each $(NATIVE_TREE)/$$each; done
 	@scripts/compare_traces.sh $(BIN)/python $(NATIVE_TREE)
-	$(RUN) $(PYTEST) -m "not long and not interpreted" $(addprefix --ignore=,$(TESTS_OF_SOURCES)) $(PYTEST_ARGS)
+	$(RUN) $(PYTEST) -m "not long and not interpreted" $(WITHOUT_CONVENTIONS) $(PYTEST_ARGS)
 	$(FAULT_SUITE) run $(RUNS) --minutes 1 --seed 1 --workload register,counter,bank --nemesis kill-leader,partition-leader,failpoint
 
 test-interpreted: setup ## Run the slow tests that replace compiled code, at a low priority.
