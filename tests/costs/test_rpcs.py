@@ -85,7 +85,9 @@ def test_rpc_is_bounded(served: Served, method: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("path", rpcs.ADMIN_PATHS)
+@pytest.mark.parametrize(
+    "path", [pytest.param(path, marks=pytest.mark.long) if path == "/metrics" else path for path in rpcs.ADMIN_PATHS]
+)
 def test_admin_path_is_bounded(served: Served, path: str) -> None:
     """Pipelined requests for the path get their responses within the bounds."""
     assert_bounded(served[0], rpcs.admin_loads(served[1], path))

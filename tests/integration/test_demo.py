@@ -82,7 +82,7 @@ def test_demo_kills_nodes_and_loses_nothing(tmp_path: Path) -> None:
     assert [] == list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_demo_notices_one_key_removed_behind_its_back(tmp_path: Path) -> None:
     """This is the canary: the demo reports exactly the removed key as lost, fails, and keeps the nodes' data."""
     done = run_demo(tmp_path, "--sabotage")

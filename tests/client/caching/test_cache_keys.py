@@ -286,7 +286,7 @@ def python(cluster: Cluster, client: Client, tmp_path: Path) -> Callable[..., st
     return run
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_function_has_one_key_however_it_is_started(python: Callable[..., str], tmp_path: Path) -> None:
     """The key is the same as a script, through a link, with -m, in a spawned worker, and imported under two names."""
     (tmp_path / "link").symlink_to(tmp_path / "first" / "shop" / "prices.py")

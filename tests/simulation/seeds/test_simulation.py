@@ -14,7 +14,7 @@ from tests.simulation.world.timeline import Timeline
 from tests.simulation.zoo import BUGS, Patches, broken
 
 SEEDS = range(1000, 1060)
-"""The seeds that the tests run. Together they take about a minute of CPU time."""
+"""The seeds that the tests run. Each takes a few seconds."""
 QUICK_SEED = 1002
 """The seed that `make test` runs, because it is a short one."""
 
@@ -23,8 +23,8 @@ QUICK_SEED = 1002
     "seed",
     [
         QUICK_SEED,
-        *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[:12] if seed != QUICK_SEED),
-        *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[12:]),
+        *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[:6] if seed != QUICK_SEED),
+        *(pytest.param(seed, marks=pytest.mark.long) for seed in SEEDS[6:]),
     ],
 )
 def test_no_schedule_of_faults_breaks_a_promise(seed: int) -> None:
