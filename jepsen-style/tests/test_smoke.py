@@ -68,7 +68,7 @@ def test_redis_clients_see_each_write_once(tmp_path: Path, nemesis: str, bug: st
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("nemesis", "done"), [("heal", "decommissions"), ("upgrade", "rolls")])
+@pytest.mark.parametrize(("nemesis", "done"), [("heal", "decommissions"), ("upgrade", "rolling restarts")])
 def test_jobs_finish_amid_faults(tmp_path: Path, nemesis: str, done: str) -> None:
     """Healing and upgrades finish despite crashes and partitions, and the history is correct."""
     facts = run(Plan("sessions", nemesis, SEED, SECONDS, tmp_path / "run"), lambda text: None)

@@ -205,7 +205,9 @@ def test_doctor_only_warns_of_a_replica_that_is_verifying(code: str, verdict: st
 @pytest.mark.long
 def test_the_last_node_keeps_the_event_history(run: Run, tmp_path: Path) -> None:
     """The event history survives when two of three nodes are wiped and the third is killed and restarted."""
-    with running(tmp_path, shards=2, settings={"telemetry.otlp_endpoint": "http://me:secret@a:1"}) as cluster:
+    with running(
+        tmp_path, shards=2, settings={"telemetry.otlp_endpoint": "http://collector.invalid:1/hunter2"}
+    ) as cluster:
         last, *lost = cluster.nodes
 
         def ask(*command: str) -> Any:
@@ -226,4 +228,4 @@ def test_the_last_node_keeps_the_event_history(run: Run, tmp_path: Path) -> None
         missing = ask("support", "bundle", str(tmp_path / "b.zip"))["missing"]
         assert ["nodes/n2", "nodes/n3"] == sorted(part.partition("-")[0] for part in missing)
         with ZipFile(tmp_path / "b.zip") as archive:
-            assert not any(b"secret" in archive.read(name) for name in archive.namelist())
+            assert not any(b"hunter2" in archive.read(name) for name in archive.namelist())
