@@ -305,8 +305,7 @@ class _UnaryHandler:
         `shard`, or else for the owner of `slot`.
         """
         operation.check(self._gateway.kv_limits)
-        self._gateway.authorize(call.peer, call.method, operation)
-        operation.set_requester(self._gateway.requester(call.peer, call.method))
+        self._gateway.admit(call.peer, call.method, operation)
         token: _Token = (call, operation)
         traceparent = self._gateway.traceparent(call.peer)
         self._requests.append(Request(token, operation, slot, deadline_ns, shard=shard, traceparent=traceparent))
