@@ -174,8 +174,9 @@ class Gateway:
         )
 
     def admit(self, peer: Peer, method: str, operation: Operation) -> None:
-        """Checks that `peer` has the rights on all keys of `operation`, and stores its user in an operation whose lease
-        or session has an owner. `method` names the gRPC method for the audit log.
+        """Checks that `peer` has the rights on all keys of `operation`, which may then be submitted. If the
+        operation uses a lease or a session, it also stores the client's user in it, so that the state machine can check
+        who owns them. `method` names the gRPC method for the audit log.
 
         Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`.
         """

@@ -111,9 +111,13 @@ class _StartedOperation:
         self.slot: Slot = request.slot
         self.request_bytes: int = request.operation.request_bytes()
         self.method = method
-        """The gRPC method under which the audit log records a refusal of the operation."""
+        """The name of the gRPC method for this kind of operation, such as Put. The audit log shows it if access is
+        denied.
+        """
         self.generation = generation
-        """The `Authorizer.generation` at which the operation was authorized."""
+        """The value of `Authorizer.generation` when the operation was authorized. If that has changed, the client's
+        permissions may have changed too.
+        """
 
 
 class _QueuedBatch:
@@ -148,7 +152,9 @@ class BatchRunner:
         self._request_bytes = 0
         """The bytes of this runner's operations that were checked and have no result yet."""
         self._refusals: list[Reply] = []
-        """The errors of operations that lost their right while they waited. They are delivered in the next iteration."""
+        """The error replies for operations whose permission was revoked while they waited. They become the operations'
+        results in a later event-loop iteration.
+        """
         self.unfinished_bytes = 0
         """The bytes of the values that this runner holds in the responses of incomplete batches."""
 
@@ -212,7 +218,10 @@ class BatchRunner:
             self._on_complete(complete)
 
     def _submit_ready(self) -> None:
-        """Submits the operations that no longer wait for others on their slot, unless they have lost their right."""
+        """Submits to the node those operations of the batches that need not wait for an earlier one on the same hash
+        slot. An operation for which the client's permission was revoked meanwhile fails instead, in a later event-loop
+        iteration.
+        """
         gateway = self._gateway
         ready = [request for request in self._sequencer.take_ready() if self._authorize_again(request)]
         if self._refusals and not self._deferred:
@@ -222,7 +231,9 @@ class BatchRunner:
             gateway.node.submit(ready, self)
 
     def _authorize_again(self, request: Request) -> bool:
-        """Returns whether the client may still run the operation of `request`. If not, it queues the refusal."""
+        """Returns whether the client still has permission for the operation in `request`, which was authorized when its
+        batch was parsed. If not, it saves the error, which later becomes that operation's result.
+        """
         started: _StartedOperation = request.token
         if started.generation != self._gateway.authorizer.generation:
             try:

@@ -71,9 +71,11 @@ class ClientAccess:
         been checked.
         """
         self._key_rights: KeyRights | None = None
-        """The cached rights on the keys of the Redis database that the client has used last."""
+        """A cache of which keys the client may read and write in the Redis database that it has used last, or None."""
         self._encoded_rights: KeyRights | None = None
-        """The key rights that were last encoded for a script. The encoding is reused while they stay the same."""
+        """The key permissions that were last serialised, to be sent with a Lua script to its shard's leader. They are
+        kept so that the next script can reuse those bytes if the permissions are the same.
+        """
         self._on_signed_in: OnSignedIn | None = None
         """The callback of the AUTH or HELLO that waits for the check of its password."""
 
