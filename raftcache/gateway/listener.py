@@ -219,8 +219,9 @@ class ClientLimiter:
             self.release_connection(largest)
 
     def evict_anonymous(self) -> None:
-        """Closes the largest connections that have not signed in, until they hold at most an eighth of
-        `held_bytes_max`. At a quarter, the node would begin to throttle the pipelines of all other clients.
+        """Closes connections that have not signed in, those with the most buffered bytes first, until together they
+        buffer at most an eighth of `held_bytes_max`. That keeps them from slowing down other clients, whose pipelines
+        are throttled once all connections buffer a quarter of it.
         """
         excess = sum([each.held_bytes for each in self.anonymous]) - self.limits.held_bytes_max // 8
         for connection in sorted(self.anonymous, key=lambda each: -each.held_bytes) if excess > 0 else []:

@@ -37,8 +37,9 @@ def _repeated(*names: str, **settings: Any) -> Callable[[Callable[..., None]], C
 
 
 def rights_options(function: Callable[..., None]) -> Callable[..., None]:
-    """Adds the options that name rights on keys and channels, and privileges. The command gets them as the parameter
-    `rights`.
+    """Adds the options that say what a role may do to a CLI command: which keys it may read or write, which pub/sub
+    channels it may use, and whether it may run scripts or administer the cluster. The command gets them together as its
+    parameter `rights`.
     """
 
     @click.option("--read", is_flag=True, help="Read, scan and watch keys.")

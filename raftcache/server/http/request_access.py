@@ -116,8 +116,8 @@ class RequestAccess:
     def _cookie_name(self, request: web.Request) -> str:
         """Returns the name of this node's session cookie.
 
-        It holds the node's id, because a browser sends a cookie to all ports of a host. Under TLS it has the prefix with
-        which browsers let no other host and no plain HTTP page set it.
+        The name contains the node's id, because a browser sends a cookie to all ports of a host. Under TLS it begins
+        with `__Host-`, so that browsers let neither another host nor a plain HTTP page set the cookie.
         """
         return f"{'__Host-' if request.secure else ''}raftcache-session-{self._node}"
 

@@ -95,9 +95,12 @@ def _read_in_key_order(
     *,
     count_only: bool = False,
 ) -> Generator[ShardOperations, list[Reply], bool]:
-    """Reads the keys of `parts`, each a shard and a key range, in pages of at most `page_keys`. It passes each page to
-    `on_page`, and stops if that returns False. With `count_only` the pages hold only the number of keys. Returns
-    whether it has read all pages.
+    """Reads the keys of `parts`, each a shard and a key range, one part after the other and each in key order. It
+    passes pages of at most `page_keys` to `on_page`, and stops if that returns False. With `count_only` the pages hold
+    only the number of keys.
+
+    The generator yields the operations to run on shards, is sent their replies, and returns whether it has read all
+    pages.
     """
     namespace = _namespace(client)
     for shard, (lo, hi) in parts:

@@ -166,7 +166,10 @@ class Speculator:
                 self._send(user, self._waiting[user])
 
     def _send(self, user: int, waiting: deque[tuple[ScriptGroup, OnTranscripts]]) -> None:
-        """Passes the oldest of the groups in `waiting`, which are those of `user`, to the interpreter as one message."""
+        """Sends waiting Lua scripts of the user with the id `user` to that user's Lua process, to be run speculatively.
+        `waiting` holds the scripts in groups, one slot each, with the callbacks for their results. The oldest groups
+        are removed from it and sent as one message, until that message is full.
+        """
         request = [b"", b"speculate"]
         sent: list[tuple[ScriptGroup, OnTranscripts]] = []
         scripts = size = 0
@@ -186,7 +189,9 @@ class Speculator:
     def _on_response(
         self, sent: list[tuple[ScriptGroup, OnTranscripts]], outcome: EncodedReply | RaftCacheError
     ) -> None:
-        """Gives each group of a message the transcripts of its scripts. After an error there are none."""
+        """Handles the Lua process's response to the speculative runs in `sent`. Each group of scripts gets, through its
+        callback, the record of the commands that its scripts have called. After an error it gets none.
+        """
         self._in_flight.remove(sent[0][0].user)
         if self._waiting:
             self._schedule()
