@@ -17,7 +17,7 @@ from raftcache.net.http2.grpc_wire import STATUS_NAMES
 from raftcache.statemachine.codec import encode_batch
 from raftcache.statemachine.operations import PutMany, Scan
 from raftcache.time_budget import SharedBudget
-from raftcache.v1 import kv_pb2, types_pb2
+from raftcache.v1 import kv_pb2, lease_pb2, types_pb2
 from tests.framework.auth import ADDRESS, AuthBench, password_of, prefix_role
 from tests.framework.fakes.clock import ManualClock
 from tests.framework.gateway.caller import Caller, get_item, keys_in, pages_of, put_item
@@ -75,6 +75,11 @@ SIGN_OUTS = pytest.mark.parametrize(
 
 def codes_of(ends: list[ErrorStatus | None]) -> list[str]:
     return [STATUS_NAMES[0 if end is None else end.code] for end in ends]
+
+
+def reasons_of(client: Client) -> list[list[str]]:
+    """Returns the error reason of each operation, or "" for a success, for each response of a pipeline."""
+    return [[result.error.reason for result in response.results] for response in client.received]
 
 
 def before_switching_on(password: bytes) -> tuple[Scene, Login]:
@@ -164,8 +169,7 @@ def test_each_batch_of_a_pipeline_has_the_rights_of_its_moment() -> None:
     client.request(1, get_item(b"b:"), get_item(b"m:00"))
     scene.auth.set_roles("ada", prefix_role(b"m:"))
     client.request(2, get_item(b"b:"), get_item(b"m:00"))
-    reasons = [[result.error.reason for result in response.results] for response in client.received]
-    assert ([["", ""], ["PERMISSION_DENIED", ""]], []) == (reasons, client.ends)
+    assert ([["", ""], ["PERMISSION_DENIED", ""]], []) == (reasons_of(client), client.ends)
 
 
 @SIGN_OUTS
@@ -225,7 +229,7 @@ def test_operations_that_wait_for_their_slot_are_authorized_again(change: Any, r
     change(scene)
     scene.node.release()
     scene.run_deferred()
-    assert ["", *reasons] == [result.error.reason for result in client.received[0].results]
+    assert [["", *reasons]] == reasons_of(client)
     assert 1 + reasons.count("") == len(scene.node.requests)
     assert (0, 0) == (scene.gateway.in_flight.request_bytes, scene.gateway.in_flight.bytes)
 
@@ -240,7 +244,73 @@ def test_operations_that_wait_for_their_slot_also_wait_for_the_password_check(pa
     assert 1 == len(scene.node.requests)
     scene.auth.scheduler.run()
     scene.run_deferred()
-    assert ["", *[reason] * 3] == [result.error.reason for result in client.received[0].results]
+    assert [["", *[reason] * 3]] == reasons_of(client)
+
+
+def test_waiting_operations_fail_as_overloaded_if_the_password_cannot_be_checked(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """If hashing lacks memory, the password stays unchecked. The batch must not wait for it for ever."""
+    scene, login = before_switching_on(password_of("ada"))
+    client, scheduler = waiting_batch(scene, login), scene.auth.scheduler
+    monkeypatch.setattr(scheduler, "run_in_thread", lambda _, done: scheduler.pending.append(lambda: done(None)))
+    scene.auth.change(lambda table: table.with_enabled(True))
+    scene.node.release()
+    while scheduler.pending:
+        scheduler.run()
+        scene.run_deferred()
+    assert [["", *["OVERLOADED"] * 3]] == reasons_of(client)
+
+
+def test_waiting_operations_that_become_ready_together_are_each_decided_and_audited() -> None:
+    """Two refusals and an allowed read in one iteration all get their results, and the audit log names the method."""
+    scene = Scene()
+    client, scene.node.hold = Client(scene.node, gateway=scene.gateway, login=scene.login), True
+    keys = (b"b:1", b"m:1", b"b:2")
+    client.request(1, *[put_item(key, b"v") for key in keys], *[get_item(key) for key in keys])
+    scene.auth.set_roles("ada", prefix_role(b"m:"))
+    scene.node.hold = False
+    scene.node.release()
+    scene.run_deferred()
+    assert [["", "", "", "PERMISSION_DENIED", "", "PERMISSION_DENIED"]] == reasons_of(client)
+    assert {True} == {"Get" in line for line in scene.auth.audit_lines if "PERMISSION_DENIED" in line}
+
+
+def test_a_pipeline_with_refusals_waits_only_once_for_the_time_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The budget's queue has no limit, so further replies or batches must not add entries to it."""
+    scene, deferred = Scene(), list[Callable[[], None]]()
+    client = waiting_batch(scene, scene.login)
+    monkeypatch.setattr(SharedBudget, "defer", lambda _, resume: deferred.append(resume))
+    scene.auth.set_roles("ada", prefix_role(b"b:"))
+    scene.node.release()
+    client.request(2, get_item(b"b:"))
+    assert 1 == len(deferred)
+
+
+def test_a_batch_that_waits_for_the_time_budget_submits_what_it_has_checked() -> None:
+    """Only a password check holds back operations that are ready. Lack of time delays just those not yet parsed."""
+    scene = Scene()
+    gateway = replace(scene.gateway, budget=SharedBudget(scene.clock, scene.soon.append, budget_ns=0))
+    client = Client(scene.node, gateway=gateway, login=scene.login)
+    client.request(1, get_item(b"b:"), get_item(b"m:00"))
+    assert 1 == len(scene.node.requests)
+    scene.run_deferred()
+    assert [["", ""]] == reasons_of(client)
+
+
+def test_a_waiting_put_loses_the_right_to_use_the_leases_of_others() -> None:
+    """An administrator who is demoted while her put waits may still write its key, but only with a lease of her own."""
+    scene = Scene("admin")
+    granted = scene.root.answer("GrantLease", lease_pb2.GrantLeaseRequest(key=b"m:1", ttl_ms=60_000))
+    assert isinstance(granted, bytes)
+    put = put_item(b"m:1", b"v")
+    put.put.lease = lease_pb2.GrantLeaseResponse.FromString(granted).lease
+    client, scene.node.hold = Client(scene.node, gateway=scene.gateway, login=scene.login), True
+    client.request(1, put, get_item(b"m:1"), put)
+    scene.auth.set_roles("ada", prefix_role(b"m:"))
+    scene.node.hold = False
+    scene.node.release()
+    assert [["", "", "LEASE_EXPIRED"]] == reasons_of(client)
 
 
 # --- Scans, counts, random keys and range deletes ---------------------------------------------------------------------
