@@ -166,21 +166,21 @@ class Gateway:
         """
         operation, stamp, consistency = decoded
         slot = operation.check(self.kv_limits)
-        self.admit(peer, method, operation)
-        if stamp is not None:
-            stamp.user = self.authorizer.permissions(peer.login, method).user_id
+        self.admit(peer, method, operation, stamp)
         return Request(
             None, operation, slot, deadline_ns, stamp=stamp, consistency=consistency, traceparent=self.traceparent(peer)
         )
 
-    def admit(self, peer: Peer, method: str, operation: Operation) -> None:
-        """Checks that `peer` has the rights on all keys of `operation`, which may then be submitted. If the
-        operation uses a lease or a session, it also stores the client's user in it, so that the state machine can check
-        who owns them. `method` names the gRPC method for the audit log.
+    def admit(self, peer: Peer, method: str, operation: Operation, stamp: SessionStamp | None = None) -> None:
+        """Checks that `peer` has the rights on all keys of `operation`, which may then be submitted. It also stores the
+        client's user in `stamp`, the write's place in a client session, and in an operation that uses a lease or a
+        session, so that the state machine can check who owns them. `method` names the gRPC method for the audit log.
 
         Raises: `Unauthenticated`, `PermissionDenied`, `Unavailable`.
         """
         self.authorize(peer, method, operation)
+        if stamp is not None:
+            stamp.user = self.authorizer.permissions(peer.login, method).user_id
         if operation.needs_requester():
             operation.set_requester(self.requester(peer, method))
 

@@ -237,7 +237,7 @@ class BatchRunner:
         started: _StartedOperation = request.token
         if started.generation != self._gateway.authorizer.generation:
             try:
-                self._gateway.admit(self._peer, started.method, started.operation)
+                self._gateway.admit(self._peer, started.method, request.operation, request.stamp)
             except RaftCacheError as error:
                 self._refusals.append(Reply(started, error))
                 return False

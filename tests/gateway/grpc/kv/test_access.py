@@ -313,6 +313,27 @@ def test_a_waiting_put_loses_the_right_to_use_the_leases_of_others() -> None:
     assert [["", "", "LEASE_EXPIRED"]] == reasons_of(client)
 
 
+def test_a_waiting_put_leaves_the_session_of_the_user_whose_certificate_has_moved() -> None:
+    """Once the connection's certificate names another user, its put may not run in the former user's session."""
+    scene, login = Scene(), Login(ADDRESS, certificate_names=("app.test",))
+    scene.auth.add_user("bob", *ROLES)
+
+    def give_certificate(name: str) -> None:
+        scene.auth.change(lambda t: t.with_changed_user(name, replace(t.user(name), certificate_name="app.test")))
+
+    give_certificate("ada")
+    opened: Any = Caller(scene.node, scene.gateway, login).reply("OpenSession", kv_pb2.OpenSessionRequest(key=b"m:1"))
+    put = put_item(b"m:1", b"v")
+    put.put.stamp.CopyFrom(types_pb2.SessionStamp(session=opened.session, sequence=1, first_unacked=1))
+    client, scene.node.hold = Client(scene.node, gateway=scene.gateway, login=login), True
+    client.request(1, get_item(b"m:1"), put)
+    delete_user(scene)
+    give_certificate("bob")
+    scene.node.hold = False
+    scene.node.release()
+    assert [["", "SESSION_EXPIRED"]] == reasons_of(client)
+
+
 # --- Scans, counts, random keys and range deletes ---------------------------------------------------------------------
 
 
