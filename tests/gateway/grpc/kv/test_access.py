@@ -276,6 +276,7 @@ def test_waiting_operations_that_become_ready_together_are_each_decided_and_audi
     assert {True} == {"Get" in line for line in scene.auth.audit_lines if "PERMISSION_DENIED" in line}
 
 
+@pytest.mark.interpreted
 def test_a_pipeline_with_refusals_waits_only_once_for_the_time_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """The budget's queue has no limit, so further replies or batches must not add entries to it."""
     scene, deferred = Scene(), list[Callable[[], None]]()
