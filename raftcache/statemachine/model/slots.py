@@ -4,6 +4,9 @@ A slot is CRC-16/XMODEM of the key modulo 16384. If the key has a `{`, and the f
 something between the two, only that part (the tag) is hashed: `{user1}.name` and `{user1}.mail` share a slot. A key
 such as `a{}{b}` has an empty first pair of braces and is hashed whole, as in Redis.
 
+A *pinned* namespace keeps all its keys in one slot, whatever their names, so that any of them can change atomically
+together. Its number says so, and determines the slot. So the slot of a stored key is known without any metadata.
+
 `proto/slot_vectors.json` holds test vectors for clients in other languages; the tests here read the same file.
 """
 
@@ -17,6 +20,14 @@ SLOT_COUNT: Final = 16384
 
 SHARD_WIDE = Slot(-1)
 """The slot value of a command or request that concerns a whole shard rather than one slot."""
+
+PINNED: Final = 1 << 31
+"""The bit of a namespace's number which says that the namespace is pinned: all its keys lie in one slot."""
+
+_PINNED_STRIDE: Final = 10125
+"""The distance between the slots of pinned namespaces with consecutive numbers. It is odd, so all slots are reached, and
+near `SLOT_COUNT` divided by the golden ratio, so that a few numbers in a row reach every shard.
+"""
 
 _OPENING_BRACE: Final = 0x7B
 
@@ -34,6 +45,23 @@ def slot_of(key: bytes) -> Slot:
     # binascii's CRC of binhex is CRC-16/XMODEM (polynomial 0x1021, start 0, not reflected), and written in C.
     # Unwrapped: calling `Slot` would cost as much as the CRC, and this runs for every request.
     return crc_hqx(key, 0) & (SLOT_COUNT - 1)  # type: ignore[return-value]
+
+
+def is_pinned(namespace: int) -> bool:
+    """Returns whether the namespace with this number keeps all its keys in one slot."""
+    return namespace >= PINNED
+
+
+def pinned_slot(namespace: int) -> Slot:
+    """Returns the slot that holds all keys of the pinned namespace with this number."""
+    return Slot(namespace * _PINNED_STRIDE & (SLOT_COUNT - 1))
+
+
+def slot_in(namespace: int, key: bytes) -> Slot:
+    """Returns the slot in which the namespace with this number stores `key`: the key's hash slot, or the only slot of a
+    pinned namespace.
+    """
+    return slot_of(key) if namespace < PINNED else pinned_slot(namespace)
 
 
 assert SLOT_COUNT & (SLOT_COUNT - 1) == 0, f"the mask in slot_of needs a power of two, not {SLOT_COUNT}"
