@@ -35,7 +35,7 @@ GENERATED = pages()
 CHECKED_NAMES = [
     TOP / "ARCHITECTURE.md",
     TOP / "README.md",
-    *sorted(path for path in (TOP / "docs").glob("*/*.md") if path.parent.name != "proof" and path not in GENERATED),
+    *sorted(path for path in (TOP / "docs").glob("*/**/*.md") if path.parent.name != "proof" and path not in GENERATED),
 ]
 """The documents in which every name is looked up. Those of `docs/proof` name tests, or tell of earlier code."""
 FOLDERS_OF_NAMES = ("raftcache/**", "tests/simulation/**", "tests/framework/fakes", "examples")
@@ -94,9 +94,11 @@ def test_every_link_leads_somewhere(path: Path) -> None:
 
 
 def test_index_of_the_documents_is_complete() -> None:
-    """Whoever adds a document adds its line."""
+    """Whoever adds a document adds its line, to the index of all documents or to that of its folder."""
     docs = TOP / "docs"
-    index = {(docs / link).resolve() for link in LINK.findall((docs / "README.md").read_text())}
+    index = {
+        (page.parent / link).resolve() for page in docs.rglob("README.md") for link in LINK.findall(page.read_text())
+    }
     assert set() == {path for path in docs.rglob("*.md") if path != docs / "README.md"} - index
 
 
