@@ -7,9 +7,10 @@ what does not fit to the next turn.
 
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
-from raftcache.gateway.redis.commands import auth, cluster, databases, keys, pubsub, scan, server, strings, transactions
-from raftcache.gateway.redis.commands.info import InfoCommand
+from raftcache.gateway.redis.commands import cluster, databases, keys, pubsub, scan, strings, transactions
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
+from raftcache.gateway.redis.commands.server import auth, general
+from raftcache.gateway.redis.commands.server.info import InfoCommand
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
@@ -67,7 +68,7 @@ class RedisServer:
             *transactions.COMMANDS,
             *ScriptCommands(gateway, relay, self._interpreter, self._speculator, self.table).commands(),
             *auth.COMMANDS,
-            *server.COMMANDS,
+            *general.COMMANDS,
             InfoCommand().command(),
             *pubsub.COMMANDS,
             *cluster.DISABLED,

@@ -12,9 +12,7 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `scripts`: EVAL, EVALSHA and SCRIPT.
 - `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.
-- `auth`: AUTH, HELLO and ACL.
-- `server`: PING, CLIENT, CONFIG GET and COMMAND.
-- `info`: INFO.
+- `server`: the commands about the connection and the server, such as AUTH, CLIENT, CONFIG and INFO.
 - `native_ops`: the fast paths that run common commands as one native operation.
 - `arguments`: parses the options that both paths of a command read.
 - `unsupported`: the names of the Redis commands that raftcache lacks.

@@ -5,7 +5,7 @@ PING, CLIENT, CONFIG GET, COMMAND and others. INFO is in `info`.
 from typing import Final
 
 from raftcache.clock import NS_PER_SECOND
-from raftcache.gateway.redis.commands.info import visible_clients, visible_memory_limit
+from raftcache.gateway.redis.commands.server.info import visible_clients, visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer, wrong_arity
 from raftcache.gateway.redis.execution.pacing import Steps
