@@ -34,6 +34,7 @@ from raftcache.errors import InvalidRequest, PreconditionFailed, Unavailable, Un
 from raftcache.feature_level import BASE, NEWEST
 from raftcache.ids import SHARDS_MAX, ClusterId, NodeId, ReplicaId, ShardId, Slot
 from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.model.watch_position import SlotRanges
 
 METADATA_KEY = b"metadata"
 """The key under which the catalog (shard 0) stores the cluster metadata."""
@@ -233,6 +234,10 @@ class ClusterMetadata:
         """
         entry = self.nodes.get(node)
         return f"{entry.name} ({node})" if entry is not None else str(node)
+
+    def shard_slots(self) -> list[SlotRanges]:
+        """Returns the slot ranges of each shard that owns slots."""
+        return [shard.ranges for shard in self.shards.values() if shard.ranges]
 
     def slot_table(self) -> list[ShardId]:
         """Returns a list, indexed by hash slot, of the shard that owns each of the 16384 slots. An unowned slot has

@@ -5,10 +5,13 @@ Rules of this file:
 - the methods are pure: a change returns a new list, or the same object if nothing changes. So every change may be
   repeated;
 - a name may be used again, but a number never. So a request in flight for a dropped namespace cannot reach a new one of
-  the same name.
+  the same name;
+- a pinned namespace keeps all its keys in one slot, which follows from its number. So it is placed on a shard by skipping
+  numbers, and it is pinned or sharded for as long as it exists.
 """
 
 import re
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
@@ -16,7 +19,9 @@ from msgspec import Struct, structs
 
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed
 from raftcache.statemachine.model.layout import FIRST_NAMED_NAMESPACE
+from raftcache.statemachine.model.slots import PINNED, SLOT_COUNT, is_pinned, pinned_slot, serial_of
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, bad_ttl_error
+from raftcache.statemachine.model.watch_position import SlotRanges
 from raftcache.statemachine.tables.namespaces import DEFAULT_NAME, UNLIMITED, Eviction, Namespace
 
 NAMESPACES_MAX: Final = 64
@@ -25,6 +30,9 @@ usage.
 """
 NAME_BYTES_MAX: Final = 64
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
+_SERIAL_MAX: Final = PINNED - 2
+"""The highest `serial_of` a namespace. Numbers have 32 bits, and the number plus one bounds a namespace's records."""
+_ALL_SLOTS: Final[SlotRanges] = ((0, SLOT_COUNT),)
 
 
 @dataclass(slots=True, frozen=True)
@@ -37,6 +45,8 @@ class NamespaceChange:
     keys_max: int | None = None
     eviction: Eviction | None = None
     default_ttl_ms: int | None = None
+    pinned: bool | None = None
+    """Whether the namespace keeps all its keys in one slot. It can only be chosen for a new one; None means sharded."""
 
     def apply_to(self, old: Namespace) -> Namespace:
         """Returns the namespace `old` with these settings changed.
@@ -70,9 +80,9 @@ class NamespaceList:
     epoch: int
     """The number of changes made to the list. It is 0 in a new cluster."""
     next_number: int
-    """The number that the next new namespace gets. Numbers are never used again."""
+    """The lowest `serial_of` (the number without the bit `PINNED`) that a new namespace can get. It only grows."""
     by_name: dict[str, Namespace]
-    """The namespaces by name, in the order of their numbers."""
+    """The namespaces by name, in the order in which they got their numbers."""
 
     def named(self, name: str) -> Namespace:
         """Returns the namespace with this name. Raises: `NamespaceNotFound` if there is none."""
@@ -84,8 +94,12 @@ class NamespaceList:
             )
         return found
 
-    def with_new(self, name: str, settings: NamespaceChange) -> "NamespaceList":
+    def with_new(
+        self, name: str, settings: NamespaceChange, shards: Sequence[SlotRanges] = (_ALL_SLOTS,)
+    ) -> "NamespaceList":
         """Returns the list with a new namespace, or `self` if it exists already with the same settings.
+
+        `shards` has the slots of each shard that may hold a pinned namespace. One with the fewest of them gets it.
 
         Raises: `InvalidRequest` for an invalid name or invalid settings; `PreconditionFailed` if the namespace exists
         with other settings, or if there are too many.
@@ -96,6 +110,7 @@ class NamespaceList:
                 metadata={"field": "name"},
             )
         if (old := self.by_name.get(name)) is not None:
+            _check_kind(old, settings)
             if old != settings.apply_to(Namespace(old.number, name)):
                 raise PreconditionFailed(
                     f"namespace {name} exists with other settings: `raftcache namespace set {name}` changes them"
@@ -103,29 +118,35 @@ class NamespaceList:
             return self
         if len(self.by_name) >= NAMESPACES_MAX:
             raise PreconditionFailed(f"a cluster has at most {NAMESPACES_MAX} namespaces: drop one first")
-        new = settings.apply_to(Namespace(self.next_number, name))
-        return NamespaceList(self.epoch + 1, self.next_number + 1, self.by_name | {name: new})
+        number = self._new_number(self._with_fewest_pinned(shards) if settings.pinned else None)
+        new = settings.apply_to(Namespace(number, name))
+        return NamespaceList(self.epoch + 1, serial_of(number) + 1, self.by_name | {name: new})
 
     def with_changed(self, name: str, change: NamespaceChange) -> "NamespaceList":
         """Returns the list with the settings of the namespace `name` changed.
 
-        Raises: `NamespaceNotFound`; `InvalidRequest` for invalid settings.
+        Raises: `NamespaceNotFound`; `InvalidRequest` for invalid settings; `PreconditionFailed` for another kind.
         """
         old = self.named(name)
+        _check_kind(old, change)
         new = change.apply_to(old)
         return self if new == old else replace(self, epoch=self.epoch + 1, by_name=self.by_name | {name: new})
 
-    def with_flushed(self, numbers: list[int]) -> "NamespaceList":
+    def with_flushed(self, numbers: list[int], shards: Sequence[SlotRanges] = (_ALL_SLOTS,)) -> "NamespaceList":
         """Returns the list with each namespace in `numbers` replaced by an empty one that has the same name and
         settings, and a new number. This implements Redis' FLUSHDB and FLUSHALL.
 
-        Raises: `InvalidRequest` for the default namespace.
+        `shards` has the slots of each shard. A pinned namespace stays on its shard, usually in another slot.
+
+        Raises: `InvalidRequest` for the default namespace; `PreconditionFailed` if no number is left.
         """
         listed = self
         for old in self.by_name.values():
             if old.number in numbers:
-                by_name = listed.without(old).by_name | {old.name: replace(old, number=listed.next_number)}
-                listed = NamespaceList(self.epoch + 1, listed.next_number + 1, by_name)
+                own = next((ranges for ranges in shards if _is_pinned_in(old.number, ranges)), _ALL_SLOTS)
+                number = listed._new_number(own if is_pinned(old.number) else None)
+                by_name = listed.without(old).by_name | {old.name: replace(old, number=number)}
+                listed = NamespaceList(self.epoch + 1, serial_of(number) + 1, by_name)
         return listed
 
     def without(self, namespace: Namespace) -> "NamespaceList":
@@ -137,6 +158,48 @@ class NamespaceList:
             raise InvalidRequest("the default namespace cannot be dropped", metadata={"field": "name"})
         others = {name: other for name, other in self.by_name.items() if other.number != namespace.number}
         return self if others == self.by_name else replace(self, epoch=self.epoch + 1, by_name=others)
+
+    def _with_fewest_pinned(self, shards: Sequence[SlotRanges]) -> SlotRanges:
+        """Returns the slots of all those `shards` that hold the fewest pinned namespaces."""
+        counts = [sum([_is_pinned_in(each.number, ranges) for each in self.by_name.values()]) for ranges in shards]
+        fewest = min(counts)
+        return tuple([span for ranges, count in zip(shards, counts, strict=True) if count == fewest for span in ranges])
+
+    def _new_number(self, pinned_in: SlotRanges | None) -> int:
+        """Returns the first unused number of a namespace that is pinned to one of the slots `pinned_in`, or for None
+        that of a sharded namespace.
+
+        Raises: `PreconditionFailed` if no such number is left.
+        """
+        for serial in range(self.next_number, min(self.next_number + SLOT_COUNT, _SERIAL_MAX + 1)):
+            if pinned_in is None:
+                return serial
+            if _is_pinned_in(PINNED | serial, pinned_in):
+                return PINNED | serial
+        raise PreconditionFailed(
+            "the cluster has used up its namespace numbers, by creating and flushing namespaces: restore a backup of it "
+            "into a new cluster"
+        )
+
+
+def kind_of(number: int) -> str:
+    """Returns "pinned" or "sharded", for the namespace with this number."""
+    return "pinned" if is_pinned(number) else "sharded"
+
+
+def _is_pinned_in(number: int, ranges: SlotRanges) -> bool:
+    """Returns whether the namespace with this number is pinned to one of the slots in `ranges`."""
+    slot = pinned_slot(number)
+    return is_pinned(number) and any(lo <= slot < hi for lo, hi in ranges)
+
+
+def _check_kind(old: Namespace, change: NamespaceChange) -> None:
+    """Raises `PreconditionFailed` if `change` would make the pinned namespace `old` sharded, or the reverse."""
+    if change.pinned is not None and change.pinned != is_pinned(old.number):
+        raise PreconditionFailed(
+            f"namespace {old.name} exists and is {kind_of(old.number)}, which cannot be changed in place: export its "
+            "keys, drop it, create it anew, and import them"
+        )
 
 
 def initial_namespaces() -> NamespaceList:

@@ -11,6 +11,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.ids import CATALOG_SHARD
 from raftcache.node.node import Node
 from raftcache.node.relay import RelayCallback
+from raftcache.statemachine.model.watch_position import SlotRanges
 
 _ALLOCATE_NOW: Final = b"namespaces.hurry"
 """The relay topic that tells the catalog's leader to send a changed list of namespaces to the shards at once."""
@@ -28,6 +29,10 @@ class NamespaceUpdater:
     def cached(self) -> NamespaceList:
         """Returns the list of namespaces from this node's copy of the cluster metadata, which may be out of date."""
         return self._node.require_engine().metadata.namespaces
+
+    def shard_slots(self) -> list[SlotRanges]:
+        """Returns the slots of each shard, which `NamespaceList` needs to place a pinned namespace."""
+        return self._node.require_engine().metadata.shard_slots()
 
     def update(
         self, change: Callable[[NamespaceList], NamespaceList], done: Callable[[RaftCacheError | None], None]

@@ -22,7 +22,7 @@ from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import MalformedBytes, newer_version_error
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.result_codec import decode_outcome, decode_result, encode_outcome, encode_result
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, slots_in
 from raftcache.statemachine.operations import Command, Operation, Put, PutMany, SessionStamp, TtlKind
 from raftcache.statemachine.operations.fields import HEAD, STAMP, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.keys.put import NUMBERED
@@ -89,7 +89,7 @@ class PutRun:
 
     def commands(self) -> list[Command]:
         """Returns the puts as separate commands, each with its own slot and sequence number."""
-        stamp, slots = self.stamp, self.slots or list(map(slot_of, self.keys))
+        stamp, slots = self.stamp, self.slots or slots_in(self.namespace, self.keys)
         return [
             Command(
                 Put(key, value, ttl_ms=self.ttl_ms, namespace=self.namespace),

@@ -52,6 +52,7 @@ from raftcache.statemachine.model.layout import (
     TABLE_DATA,
     data_prefix,
     decode_record,
+    slot_of_record,
     table_end,
 )
 from raftcache.statemachine.model.limits import (
@@ -64,7 +65,7 @@ from raftcache.statemachine.model.limits import (
 )
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.restore_revisions import session_number_min
-from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in, slots_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
@@ -248,7 +249,7 @@ class StateMachine:
         hashes = StateHash()
         for record_key, record in records.scan(TABLE_DATA, table_end(TABLE_DATA)):
             entry = decode_record(record_key, record)
-            hashes.touch(slot_of(entry.key)).add(record)
+            hashes.touch(slot_of_record(record_key)).add(record)
             revision = max(revision, entry.mod_revision)
         hashes.flush(records)
         SessionLimits.of(limits or KvLimits()).store(records)
@@ -543,7 +544,7 @@ class StateMachine:
         except InvalidRequest as refusal:
             results.append(Failure(refusal.reason, refusal.message))
             return
-        slots, owned = [slot_of(key) for key in keys], table.owned
+        slots, owned = slots_in(namespace, keys), table.owned
         refused: list[int] = []
         failure = absence = self.namespaces.failure_if_missing(namespace)
         for lo in range(0, len(keys), PUTS_AT_ONCE):
@@ -595,7 +596,7 @@ class StateMachine:
         The results are appended only after the last pause, because they may all belong to one request.
         """
         table, keys, count = self._keys, run.keys, len(run.keys)
-        slots = [slot_of(key) for key in keys]
+        slots = slots_in(run.namespace, keys)
         session = self._admit_run(run, slots, index, position)
         if session is None:
             singles: list[Result] = []
@@ -823,7 +824,7 @@ class StateMachine:
         if isinstance(operation, KeyOperation):
             key, namespace = operation.key, operation.namespace
             if namespace != SYSTEM_NAMESPACE:
-                if slot_of(key) != slot:
+                if slot_in(namespace, key) != slot:
                     return _misrouted_failure(key, slot)
                 if not self._keys.owned[slot]:
                     return self._wrong_shard(slot)
@@ -909,7 +910,7 @@ class StateMachine:
         # Most writes of a cache are plain puts.
         if type(operation) is Put and operation.is_plain():
             key = operation.key
-            if slot_of(key) != command.slot:
+            if slot_in(operation.namespace, key) != command.slot:
                 # Accounted to the wrong slot, the record would fail every later verification.
                 return _misrouted_failure(key, command.slot)
             names, values = [key], [operation.value]
@@ -1040,12 +1041,12 @@ _KEYLESS_MISROUTED = Failure(InvalidRequest.reason, "it was sent as of another s
 
 
 def _misrouted_failure(key: bytes, claimed: Slot) -> Failure:
-    """Returns the `Failure` for a request that was labelled with the slot `claimed`, although its `key` hashes to
+    """Returns the `Failure` for a request that was labelled with the slot `claimed`, although its `key` lies in
     another slot.
 
     That is a bug of the sender.
     """
     return Failure(
         InvalidRequest.reason,
-        f"the key {describe_key(key)} lies in slot {slot_of(key)}, and was sent as of slot {claimed}: a defect of the sender",
+        f"the key {describe_key(key)} was sent as of slot {claimed}, in which it does not lie: a defect of the sender",
     )

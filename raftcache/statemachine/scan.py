@@ -11,7 +11,7 @@ from raftcache.statemachine.model.layout import (
     decode_record,
 )
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 
@@ -45,7 +45,7 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
     for record_key, record in keys.records.scan(begin, end):
         key = record_key[DATA_PREFIX_BYTES:]
         entry = None
-        if count < entries_max and (not skips_foreign or keys.owned[slot_of(key)]):
+        if count < entries_max and (not skips_foreign or keys.owned[slot_in(operation.namespace, key)]):
             entry = keys.if_alive(decode_record(record_key, record))
             keys.work_bytes += RECORD_WORK_BYTES + len(record)
             if entry is None or operation.keys_only or operation.count_only:

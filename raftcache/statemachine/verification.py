@@ -18,11 +18,11 @@ from raftcache.statemachine.model.layout import (
     TABLE_META,
     TABLE_SESSIONS,
     namespace_of,
+    slot_of_record,
     unseal,
     verify_record,
 )
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.tables.meta import (
     META_KEYS,
     AppliedState,
@@ -94,7 +94,7 @@ def verify(records: Records) -> VerificationReport:
         try:
             if key.startswith(TABLE_DATA):
                 revision_max = max(revision_max, verify_record(key, record))
-                actual.touch(slot_of(key[DATA_PREFIX_BYTES:])).add(record)
+                actual.touch(slot_of_record(key)).add(record)
                 if not prefix or not key.startswith(prefix):
                     prefix, used = key[:DATA_PREFIX_BYTES], usage.setdefault(namespace_of(key), NamespaceUsage())
                 used.add(key, record)

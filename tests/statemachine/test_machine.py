@@ -304,7 +304,7 @@ def test_a_slot_that_is_not_the_keys_is_refused(shard: Shard) -> None:
         for slot in (BAR_SLOT, Slot(-1)):
             (result,) = shard.apply(encode_batch([Command(operation, slot)], proposed_ms=0))
             assert isinstance(result, Failure)
-            assert f"slot {FOO_SLOT}, and was sent as of slot {slot}" in result.message
+            assert f"was sent as of slot {slot}" in result.message
     assert isinstance(shard.machine.read(Get(b"foo"), BAR_SLOT), Failure)
 
 

@@ -46,7 +46,7 @@ from raftcache.shard.rpc.messages import (
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.lease_records import FENCES, LEASES
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, first_revision
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations import (
     CountKeys,
     IncrementResult,
@@ -232,7 +232,7 @@ class BackupAdmin:
         number = FENCES if namespace is None else metadata.namespaces.named(namespace).number
         by_shard: dict[ShardId, list[SavedKey]] = {}
         for saved in keys:
-            by_shard.setdefault(engine.owner(slot_of(saved.key)), []).append(saved)
+            by_shard.setdefault(engine.owner(slot_in(number, saved.key)), []).append(saved)
         for shard in list(by_shard):
             operation = Restore(revision, by_shard[shard], number)
             operation.check(self._node.env.limits, internal=True)

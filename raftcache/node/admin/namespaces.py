@@ -39,7 +39,8 @@ class NamespaceAdmin:
         Raises: `InvalidRequest` for an invalid name or settings; `PreconditionFailed` if it exists with other settings,
         or there are too many.
         """
-        listed = await self._update(lambda old: old.with_new(name, settings))
+        shards = self._node.require_engine().metadata.shard_slots()
+        listed = await self._update(lambda old: old.with_new(name, settings, shards))
         return await self._wait_until_propagated(listed, f"namespace {name} is created")
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:

@@ -22,7 +22,7 @@ from raftcache.node.node import Node
 from raftcache.server.http.console_api import Document
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
 from raftcache.shard.rpc.declaration import Rpc
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.telemetry.metrics import Metrics
 
 WINDOW_SECONDS = 5
@@ -158,7 +158,7 @@ async def fetch_cluster_load(node: Node) -> Document:
             {
                 "key": key,
                 "namespace": namespaces.get(namespace),
-                "shard": engine.owner(slot_of(key)),
+                "shard": engine.owner(slot_in(namespace, key)),
                 _RATE: rate,
             }
             for (namespace, key), rate in _busiest_first(keys)[:HOT_KEYS_MAX]

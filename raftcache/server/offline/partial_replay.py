@@ -29,10 +29,11 @@ from raftcache.statemachine.model.layout import (
     data_prefix,
     expiry_of,
     namespace_of,
+    slot_of_record,
     table_end,
 )
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     Append,
     CloseSession,
@@ -149,7 +150,7 @@ class _PartialReplay:
         """Deletes the stored `keys` from the state, and adds them to `lost`."""
         for key in keys:
             name = key[DATA_PREFIX_BYTES:]
-            self._execute([Command(Delete(name, namespace=namespace_of(key)), slot_of(name))])
+            self._execute([Command(Delete(name, namespace=namespace_of(key)), slot_of_record(key))])
             self._rewritten.discard(key)
             self.lost.add(key)
 
@@ -198,7 +199,9 @@ class _PartialReplay:
         if key in self.lost or key in self._state.leased_keys:
             return False
         name = key[DATA_PREFIX_BYTES:]
-        return slot_of(name) not in self._incomplete_slots or bool(self._machine.table.stored(name, namespace_of(key)))
+        return slot_of_record(key) not in self._incomplete_slots or bool(
+            self._machine.table.stored(name, namespace_of(key))
+        )
 
     def _is_trusted(self, stamp: SessionStamp | None) -> bool:
         """Returns whether a command with the session `stamp` would be deduplicated as it was on the replicas. That is

@@ -29,7 +29,6 @@ from raftcache.server.offline.stopped_node import StateFile
 from raftcache.shard.raft_groups.bootstrap import FIRST_INDEX
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import (
-    DATA_PREFIX_BYTES,
     TABLE_DATA,
     TABLE_HASHES,
     TABLE_META,
@@ -37,11 +36,12 @@ from raftcache.statemachine.model.layout import (
     hash_of,
     lease_of,
     namespace_of,
+    slot_of_record,
     table_end,
 )
 from raftcache.statemachine.model.lease_records import LEASES, LOCKS, MEMBERS
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.meta import (
     NAMESPACES_KEY,
     OWNERSHIP_KEY,
@@ -207,7 +207,7 @@ class _CheckpointCopy:
         among_keys = self._key_gaps()
         before = among_keys[-1][1] if among_keys else b""
         self._gaps[: len(among_keys)] = [(b"", None if before is None else max(before, table_end(TABLE_DATA)))]
-        self._delete_where(lambda key, _: self._group(_slot(key)) in deficits)
+        self._delete_where(lambda key, _: self._group(slot_of_record(key)) in deficits)
 
     def fill_slots(self, sources: list[Callable[[], Iterable[Record]]]) -> None:
         """Searches `sources` for the missing records of each slot, and adds them only if they give the slot exactly its
@@ -217,7 +217,7 @@ class _CheckpointCopy:
 
         def candidates(source: Callable[[], Iterable[Record]]) -> Iterator[tuple[int, bytes, bytes]]:
             for key, value in source():
-                group = self._group(_slot(key))
+                group = self._group(slot_of_record(key))
                 if key.startswith(TABLE_DATA) and group in deficits and self._is_missing(key):
                     yield group, key, value
 
@@ -325,7 +325,7 @@ class _CheckpointCopy:
         """
         self._records.put(key, value)
         if key.startswith(TABLE_DATA):
-            self._found.touch(_slot(key)).add(value)
+            self._found.touch(slot_of_record(key)).add(value)
         self._uncommitted_bytes += len(key) + len(value)
         if self._uncommitted_bytes > COMMIT_EVERY_BYTES:
             self._records.flush()
@@ -340,7 +340,7 @@ class _CheckpointCopy:
                 if matches(key, value):
                     records.delete(key)
                     if table == TABLE_DATA:
-                        self._found.touch(_slot(key)).subtract(value)
+                        self._found.touch(slot_of_record(key)).subtract(value)
             records.flush()
             after = keys[-1] + b"\0"
 
@@ -358,11 +358,6 @@ def _store_substitutes(records: LmdbRecords, shard: ShardId, metadata: ClusterMe
         table, shares = NamespaceTable({}), tuple(map(QuotaShare, namespaces.by_name.values()))
         table.adopt(QuotaAllocation((0, 0), namespaces.epoch, namespaces.next_number, shares))
         table.store(records)
-
-
-def _slot(key: bytes) -> int:
-    """Returns the slot of a key as the store holds it, which is behind a table byte and a namespace."""
-    return slot_of(key[DATA_PREFIX_BYTES:])
 
 
 def _difference(whole: tuple[int, int], part: tuple[int, int]) -> tuple[int, int]:

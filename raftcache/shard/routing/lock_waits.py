@@ -18,7 +18,7 @@ from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.lease_records import lock_key, token_of
 from raftcache.statemachine.model.results import LockResult
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import ObserveLock
 
 WAIT_MS_MAX: Final = 1000
@@ -111,7 +111,7 @@ class LockWaits:
             if not waiters:
                 continue
             name, namespace = waiters[0].observe.name, waiters[0].observe.namespace
-            found = machine.read(ObserveLock(name, namespace=namespace), slot_of(name))
+            found = machine.read(ObserveLock(name, namespace=namespace), slot_in(namespace, name))
             if isinstance(found, LockResult):
                 for waiting in waiters:
                     if waiting.is_over(found.holder, found.revision):

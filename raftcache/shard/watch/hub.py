@@ -27,7 +27,7 @@ from raftcache.shard.watch.history import WatchHistories
 from raftcache.shard.watch.history_fetch import HistoryFetcher
 from raftcache.shard.watch.supervised_sink import SupervisedSink
 from raftcache.shard.watch.watcher import WatchCursor, Watcher, WatchFilter, WatchSink
-from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, is_pinned, slot_in
 from raftcache.statemachine.model.watch_position import SlotRanges, WatchPosition, bad_position_error
 from raftcache.statemachine.operations import Scan, ScanResult
 from raftcache.time_budget import TURN_BUDGET_NS, TimeBudget
@@ -201,8 +201,8 @@ class WatchHub:
         """Returns the shards, each with its slot ranges, that may hold keys of the filter. Raises: `Unavailable` if
         some of those slots have no shard.
         """
-        if selection.is_one_key():
-            slot = slot_of(selection.lo)
+        if not selection.all_namespaces and (selection.is_one_key() or is_pinned(selection.namespace)):
+            slot = slot_in(selection.namespace, selection.lo)
             if self._registry.owner(slot) >= 0:
                 return {self._registry.owner(slot): ((slot, slot + 1),)}
         else:

@@ -15,7 +15,7 @@ from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
@@ -165,7 +165,7 @@ class WatchCursor:
             change
             for change in events.changes
             for lo, hi, start in self.spans
-            if change.revision > start and lo <= slot_of(change.key) < hi
+            if change.revision > start and lo <= slot_in(change.namespace, change.key) < hi
         ]
         return WatchEvents(events.shard, changes)
 

@@ -1,7 +1,7 @@
 """The keys of one namespace in slot order, for scans whose cursor must be a number, such as Redis' SCAN.
 
 A key's *cursor* is its slot followed by a hash of the key. It depends only on the key, so a cursor stays valid for ever
-and on every replica.
+and on every replica. The slot is the key's hash slot also in a pinned namespace, whose one shard so has all cursors.
 
 The index lives in memory, and only on a replica that is being scanned. It takes about 12 bytes plus the key for each
 key. Reads build it from the records in slices, and `KeyTable` keeps it up to date. It is dropped after `IDLE_TICKS_MAX`

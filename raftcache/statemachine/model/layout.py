@@ -24,7 +24,9 @@ from typing import Final
 from xxhash import xxh3_64, xxh3_64_digest
 
 from raftcache.errors import Corruption, UnsupportedVersion
+from raftcache.ids import Slot
 from raftcache.statemachine.model.results import KeyEntry
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.ttl import Lifetime
 
 RECORD_KEY_BYTES_MAX = 511
@@ -224,3 +226,8 @@ def namespace_of(record_key: bytes) -> int:
     user's key.
     """
     return int.from_bytes(record_key[1:DATA_PREFIX_BYTES])
+
+
+def slot_of_record(record_key: bytes) -> Slot:
+    """Returns the slot of a key as the store holds it, which is a table byte, the namespace and the user's key."""
+    return slot_in(namespace_of(record_key), record_key[DATA_PREFIX_BYTES:])

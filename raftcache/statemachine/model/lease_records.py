@@ -21,7 +21,7 @@ from typing import Final
 from raftcache.errors import CrossSlot
 from raftcache.ids import Slot, UserId
 from raftcache.statemachine.model.limits import check_integer, describe_key
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 
 LEASES: Final = 2
 MEMBERS: Final = 3
@@ -110,16 +110,16 @@ def token_of(lease: int) -> int:
     return lease // SLOT_COUNT
 
 
-def check_lease(lease: int, key: bytes) -> None:
-    """Checks that `key` lies in the same slot as `lease`, unless `lease` is 0.
+def check_lease(lease: int, namespace: int, key: bytes) -> None:
+    """Checks that `key` of `namespace` lies in the same slot as `lease`, unless `lease` is 0.
 
     Raises: `InvalidRequest`, `CrossSlot`.
     """
-    if lease and slot_of_lease(lease) != slot_of(key):
+    if lease and slot_of_lease(lease) != (slot := slot_in(namespace, key)):
         raise CrossSlot(
-            f"{describe_key(key)} lies in slot {slot_of(key)}, and lease {lease} in slot {slot_of_lease(lease)}: grant the lease for this "
+            f"{describe_key(key)} lies in slot {slot}, and lease {lease} in slot {slot_of_lease(lease)}: grant the lease for this "
             "key, and give all its keys a common part in braces, such as {worker1}address and {worker1}load",
-            metadata={"slot": str(slot_of(key)), "other_slot": str(slot_of_lease(lease))},
+            metadata={"slot": str(slot), "other_slot": str(slot_of_lease(lease))},
         )
 
 
@@ -151,7 +151,11 @@ def lock_key(namespace: int, name: bytes) -> bytes:
     """Returns the key under which the queue of the lock `name` in `namespace` is stored. It hashes to the slot of
     `name`.
     """
-    return tag_of(slot_of(name)) + namespace.to_bytes(4, "big") + blake2b(name, digest_size=_NAME_HASH_BYTES).digest()
+    return (
+        tag_of(slot_in(namespace, name))
+        + namespace.to_bytes(4, "big")
+        + blake2b(name, digest_size=_NAME_HASH_BYTES).digest()
+    )
 
 
 def fence_key(slot: Slot, namespace_name: str, name: bytes) -> bytes:

@@ -52,6 +52,11 @@ def is_pinned(namespace: int) -> bool:
     return namespace >= PINNED
 
 
+def serial_of(namespace: int) -> int:
+    """Returns a namespace's number without the bit `PINNED`. It is higher for a namespace that was created later."""
+    return namespace & (PINNED - 1)
+
+
 def pinned_slot(namespace: int) -> Slot:
     """Returns the slot that holds all keys of the pinned namespace with this number."""
     return Slot(namespace * _PINNED_STRIDE & (SLOT_COUNT - 1))
@@ -62,6 +67,11 @@ def slot_in(namespace: int, key: bytes) -> Slot:
     pinned namespace.
     """
     return slot_of(key) if namespace < PINNED else pinned_slot(namespace)
+
+
+def slots_in(namespace: int, keys: list[bytes]) -> list[Slot]:
+    """Returns the slot in which the namespace with this number stores each of `keys`."""
+    return [slot_of(key) for key in keys] if namespace < PINNED else [pinned_slot(namespace)] * len(keys)
 
 
 assert SLOT_COUNT & (SLOT_COUNT - 1) == 0, f"the mask in slot_of needs a power of two, not {SLOT_COUNT}"

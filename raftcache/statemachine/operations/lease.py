@@ -25,7 +25,7 @@ from raftcache.statemachine.model.lease_records import (
 from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace
 from raftcache.statemachine.model.requester import ANONYMOUS, LeaseScope, Requester
 from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, WriteResult
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, Lifetime
 from raftcache.statemachine.operations.fields import (
     EXTENDED,
@@ -122,7 +122,7 @@ class GrantLease(LeaseOperation):
                 f"the lease's TTL is {self.ttl_ms} ms; it must lie between 1 ms and 100 years",
                 metadata={"field": "ttl_ms"},
             )
-        return slot_of(self.key)
+        return slot_in(self.namespace, self.key)
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one written key range, that of the key which decides the new lease's slot."""
@@ -372,8 +372,8 @@ class ObserveLock(LeaseOperation):
         """
         check_key(self.name, limits)
         check_namespace(self.namespace, internal=False)
-        check_lease(self.lease, self.name)
-        return slot_of(self.name)
+        check_lease(self.lease, self.namespace, self.name)
+        return slot_in(self.namespace, self.name)
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one key range that is only read: that of the lock's name."""

@@ -16,7 +16,7 @@ from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESP
 from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import GetResult, IncrementResult, WriteResult
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations.fields import FieldReader, FieldWriter
 from raftcache.statemachine.tables.sessions import SessionStamp
 from raftcache.statemachine.tables.write_set import WriteSet
@@ -186,7 +186,7 @@ class KeyOperation(Operation):
         if self.namespace == DEFAULT_NAMESPACE:
             return slot_of(self.key)
         check_namespace(self.namespace, internal=internal)
-        return SHARD_WIDE if self.namespace == SYSTEM_NAMESPACE else slot_of(self.key)
+        return SHARD_WIDE if self.namespace == SYSTEM_NAMESPACE else slot_in(self.namespace, self.key)
 
     def accesses(self) -> Sequence[KeyAccess]:
         """Returns one key range that covers just the operation's key, and says whether it is read, written or both."""

@@ -19,7 +19,7 @@ from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
 from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace, limit_metadata
 from raftcache.statemachine.model.results import KeyEntry, WriteResult
-from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
 from raftcache.statemachine.operations.fields import (
     EXTENDED,
@@ -103,7 +103,7 @@ class OptimisticCommit(Operation):
         slots = [change.check(limits) for change in self.changes]
         for key, _ in self.seen:
             check_key(key, limits)
-            slots.append(slot_of(key))
+            slots.append(slot_in(self.namespace, key))
         if not 0 <= self.slot < SLOT_COUNT or slots.count(self.slot) != len(slots):
             raise InvalidRequest(f"the keys of a commit must lie in its slot, {self.slot}")
         plain = {each.key for each in self.changes if each.namespace == self.namespace and not each.has_conditions()}

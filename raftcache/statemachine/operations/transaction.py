@@ -17,7 +17,7 @@ from raftcache.statemachine.model.limits import (
 )
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import TransactionResult, value_bytes
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations.conditions import (
     Conditions,
     all_hold,
@@ -85,7 +85,7 @@ class Transaction(Operation):
         size = 0
         for condition in self.conditions:
             condition.check(limits)
-            key_by_slot.setdefault(slot_of(condition.key), condition.key)
+            key_by_slot.setdefault(slot_in(self.namespace, condition.key), condition.key)
             size += len(condition.key) + len(condition.value)
         for branch in (self.then, self.otherwise):
             size += self._check_branch(branch, key_by_slot, limits, internal=internal)

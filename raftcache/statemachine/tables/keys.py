@@ -60,7 +60,7 @@ from raftcache.statemachine.model.lease_records import (
 )
 from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.results import Failure, KeyEntry
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, slots_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.meta import NamespaceUsage
@@ -343,7 +343,7 @@ class KeyTable:
             if _unpack_head(old)[3] <= chosen_at and not lease_of(old) and (expiry_ms or not needs_ttl):
                 self.revision = revision
                 kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock_ms else ChangeKind.EVICTED
-                self._replace(kind, namespace, key, record_key, slot_of(key), old, None)
+                self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, None)
                 size = record_footprint(len(key), old)
                 if size > share.bytes_max or not share.keys_max:
                     # Quota shares follow usage, and a key above the share is evicted too soon to count. So record its
@@ -395,7 +395,7 @@ class KeyTable:
         revision: int = self.revision + 1
         record_keys = [prefix + key for key in keys]
         if slots is None:
-            slots = [slot_of(key) for key in keys]
+            slots = slots_in(namespace, keys)
         if len(keys) > 1:
             self.records.prefetch(record_keys)
             self.hashes.prefetch(slots)
@@ -468,7 +468,13 @@ class KeyTable:
             record_key, _pack_head(RECORD_VERSION, flags, self.revision, self.revision, version) + after_head + value
         )
         self._replace(
-            ChangeKind.PUT, namespace, key, record_key, slot_of(key), self._verified_record(record_key), record
+            ChangeKind.PUT,
+            namespace,
+            key,
+            record_key,
+            slot_in(namespace, key),
+            self._verified_record(record_key),
+            record,
         )
 
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
@@ -477,7 +483,9 @@ class KeyTable:
         Raises: `Corruption`, `UnsupportedVersion`.
         """
         record_key = data_prefix(namespace) + key
-        self._replace(kind, namespace, key, record_key, slot_of(key), self._verified_record(record_key), None)
+        self._replace(
+            kind, namespace, key, record_key, slot_in(namespace, key), self._verified_record(record_key), None
+        )
 
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
         """Removes `keys` at one new revision. Each key must be stored and listed once; they may lie in any slots.
@@ -491,7 +499,9 @@ class KeyTable:
         prefix = data_prefix(namespace)
         for key in keys:
             record_key = prefix + key
-            self._replace(kind, namespace, key, record_key, slot_of(key), self._verified_record(record_key), None)
+            self._replace(
+                kind, namespace, key, record_key, slot_in(namespace, key), self._verified_record(record_key), None
+            )
 
     def set_lifetime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
         """Gives a stored key another TTL or lease, without changing its value and version or the shard's revision.
@@ -505,7 +515,7 @@ class KeyTable:
         flags, after_head = encode_lifetime(lifetime)
         head = _pack_head(RECORD_VERSION, flags, entry.create_revision, entry.mod_revision, entry.version)
         record = seal(record_key, head + after_head + entry.value)
-        self._replace(ChangeKind.TTL_CHANGED, namespace, key, record_key, slot_of(key), old, record)
+        self._replace(ChangeKind.TTL_CHANGED, namespace, key, record_key, slot_in(namespace, key), old, record)
 
     def _verified_record(self, record_key: bytes) -> bytes | None:
         """Returns the current record under `record_key`, or None, and verifies its checksum unless it was written

@@ -37,7 +37,7 @@ from raftcache.statemachine.model.lease_records import (
 )
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.requester import Requester
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
 from raftcache.statemachine.model.ttl import Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
@@ -77,7 +77,7 @@ def grant(table: KeyTable, terms: LeaseTerms) -> int:
 
     The caller must have taken a new revision, which becomes part of the id.
     """
-    lease = table.revision * SLOT_COUNT + slot_of(terms.key)
+    lease = table.revision * SLOT_COUNT + slot_in(terms.namespace, terms.key)
     restart(table, lease, terms)
     if terms.is_claim:
         lock = lock_key(terms.namespace, terms.key)

@@ -4,8 +4,8 @@ The cluster metadata says which namespaces exist. But a shard follows its own `Q
 its log (`SetNamespaces`), so all replicas refuse the same writes.
 
 Rules of this file:
-- A namespace number is never reused. An unlisted number below `QuotaAllocation.next_number` was dropped, and a higher
-  one has not arrived yet.
+- A namespace number is never reused. An unlisted one whose `serial_of` is below `QuotaAllocation.next_number` was
+  dropped, and any other has not arrived yet.
 - Without eviction, a write is refused if it adds bytes or keys beyond the shard's share. With eviction, a write is
   refused only if the whole namespace could not hold it, and the leader evicts the excess. If the leader finds nothing
   to evict, the first rule applies.
@@ -28,6 +28,7 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.results import Failure
+from raftcache.statemachine.model.slots import serial_of
 from raftcache.statemachine.tables.meta import META_VERSION, NAMESPACES_KEY, NamespaceUsage, load_body
 
 DEFAULT_NAME: Final = "default"
@@ -98,7 +99,7 @@ class QuotaAllocation:
     epoch: int
     """The epoch of the cluster's namespace list that this allocation was made from."""
     next_number: int
-    """The number that the next new namespace gets. A lower number that is not in `shares` was dropped."""
+    """The lowest `serial_of` that a new namespace can get. A namespace below it that is not in `shares` was dropped."""
     shares: tuple[QuotaShare, ...]
     """The shard's quota share of each namespace, starting with the default namespace."""
 
@@ -245,7 +246,7 @@ class NamespaceTable:
 
     def is_dropped(self, number: int) -> bool:
         """Returns whether the namespace once existed and has been dropped."""
-        return FIRST_NAMED_NAMESPACE <= number < self.allocation.next_number and number not in self.shares
+        return FIRST_NAMED_NAMESPACE <= serial_of(number) < self.allocation.next_number and number not in self.shares
 
     def dropped_with_keys(self) -> list[int]:
         """Returns the numbers of the dropped namespaces that still have stored keys."""

@@ -14,7 +14,7 @@ from raftcache.statemachine.model.lease_records import LeasedKey
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import KeyEntry
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, lifetime_after_use
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.keys import KeyTable
@@ -120,7 +120,7 @@ class WriteSet:
 
         Raises: `Fenced` if the slot has seen a higher token.
         """
-        self._fence = leases.check_fence(self._keys, slot_of(key), self._namespace, name, token)
+        self._fence = leases.check_fence(self._keys, slot_in(self._namespace, key), self._namespace, name, token)
 
     def put(self, key: bytes, value: bytes | None, lifetime: Lifetime = FOREVER) -> None:
         """Records a write of `key` for the commit. A `value` of None deletes the key, which must exist.

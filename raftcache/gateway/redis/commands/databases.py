@@ -79,7 +79,7 @@ class _RunningFlush:
             self._unconfirmed = {
                 (shard, number) for shard in all_shards(self._env.gateway) for number in self._old_numbers
             }
-        return listed.with_flushed(self._old_numbers)
+        return listed.with_flushed(self._old_numbers, self._catalog.shard_slots())
 
     def _on_renumbered(self, error: RaftCacheError | None) -> None:
         """Continues a flush after the attempt to give its databases new namespace numbers: polls the shards on success,

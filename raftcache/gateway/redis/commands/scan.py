@@ -29,7 +29,7 @@ from raftcache.ids import ShardId
 from raftcache.shard.request import Reply
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.model.slots import SLOT_COUNT
+from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.operations import ListKeys, PickKey, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX
 
@@ -237,7 +237,15 @@ def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, 
     """Returns the cursor ranges that a SCAN from `cursor` has still to read, as `(lo, hi, shard)` with `hi` excluded.
     The next range to read is last.
     """
-    shards = set(shards_served(client))
+    shards, namespace = set(shards_served(client)), _namespace(client)
+    if is_pinned(namespace):
+        # A cursor begins with the key's hash slot also here, so the only shard of the database has all cursors.
+        slot, end = pinned_slot(namespace), SLOT_COUNT << HASH_BITS
+        return [
+            (max(1, cursor), end, route.shard)
+            for route in client.env.gateway.routes.table().shards
+            if route.shard in shards and cursor < end and any(lo <= slot < hi for lo, hi in route.ranges)
+        ]
     ranges = [
         (max(1, cursor, lo << HASH_BITS), hi << HASH_BITS, route.shard)
         for route in client.env.gateway.routes.table().shards

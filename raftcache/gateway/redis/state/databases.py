@@ -82,7 +82,9 @@ class Databases:
 
         def ensure(old: NamespaceList) -> NamespaceList:
             is_missing[0] = name not in old.by_name
-            return old.with_new(name, self._defaults) if is_missing[0] and on_created is not None else old
+            if not is_missing[0] or on_created is None:
+                return old
+            return old.with_new(name, self._defaults, self.catalog.shard_slots())
 
         def on_updated(failure: RaftCacheError | None) -> None:
             self._on_refreshed(name, failure)

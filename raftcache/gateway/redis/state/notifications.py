@@ -25,6 +25,7 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.subscriptions import PLAIN, PubSub
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
+from raftcache.statemachine.model.slots import serial_of
 from raftcache.statemachine.tables.changes import ChangeKind
 
 CHECK_SECONDS: Final = 0.1
@@ -164,7 +165,7 @@ class KeyspaceNotifier:
         except Unavailable:
             # This node was removed from the cluster. `_maintain_watcher` disconnects the subscribers.
             unheard_of = 0
-        if self._ahead_of_metadata or any(change.namespace >= unheard_of for change in events.changes):
+        if self._ahead_of_metadata or any(serial_of(change.namespace) >= unheard_of for change in events.changes):
             self._ahead_of_metadata = True
             return
         self._position = position

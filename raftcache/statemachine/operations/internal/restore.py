@@ -10,7 +10,7 @@ from raftcache.statemachine.model.lease_records import FENCE_TOKEN_BYTES, FENCES
 from raftcache.statemachine.model.limits import KvLimits, check_integer, check_key, check_namespace, check_value
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, RESTORED_MAX
 from raftcache.statemachine.model.results import WriteResult
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, check_ttl
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Operation
@@ -55,7 +55,7 @@ class Restore(Operation):
 
         The result fails if the restore is over, or if the shard does not own a key's slot.
         """
-        owned = all(table.owned[slot_of(saved.key)] for saved in self.keys)
+        owned = all(table.owned[slot_in(self.namespace, saved.key)] for saved in self.keys)
         if not owned or table.revision >= self.revision + LOADING_REVISIONS:
             return WriteResult(table.revision, succeeded=False)
         if table.revision < self.revision:

@@ -45,7 +45,7 @@ class CompareAndSwap(TimedWrite):
         slot = self.check_key(limits, internal=internal)
         check_value(self.value, limits)
         check_value(self.expected or b"", limits)
-        check_lease(self.lease, self.key)
+        check_lease(self.lease, self.namespace, self.key)
         return slot
 
     def request_bytes(self) -> int:

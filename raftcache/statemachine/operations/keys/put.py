@@ -20,7 +20,7 @@ from raftcache.statemachine.model.limits import (
 )
 from raftcache.statemachine.model.requester import ANONYMOUS, Requester
 from raftcache.statemachine.model.results import WriteResult
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.model.ttl import TTL_MS_MAX, TtlKind, check_ttl
 from raftcache.statemachine.operations.conditions import (
     RETURN_PREVIOUS,
@@ -92,11 +92,11 @@ class Put(ConditionalWrite):
         """
         # The plain put first: it is most of what a gateway sees.
         if len(self.key) <= limits.key_bytes_max and len(self.value) <= limits.value_bytes_max and self.is_plain():
-            return slot_of(self.key)
+            return slot_in(self.namespace, self.key)
         slot = self.check_key(limits, internal=internal)
         check_value(self.value, limits)
         check_ttl(self.ttl_ms, self.ttl_kind)
-        check_lease(self.lease, self.key)
+        check_lease(self.lease, self.namespace, self.key)
         self.check_conditions(limits)
         return slot
 

@@ -12,7 +12,7 @@ from raftcache.statemachine.model.key_column import encode_column, read_column
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace
 from raftcache.statemachine.model.results import IncrementResult
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
 from raftcache.statemachine.tables.changes import ChangeKind
@@ -40,7 +40,8 @@ class DeleteMany(Operation):
 
         It skips keys in slots that the shard does not own.
         """
-        found = [table.get(key, self.namespace) for key in dict.fromkeys(self.keys) if table.owned[slot_of(key)]]
+        owned = [key for key in dict.fromkeys(self.keys) if table.owned[slot_in(self.namespace, key)]]
+        found = [table.get(key, self.namespace) for key in owned]
         keys = [entry.key for entry in found if entry is not None and entry.create_revision <= self.as_of]
         table.remove(keys, self.namespace, ChangeKind.DELETED)
         return IncrementResult(table.revision, len(keys))
