@@ -197,7 +197,7 @@ def decode_batch(data: bytes) -> tuple[int, list[Command | PutRun]]:
         for _ in range(count):
             tag, flags, slot, key_bytes, value_bytes = _head_from(data, at)
             if tag == _PUT and not flags & ~STAMPED:
-                at += 10
+                at += 12
                 value_at = at + key_bytes
                 if not flags:
                     end = value_at + value_bytes

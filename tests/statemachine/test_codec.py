@@ -207,9 +207,9 @@ def test_newer_versions_are_refused_with_both_versions() -> None:
             decode(data)
 
 
-@pytest.mark.parametrize("operation", [Increment(b"k", 2**63), Put(b"k" * 65536, b""), Put(b"k", b"", ttl_ms=-1)])
+@pytest.mark.parametrize("operation", [Increment(b"k", 2**63), Put(b"k", b"", ttl_ms=-1)])
 def test_what_fits_no_field_cannot_be_encoded(operation: Put | Increment) -> None:
-    """Numbers and lengths out of range raise ValueError, alone and in a batch."""
+    """Numbers out of range raise ValueError, alone and in a batch."""
     with pytest.raises(ValueError, match="cannot be encoded"):
         encode_operation(operation)
     with pytest.raises(ValueError, match="cannot be encoded"):
@@ -232,9 +232,9 @@ def test_the_bytes_of_a_batch_stay_what_they_are() -> None:
     ]
     expected = (
         "03" "0000000000000005" "00000002" "0000000000000006" "0000000000000007"
-        "01" "80" "1234" "0001" "00000001"
+        "01" "80" "1234" "00000001" "00000001"
         "0000000000000001" "0000000000000002" "0000000000000003" "00000004" "6b" "76"
-        "01" "40" "ffff" "0001" "00000000"
+        "01" "40" "ffff" "00000001" "00000000"
         "00000001" "0000000000000002" "0000000000000003" "00000008" "02" "6b"
     )  # fmt: skip
     assert expected == encode_batch(commands, proposed_ms=5, time_of_day=(6, 7)).hex()

@@ -1,11 +1,11 @@
-"""The binary format of a list of keys: all lengths (u16, big-endian), then all keys. The caller stores their count."""
+"""The binary format of a list of keys: all lengths (u32, big-endian), then all keys. The caller stores their count."""
 
 from struct import pack, unpack_from
 
 
 def encode_column(keys: list[bytes]) -> bytes:
-    """Encodes `keys` as all their lengths followed by all their bytes. Raises: `struct.error` if a key is too long."""
-    return b"".join([pack(f">{len(keys)}H", *map(len, keys)), *keys])
+    """Encodes `keys` as all their lengths followed by all their bytes."""
+    return b"".join([pack(f">{len(keys)}I", *map(len, keys)), *keys])
 
 
 def read_column(data: bytes, at: int, count: int) -> tuple[list[bytes], int]:
@@ -15,8 +15,8 @@ def read_column(data: bytes, at: int, count: int) -> tuple[list[bytes], int]:
 
     Raises: `struct.error`.
     """
-    lengths: tuple[int, ...] = unpack_from(f">{count}H", data, at)
-    at += 2 * count
+    lengths: tuple[int, ...] = unpack_from(f">{count}I", data, at)
+    at += 4 * count
     keys = []
     for length in lengths:
         keys.append(data[at : at + length])

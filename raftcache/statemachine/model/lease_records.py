@@ -45,7 +45,7 @@ Otherwise old locks would take space for ever.
 FENCE_TOKEN_BYTES: Final = 8
 """The length of the token in the value of a fence's record. The number of the lock's namespace may follow it."""
 
-_LEASE: Final = Struct(">QII?H")
+_LEASE: Final = Struct(">QII?I")
 """The head of encoded `LeaseTerms`: the TTL in milliseconds, the owner, the namespace, whether the lease claims a lock,
 and the length of the key.
 """

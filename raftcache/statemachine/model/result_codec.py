@@ -35,7 +35,7 @@ RESULT_VERSION = 1
 
 _RESULT = Struct(">BBBQ")
 """The head of an encoded result: version (0 in a nested result), tag, flags and revision."""
-_ENTRY = Struct(">BHIQQQ")
+_ENTRY = Struct(">BIIQQQ")
 """The head of an encoded `KeyEntry`: flags, key length, value length, version, create revision and mod revision."""
 _ENTRY_LIFETIME = Struct(">QQQQ")
 """The optional lifetime of an encoded `KeyEntry`: lease id, expiry, sliding TTL and remaining TTL."""
@@ -45,7 +45,7 @@ _LEASED = Struct(">QQQH")
 """The fields of a lease result (id, granted TTL, remaining TTL, key count) or a lock result (claim, holder, waiters,
 value length).
 """
-_SCAN = Struct(">IQH")
+_SCAN = Struct(">IQI")
 """The head of an encoded scan result: number of entries, number of matches, and length of the next key."""
 _COUNT = Struct(">I")
 _TEXT = Struct(">H")

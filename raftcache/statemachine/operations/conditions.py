@@ -28,7 +28,7 @@ RETURN_PREVIOUS: Final = 0x01
 """The flag of a put or delete that asks for the key's previous entry in the result."""
 
 _COUNT = Struct(">H")
-_CONDITION = Struct(">BBHIQ")
+_CONDITION = Struct(">BBIIQ")
 """The head of an encoded condition: kind, comparison, key length, value length and number."""
 
 

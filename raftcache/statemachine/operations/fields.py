@@ -1,6 +1,6 @@
 """The binary layout of one operation: a head, the optional fields that its flags announce, a body, a key and a value.
 
-    tag u8 | flags u8 | slot i16 | key bytes u16 | value bytes u32
+    tag u8 | flags u8 | slot i16 | key bytes u32 | value bytes u32
     [stamp: session u64, sequence u64, first unacked u64, user u32]   flag STAMPED, commands only
     [namespace u32, ttl u64, lease u64]                               flag EXTENDED, if one of them is not 0
     [conditions: count u16, each kind u8 ...]                         flag CONDITIONED
@@ -28,7 +28,7 @@ from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.tables.sessions import SessionStamp
 
-HEAD = Struct(">BBhHI")
+HEAD = Struct(">BBhII")
 STAMP = Struct(">QQQI")
 _REQUESTER: Final = Struct(">IB")
 _LEASE_SCOPES: Final = list(LeaseScope)

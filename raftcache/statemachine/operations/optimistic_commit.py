@@ -46,7 +46,6 @@ from raftcache.statemachine.tables.write_set import WriteSet
 _HEAD = Struct(">HIII")
 """The head of an encoded commit: slot, and the numbers of keys read, of changes and of replies."""
 _COUNT = Struct(">I")
-_KEY_BYTES = Struct(">H")
 _VERSION_TAG = Struct(">QQ")
 
 
@@ -286,9 +285,9 @@ def _seen_bytes(seen: list[tuple[bytes, bytes]]) -> int:
 
 def _encode_seen(seen: list[tuple[bytes, bytes]]) -> list[bytes]:
     """Returns the encoding of each pair of a key and its version tag."""
-    return [_KEY_BYTES.pack(len(key)) + key + tag for key, tag in seen]
+    return [_COUNT.pack(len(key)) + key + tag for key, tag in seen]
 
 
 def _read_seen(reader: FieldReader, count: int) -> list[tuple[bytes, bytes]]:
     """Reads `count` pairs of a key and its version tag from `reader`. Raises: `struct.error` if they are cut short."""
-    return [(reader.take(reader.unpack(_KEY_BYTES)[0]), reader.take(_VERSION_TAG.size)) for _ in range(count)]
+    return [(reader.take(reader.unpack(_COUNT)[0]), reader.take(_VERSION_TAG.size)) for _ in range(count)]

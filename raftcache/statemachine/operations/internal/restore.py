@@ -18,7 +18,7 @@ from raftcache.statemachine.tables.keys import KeyTable
 
 _HEAD = Struct(">QI")
 """The head of an encoded `Restore`: its revision and the number of keys."""
-_KEY = Struct(">HIQQQ")
+_KEY = Struct(">IIQQQ")
 """The head of an encoded `SavedKey`: key length, value length, version, expiry and sliding TTL. Key and value
 follow.
 """

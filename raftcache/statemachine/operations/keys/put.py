@@ -169,7 +169,7 @@ class PutMany(Operation):
     They are applied in order, each at its own revision, as if sent alone.
 
     A batch thus needs only one request, one command and one result. It is encoded by column, which is faster: the count
-    (u32), all key lengths (u16), all value lengths (u32), all keys, and all values.
+    (u32), all key lengths (u32), all value lengths (u32), all keys, and all values.
 
     Result: a `PutManyResult`.
     """
@@ -234,7 +234,7 @@ class PutMany(Operation):
         count = len(keys)
         if not count or count != len(values):
             raise ValueError(f"many puts of {count} keys and {len(values)} values cannot be encoded")
-        lengths = pack(f">{count}H{count}I", *map(len, keys), *map(len, values))
+        lengths = pack(f">{2 * count}I", *map(len, keys), *map(len, values))
         writer.write(
             flags=flags,
             body=(_COUNT.pack(count), lengths, *keys, *values),
@@ -249,7 +249,7 @@ class PutMany(Operation):
         (count,) = reader.unpack(_COUNT)
         if not count:
             raise MalformedBytes(f"many puts before {reader.at} are announced, and none follows")
-        lengths: tuple[int, ...] = unpack_from(f">{count}H{count}I", reader.data, reader.at)
-        reader.at += 6 * count
+        lengths: tuple[int, ...] = unpack_from(f">{2 * count}I", reader.data, reader.at)
+        reader.at += 8 * count
         parts = [reader.take(size) for size in lengths]
         return PutMany(parts[:count], parts[count:], reader.ttl_ms, reader.namespace)
