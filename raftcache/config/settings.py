@@ -766,6 +766,13 @@ class RedisSection:
         1 << 30,
         description="The memory limit of the Lua interpreter, including uncollected garbage.",
     )
+    slowlog_threshold_us: int = _duration_us(
+        100_000,
+        0,
+        600_000_000,
+        description="Redis' slowlog-log-slower-than: SLOWLOG shows the commands that take at least this long. The "
+        "time includes waiting for other nodes and for disks, so the default is ten times that of Redis.",
+    )
     strict_order: bool = _flag(
         False,
         description="Runs the commands of a connection one after the other, at a round trip each. Otherwise a "

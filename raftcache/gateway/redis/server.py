@@ -9,7 +9,7 @@ from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.commands import cluster, databases, keys, pubsub, scan, strings, transactions
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
-from raftcache.gateway.redis.commands.server import auth, general
+from raftcache.gateway.redis.commands.server import auth, clients, general, slowlog
 from raftcache.gateway.redis.commands.server.info import InfoCommand
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -68,7 +68,9 @@ class RedisServer:
             *transactions.COMMANDS,
             *ScriptCommands(gateway, relay, self._interpreter, self._speculator, self.table).commands(),
             *auth.COMMANDS,
+            *clients.COMMANDS,
             *general.COMMANDS,
+            *slowlog.COMMANDS,
             InfoCommand().command(),
             *pubsub.COMMANDS,
             *cluster.DISABLED,

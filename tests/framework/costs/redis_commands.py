@@ -92,6 +92,12 @@ TEMPLATES = {
     "client|no-evict": "ON",
     "client|info": "",
     "client|list": "ID [number]...",
+    "client|kill": "[ADDR word]...",
+    "client|reply": "ON",
+    "slowlog|get": "-1",
+    "slowlog|len": "",
+    "slowlog|reset": "",
+    "slowlog|help": "",
     "info": "ALL [word]...",
     "config|get": "[pattern]...",
     "config|set": "NOTIFY-KEYSPACE-EVENTS AKE",
@@ -271,6 +277,7 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     crowd = [[[b"SUBSCRIBE", channel]]] * sizes.repeats
     yield Load("PUBLISH: many subscribers", [[b"PUBLISH", channel, value]] * 3, listeners=crowd)
     yield Load("CLIENT LIST: many clients", [[b"CLIENT", b"LIST"]] * 3, listeners=crowd)
+    yield Load("CLIENT KILL: many clients", [[b"CLIENT", b"KILL", b"TYPE", b"PUBSUB"]], listeners=crowd)
     channels = [command_of("subscribe", sizes, "different", sizes.arguments // 4)]
     yield Load("PUBSUB: many channels", [[b"PUBSUB", b"CHANNELS"]], listeners=[channels])
     users = [[b"PSUBSCRIBE", b"__key*", *[b"__keyspace@0__:user:%d:*" % number for number in many[::5]]]]

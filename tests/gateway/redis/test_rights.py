@@ -39,6 +39,7 @@ MATRIX: list[tuple[set[str], str]] = [
         set(KINDS),
         "ACL WHOAMI; PING; ECHO a; TIME; ROLE; WAIT 0 0; SELECT 1; INFO; CONFIG GET *; MULTI; EXEC; DISCARD; UNWATCH;"
         "CLIENT ID; CLIENT GETNAME; CLIENT SETNAME a; CLIENT SETINFO lib-name a; CLIENT NO-EVICT on; CLIENT INFO;"
+        "CLIENT KILL ID 999999; CLIENT REPLY ON; SLOWLOG GET; SLOWLOG LEN; SLOWLOG HELP;"
         "CLIENT LIST; COMMAND; COMMAND INFO get; COMMAND COUNT; COMMAND LIST; COMMAND DOCS; COMMAND GETKEYS get a;"
         "UNSUBSCRIBE; PUNSUBSCRIBE; SUNSUBSCRIBE; PUBSUB CHANNELS; PUBSUB SHARDCHANNELS; PUBSUB NUMSUB a;"
         "PUBSUB SHARDNUMSUB a; PUBSUB NUMPAT; CLUSTER SLOTS; CLUSTER SHARDS; CLUSTER NODES; CLUSTER INFO; CLUSTER MYID;"
@@ -75,7 +76,7 @@ MATRIX: list[tuple[set[str], str]] = [
     (ALL | {"readonly"}, "PSUBSCRIBE m*; PSUBSCRIBE *; PSUBSCRIBE m[:]*; SUBSCRIBE m:c o:c"),
     (ALL | {"owner", "publisher"}, "PUBLISH m:c a; SPUBLISH m:c a"),
     (set(), "PUBLISH __keyevent@0__:del K; SPUBLISH __keyspace@0__:a del"),
-    ({"operator", "admin"}, "CONFIG SET notify-keyspace-events AKE"),
+    ({"operator", "admin"}, "CONFIG SET notify-keyspace-events AKE; SLOWLOG RESET"),
 ]
 """The kinds of users that may run each group of commands. K and L are keys of one slot, and SHA names `return 1`."""
 

@@ -120,6 +120,10 @@ class RedisClient(ClientState):
         """
         self._blocked_call: CommandCall | None = None
         """The exclusive command that waits for the earlier commands to finish."""
+        self._replies_off = False
+        """Whether CLIENT REPLY OFF is in effect."""
+        self._skips_reply = False
+        """Whether the last command was CLIENT REPLY SKIP, so that the next one gets no reply."""
 
     def reset(self) -> None:
         """Restores the state of a new connection, as the command RESET does. That signs the client out."""
@@ -127,6 +131,19 @@ class RedisClient(ClientState):
         self.consistency, self.transaction = Consistency.LINEARIZABLE, MultiState()
         self.unsubscribe_all()
         self.access.sign_out()
+        if self._replies_off:
+            self.set_reply_mode(b"ON")
+
+    def set_reply_mode(self, mode: bytes) -> None:
+        """Switches replies `ON` or `OFF`, or makes the client `SKIP` that of its next command. The running command,
+        which must be one that runs alone, gets a reply only with `ON`.
+        """
+        assert self._exclusive is not None
+        self._exclusive.silent = mode != b"ON"
+        if mode == b"SKIP":
+            self._skips_reply = True
+        else:
+            self._replies_off = mode == b"OFF"
 
     def unsubscribe_all(self) -> None:
         """Ends all pub/sub subscriptions of this client."""
@@ -175,7 +192,7 @@ class RedisClient(ClientState):
         """Starts the client's next command, whose name is `arguments[0]`. Its reply or error comes from `take_replies`
         later.
         """
-        pending = self._add_pending(now_ns, command_memory(arguments))
+        pending = self._add_pending(now_ns, arguments)
         try:
             command = self.table.find(arguments)
             pending.method, self.last_command = command.method, command.name
@@ -342,11 +359,13 @@ class RedisClient(ClientState):
 
     # --- Replies ------------------------------------------------------------------------------------------------------
 
-    def _add_pending(self, now_ns: int, request_bytes: int) -> PendingReply:
+    def _add_pending(self, now_ns: int, arguments: list[bytes]) -> PendingReply:
         """Reserves the next position in the order of replies, counts the command as in flight, and returns the pending
         reply.
         """
-        pending = PendingReply(now_ns, request_bytes)
+        request_bytes = command_memory(arguments)
+        pending = PendingReply(now_ns, request_bytes, arguments, self.access.permissions.user_id)
+        pending.silent, self._skips_reply = self._replies_off or self._skips_reply, False
         self._pending.append(pending)
         self._running_count += 1
         self.env.limiter.in_flight += 1

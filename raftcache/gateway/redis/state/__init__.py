@@ -15,5 +15,6 @@ Of the node:
 - `topology`: the cluster in the terms of a Redis Cluster.
 - `script_cache`: the sources of each user's Lua scripts.
 - `broadcast`: sends a message to all nodes, for pub/sub, the topology and the script cache.
+- `slow_log`: the latest commands that took long.
 - `stats`: the counters that INFO reports.
 """

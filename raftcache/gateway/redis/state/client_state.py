@@ -9,12 +9,17 @@ from raftcache.gateway.redis.state.client_socket import ClientSocket
 from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.multi import MultiState
+from raftcache.gateway.redis.state.slow_log import shortened
 from raftcache.shard.request import Consistency
 
 WRITE_BYTES_MAX: Final = 1 << 20
 """Replies are joined into one write to the socket only up to this size, because joining copies them."""
 RELEASED_AT_ONCE_MAX: Final = 4096
 """The most withheld messages that are sent in one event-loop iteration. It is more than arrive in one."""
+WHOLE_COMMAND_BYTES_MAX: Final = 4096
+"""A larger command is shortened for the slow log when it starts, because no limit counts its memory once it has a
+reply. A smaller one is shortened only if it is logged.
+"""
 
 
 class PendingReply:
@@ -22,15 +27,27 @@ class PendingReply:
     the order of its commands.
     """
 
-    def __init__(self, begun_ns: int, request_bytes: int) -> None:
+    def __init__(self, begun_ns: int, request_bytes: int, arguments: list[bytes], user_id: int) -> None:
         self.method = "redis.unknown"
         """The command's name for metrics, such as `redis.get`. It is empty for a pushed message, which no command asked
         for.
         """
         self.begun_ns = begun_ns
         self.request_bytes = request_bytes
+        self.arguments = arguments if request_bytes <= WHOLE_COMMAND_BYTES_MAX else shortened(arguments)
+        """The command's arguments, for the slow log."""
+        self.user_id = user_id
+        """The user as whom the command was started."""
+        self.silent = False
+        """Whether the client has asked by CLIENT REPLY not to get this reply."""
         self.reply: bytes | None = None
         """The encoded reply, or None while the command runs."""
+
+    def is_sent(self, reply: bytes) -> bool:
+        """Returns whether the client gets `reply`. As in Redis, CLIENT REPLY does not suppress the confirmations of
+        SUBSCRIBE and its relatives, which are pushed messages.
+        """
+        return not self.silent or (self.method.endswith("subscribe") and not is_error(reply))
 
 
 class ClientState:
@@ -93,7 +110,7 @@ class ClientState:
         """Sends encoded data that no command asked for, such as a pub/sub message. It follows the replies of the
         commands that have started.
         """
-        pending = PendingReply(0, 0)
+        pending = PendingReply(0, 0, [], 0)
         pending.method = ""
         pending.reply = reply = b"" if self.connection.lost else data
         self._pending.append(pending)
@@ -135,30 +152,35 @@ class ClientState:
         """
         pending_replies = self._pending
         replies: list[bytes] = []
-        size = 0
+        size, any_silent = 0, False
         for pending in pending_replies:
             if pending.reply is None or (replies and size + len(pending.reply) > WRITE_BYTES_MAX):
                 break
             replies.append(pending.reply)
             size += len(pending.reply)
+            any_silent = any_silent or pending.silent
         if not replies:
             return b""
         self._pending = pending_replies[len(replies) :]
         self._record_metrics(pending_replies, replies, now_ns)
-        data = b"".join(replies)
-        self.held_bytes -= len(data)
-        return data
+        self.held_bytes -= size
+        if any_silent:
+            replies = [reply for at, reply in enumerate(replies) if pending_replies[at].is_sent(reply)]
+        return b"".join(replies)
 
     def _record_metrics(self, pending_replies: list[PendingReply], replies: list[bytes], now_ns: int) -> None:
-        """Records finished commands in the metrics and in INFO's counters. Successful commands with the name and start
+        """Records finished commands in the metrics, INFO's counters and the slow log. Successful commands with the name and start
         time of the first are recorded together.
         """
         on_ended, stats = self.env.limiter.on_ended, self.env.stats
         first, alike = pending_replies[0], 0
+        slow_until_ns = now_ns - self.env.slow_log.threshold_ns
         for at, reply in enumerate(replies):
             pending = pending_replies[at]
             if not pending.method:
                 continue
+            if pending.begun_ns <= slow_until_ns:
+                self._log_slow(pending, now_ns)
             if is_error(reply):
                 on_ended(pending.method, _grpc_code(reply), now_ns - pending.begun_ns)
                 stats.count_calls(pending.method, 1, begun_ns=pending.begun_ns, now_ns=now_ns)
@@ -171,6 +193,20 @@ class ClientState:
         if alike:
             on_ended(first.method, "OK", now_ns - first.begun_ns, alike)
             stats.count_calls(first.method, alike, begun_ns=first.begun_ns, now_ns=now_ns)
+
+    def _log_slow(self, pending: PendingReply, now_ns: int) -> None:
+        """Adds a command whose reply is written at the monotonic time `now_ns` to the slow log, if the client has
+        signed in.
+        """
+        if self.access.signed_in:
+            is_whole = pending.request_bytes <= WHOLE_COMMAND_BYTES_MAX
+            arguments, took_ns = (
+                shortened(pending.arguments) if is_whole else pending.arguments,
+                now_ns - pending.begun_ns,
+            )
+            self.env.slow_log.add(
+                pending.method, arguments, took_ns, pending.user_id, self.connection.address, self.name
+            )
 
 
 def _grpc_code(error: bytes) -> str:

@@ -7,6 +7,7 @@ from typing import Protocol
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter
 from raftcache.gateway.redis.execution.pacing import Pacer
+from raftcache.gateway.redis.state.slow_log import SlowLog
 from raftcache.gateway.redis.state.stats import RedisStats
 from raftcache.node.relay import Relay
 from raftcache.time_budget import TURN_BUDGET_NS
@@ -33,6 +34,7 @@ class RedisSettings:
     script_memory_bytes: int = 64 << 20
     keyspace_events: str = "AKE"
     strict_order: bool = False
+    slowlog_threshold_us: int = 100_000
     turn_ns: int = TURN_BUDGET_NS // 2
     """The time budget that each part of the Redis server has in one event-loop iteration. It is not in the
     configuration file.
@@ -41,7 +43,7 @@ class RedisSettings:
 
 class RedisEnv:
     """What every part of a node's Redis server depends on: access to the shards (`gateway`), messaging to other nodes
-    (`relay`), the client limits, the settings, the event loop and the counters.
+    (`relay`), the client limits, the settings, the event loop, the counters and the slow log.
     """
 
     def __init__(
@@ -63,6 +65,7 @@ class RedisEnv:
         self.loop = loop
         self.started_ns = gateway.clock.monotonic_ns()
         self.stats: RedisStats = RedisStats()
+        self.slow_log: SlowLog = SlowLog(gateway, relay, settings.slowlog_threshold_us)
         self.pacer: Pacer = Pacer(gateway.clock, loop.call_soon, limiter.on_bug, settings.turn_ns)
         self.scheduled = False
         """Whether the Redis server's next turn is already scheduled, so that `schedule` has nothing to do."""

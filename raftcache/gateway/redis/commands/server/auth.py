@@ -5,7 +5,7 @@ from typing import Final
 
 from raftcache.auth.authorizer import DEFAULT_USER
 from raftcache.errors import RaftCacheError
-from raftcache.gateway.redis.commands.server.general import check_names, check_printable
+from raftcache.gateway.redis.commands.server.clients import check_names, check_printable
 from raftcache.gateway.redis.commands.server.info import REDIS_VERSION
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import (

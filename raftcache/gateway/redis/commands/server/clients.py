@@ -1,0 +1,259 @@
+"""The command CLIENT, with which a client describes its connection, and lists or closes those of its node.
+
+Client ids are unique only within a node, and no subcommand reaches the clients of another node.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.auth.authorizer import DEFAULT_USER
+from raftcache.auth.roles import Privilege
+from raftcache.clock import NS_PER_SECOND
+from raftcache.gateway.redis.commands.server.info import visible_clients
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal, text, verbatim
+from raftcache.gateway.redis.state.client_state import ClientState
+from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
+from raftcache.statemachine.model.limits import KvLimits
+
+_PRINTABLE: Final = bytes(range(0x21, 0x7F))
+_BAD_ID: Final = "ERR client-id should be greater than 0"
+
+
+def _set_name(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT SETNAME, which sets the name under which CLIENT LIST shows the connection."""
+    client.name = check_printable(arguments[2], "Client names")
+    return "OK"
+
+
+def _set_info(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT SETINFO, which records the name or the version of the client's library for CLIENT LIST."""
+    attribute = keyword(arguments[2]).lower()
+    if attribute not in (b"lib-name", b"lib-ver"):
+        raise CommandError(f"ERR Unrecognized option '{text(arguments[2])}'")
+    client.lib_info[attribute] = check_printable(arguments[3], text(attribute))
+    return "OK"
+
+
+def check_names(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `InvalidRequest` if a client name or attribute among the arguments is longer than 1,024 bytes."""
+    if len(max(arguments, key=len)) > 1024:
+        raise refusal("ERR Client names and attributes cannot be longer than 1024 bytes.")
+
+
+def check_printable(name: bytes, what: str) -> bytes:
+    """Returns `name` if it has only printable ASCII characters and no spaces. Raises: `CommandError`, which calls it
+    `what`, otherwise.
+    """
+    if name.translate(None, _PRINTABLE):
+        raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
+    return name
+
+
+def _no_evict(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT NO-EVICT, which is accepted but has no effect, because no client may exhaust a node's memory."""
+    if keyword(arguments[2]) not in (b"ON", b"OFF"):
+        raise CommandError(SYNTAX_ERROR)
+    return "OK"
+
+
+def _describe_client(client: ClientState) -> str:
+    """Returns the line that describes one client in CLIENT INFO and CLIENT LIST."""
+    connection, transaction, now_ns = client.connection, client.transaction, client.env.gateway.clock.monotonic_ns()
+    fields = {
+        "id": client.id,
+        "addr": connection.address,
+        "laddr": connection.local_address,
+        "fd": connection.descriptor,
+        "name": client.name.decode(),
+        "age": (now_ns - connection.opened_ns) // NS_PER_SECOND,
+        "idle": (now_ns - connection.active_ns) // NS_PER_SECOND,
+        "flags": "x" if transaction.open else "P" if client.subscriptions else "N",
+        "db": client.database,
+        "sub": len(client.subscriptions.get(PLAIN, {})),
+        "psub": len(client.subscriptions.get(PATTERN, {})),
+        "ssub": len(client.subscriptions.get(SHARDED, {})),
+        "multi": len(transaction.queued) if transaction.open else -1,
+        "qbuf": connection.unparsed_bytes(),
+        "qbuf-free": 0,
+        "argv-mem": 0,
+        "multi-mem": transaction.held_bytes,
+        "rbs": 0,
+        "rbp": 0,
+        "obl": 0,
+        "oll": 0,
+        "omem": connection.buffered_bytes(),
+        "tot-mem": connection.held_bytes,
+        "events": "rw" if connection.buffered_bytes() else "r",
+        "cmd": client.last_command,
+        "user": client.access.user_name(),
+        "redir": -1,
+        "resp": client.protocol,
+        "lib-name": client.lib_info.get(b"lib-name", b"").decode(),
+        "lib-ver": client.lib_info.get(b"lib-ver", b"").decode(),
+    }
+    return " ".join([f"{name}={value}" for name, value in fields.items()]) + "\n"
+
+
+def _client_list(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT LIST, which describes the clients of this node, optionally filtered by ID or TYPE. A user without
+    the privilege `monitor` sees only its own.
+    """
+    clients, words = visible_clients(client), [keyword(word) for word in arguments[2:]]
+    if len(words) > 1 and words[0] == b"ID":
+        wanted = {parse_integer(word, "ERR Invalid client ID") for word in words[1:]}
+        clients = [each for each in clients if each.id in wanted]
+    elif len(words) == 2 and words[0] == b"TYPE":
+        wanted_type = _parse_type(arguments[3])
+        clients = [each for each in clients if _type_of(each) == wanted_type]
+    elif words:
+        raise CommandError(SYNTAX_ERROR)
+    return client.env.pacer.deferred_reply(_describe_all(clients, client.protocol))
+
+
+def _describe_all(clients: list[ClientState], protocol: int) -> Steps:
+    """Builds the reply of CLIENT LIST, and yields after each client."""
+    lines = []
+    for each in clients:
+        lines.append(_describe_client(each))
+        yield
+    return verbatim("".join(lines), protocol)
+
+
+def _parse_type(argument: bytes) -> bytes:
+    """Returns the value of a filter TYPE in upper case. Raises: `CommandError` if Redis has no such type of client."""
+    if keyword(argument) not in (b"NORMAL", b"PUBSUB", b"MASTER", b"REPLICA", b"SLAVE"):
+        raise CommandError(f"ERR Unknown client type '{text(argument)}'")
+    return keyword(argument)
+
+
+def _type_of(client: ClientState) -> bytes:
+    """Returns the type under which the filter TYPE finds a client."""
+    return b"PUBSUB" if client.subscriptions else b"NORMAL"
+
+
+@dataclass(slots=True)
+class _KillFilter:
+    """The conditions of a CLIENT KILL, which a client must all meet. None stands for a condition that was not given."""
+
+    id: int | None = None
+    type: bytes | None = None
+    address: str | None = None
+    local_address: str | None = None
+    user: str | None = None
+    skips_caller: bool = True
+
+    def matches(self, client: ClientState) -> bool:
+        """Returns whether `client` meets all conditions but `skips_caller`."""
+        return (
+            self.id in (None, client.id)
+            and self.type in (None, _type_of(client))
+            and self.address in (None, client.connection.address)
+            and self.local_address in (None, client.connection.local_address)
+            and self.user in (None, client.access.user_name())
+        )
+
+
+def _kill(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT KILL, which closes connections of this node. The deferred reply is their number or, for the old form
+    with only an address, OK.
+    """
+    if len(arguments) == 3:
+        return client.env.pacer.deferred_reply(_kill_address(client, text(arguments[2])))
+    return client.env.pacer.deferred_reply(_kill_matching(client, _parse_kill_filter(client, arguments[2:])))
+
+
+def _parse_kill_filter(client: RedisClient, words: list[bytes]) -> _KillFilter:
+    """Parses the filters of a CLIENT KILL that `client` has sent. Raises: `CommandError` for an invalid one."""
+    found = _KillFilter()
+    for at in range(1, len(words), 2):
+        option, value = keyword(words[at - 1]), words[at]
+        if option == b"ID":
+            found.id = parse_integer(value, _BAD_ID)
+            if found.id < 1:
+                raise CommandError(_BAD_ID)
+        elif option == b"TYPE":
+            found.type = _parse_type(value)
+        elif option == b"ADDR":
+            found.address = text(value)
+        elif option == b"LADDR":
+            found.local_address = text(value)
+        elif option == b"USER":
+            found.user = text(value)
+            # Only those who may list the users learn which exist.
+            is_known = found.user == DEFAULT_USER or found.user in client.env.gateway.authorizer.table.users
+            if not is_known and client.access.permissions.has(Privilege.ADMIN):
+                raise CommandError(f"ERR No such user '{found.user}'")
+        elif option == b"SKIPME" and keyword(value) in (b"YES", b"NO"):
+            found.skips_caller = keyword(value) == b"YES"
+        else:
+            raise CommandError(SYNTAX_ERROR)
+    if len(words) % 2:
+        raise CommandError(SYNTAX_ERROR)
+    return found
+
+
+def _kill_address(client: RedisClient, address: str) -> Steps:
+    """Closes the connection from `address`, and returns OK. Raises: `CommandError` if there is none that `client` may
+    close.
+    """
+    if not (yield from _kill_matching(client, _KillFilter(address=address, skips_caller=False))):
+        raise CommandError("ERR No such client")
+    return "OK"
+
+
+def _kill_matching(client: RedisClient, wanted: _KillFilter) -> Steps:
+    """Closes the connections that match `wanted`, yields after each client, and returns their number. A user without
+    the privilege `operate` closes only its own. The connection of `client` itself gets its reply first.
+    """
+    connected, access, count = client.services.connected, client.access, 0
+    for each in list(connected.values()):
+        is_own = access.usable and each.access.permissions.user_id == access.permissions.user_id
+        if each.id in connected and (is_own or access.permissions.has(Privilege.OPERATE)) and wanted.matches(each):
+            if each is not client:
+                del connected[each.id]  # The transport reports the end only in a later iteration of the event loop.
+                each.connection.abort()
+                count += 1
+            elif not wanted.skips_caller:
+                each.connection.quit()
+                count += 1
+        yield
+    if count:
+        access.record_change("redis.client|kill", f"connections: {count}", None)
+    return count
+
+
+def _reply(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT REPLY, which switches the connection's replies on or off, or suppresses that of the next command.
+    Inside MULTI it is refused, because the reply of EXEC must have an element for each command.
+    """
+    if client.transaction.open:
+        client.transaction.refused = True
+        raise CommandError("ERR Command not allowed inside a transaction")
+    if keyword(arguments[2]) not in (b"ON", b"OFF", b"SKIP"):
+        raise CommandError(SYNTAX_ERROR)
+    client.set_reply_mode(keyword(arguments[2]))
+    return "OK"
+
+
+_FLAGS: Final = "noscript loading stale"
+
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand("client|id", 2, _FLAGS, serve=lambda client, _: client.id, needs=Needs.USER),
+    RedisCommand("client|getname", 2, _FLAGS, serve=lambda client, _: client.name or None, needs=Needs.USER),
+    RedisCommand("client|setname", 3, _FLAGS, check=check_names, serve=_set_name, needs=Needs.USER),
+    RedisCommand("client|setinfo", 4, _FLAGS, check=check_names, serve=_set_info, needs=Needs.USER),
+    RedisCommand("client|no-evict", 3, _FLAGS, serve=_no_evict, needs=Needs.USER),
+    RedisCommand(
+        "client|info",
+        2,
+        _FLAGS,
+        serve=lambda client, _: verbatim(_describe_client(client), client.protocol),
+        needs=Needs.USER,
+    ),
+    RedisCommand("client|list", -2, _FLAGS, serve=_client_list, needs=Needs.USER),
+    RedisCommand("client|kill", -3, _FLAGS, serve=_kill, needs=Needs.USER),
+    RedisCommand("client|reply", 3, _FLAGS, serve=_reply, in_multi="now", needs=Needs.USER),
+]

@@ -1,0 +1,120 @@
+"""The slow log of a node: the latest Redis commands whose clients waited long for a reply.
+
+A duration runs from the start of a command to the writing of its reply. So, unlike in Redis, it includes the time that
+the command waits for other nodes, for disks and for earlier commands of its pipeline.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
+from raftcache.node.relay import Relay
+
+THRESHOLD: Final = "slowlog-log-slower-than"
+LENGTH: Final = "slowlog-max-len"
+SETTING_RANGES: Final[dict[str, tuple[int, int]]] = {THRESHOLD: (-1, (1 << 63) - 1), LENGTH: (0, 10_000)}
+"""The lowest and the highest value of each setting, by its name in Redis. 10,000 entries take at most 80 MiB."""
+ARGUMENTS_SHOWN_MAX: Final = 32
+"""The most arguments that an entry keeps, as in Redis."""
+ARGUMENT_SHOWN_BYTES_MAX: Final = 128
+"""The most bytes that an entry keeps of one argument, as in Redis."""
+NEVER_NS: Final = 1 << 61
+"""A threshold that no command reaches. Compiled code still compares it as a machine word."""
+
+_WITH_SECRETS: Final[frozenset[str]] = frozenset(["redis.auth", "redis.hello", "redis.acl", "redis.config|set"])
+"""The commands whose arguments are never kept, because they may hold a password."""
+_BLOCKING: Final = "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin xread xreadgroup"
+_NEVER_LOGGED: Final[frozenset[str]] = frozenset([f"redis.{name}" for name in ["unknown", *_BLOCKING.split()]])
+"""The commands that wait on purpose, and those that were not recognised, in which any argument may be a password."""
+
+
+@dataclass(slots=True)
+class SlowCommand:
+    """One entry of the slow log."""
+
+    id: int
+    unix_time_s: int
+    took_us: int
+    arguments: list[bytes]
+    """The command's name and arguments, shortened and without secrets."""
+    user_id: int
+    """The user as whom the command was started."""
+    address: str
+    client_name: bytes
+
+
+class SlowLog:
+    """The latest slow commands of one node's Redis clients, and the two settings that select them."""
+
+    def __init__(self, gateway: Gateway, relay: Relay, threshold_us: int) -> None:
+        self.entries: deque[SlowCommand] = deque()
+        """The entries, newest first."""
+        self.threshold_us = 0
+        """Redis' `slowlog-log-slower-than`. A negative value switches the log off."""
+        self.threshold_ns = 0
+        """The shortest duration of a command that is logged, or `NEVER_NS`."""
+        self.entries_max = 0
+        """Redis' `slowlog-max-len`."""
+        self._clock = gateway.clock
+        self._next_id = 0
+        self._changes = Broadcast(gateway, relay, b"redis.slow_log", sync_handler(self._on_setting_changed))
+        self._set(THRESHOLD, threshold_us)
+        self._set(LENGTH, 128)
+
+    def add(self, method: str, arguments: list[bytes], took_ns: int, user_id: int, address: str, name: bytes) -> None:
+        """Logs a call of the command `method`, such as `redis.get`, unless it is one that blocks or is unknown.
+        `arguments` come from `shortened`, and `address` and `name` are those of the client.
+        """
+        if method in _NEVER_LOGGED:
+            return
+        if method in _WITH_SECRETS:
+            shown = method.count("|") + 1
+            arguments = arguments[:shown] + [b"(redacted)"] * (len(arguments) - shown)
+        now_s = self._clock.wall_ms() // 1000
+        self.entries.appendleft(SlowCommand(self._next_id, now_s, took_ns // 1000, arguments, user_id, address, name))
+        self._next_id += 1
+        self._trim()
+
+    def settings(self) -> dict[str, str]:
+        """Returns the settings of the slow log as CONFIG GET shows them."""
+        return {THRESHOLD: str(self.threshold_us), LENGTH: str(self.entries_max)}
+
+    def set_on_all_nodes(self, name: str, value: int, done: Callable[[], None]) -> None:
+        """Sets one of `SETTING_RANGES` on all running nodes, and then calls `done`. Raises: `Unavailable` if this node
+        belongs to no cluster.
+        """
+        self._changes.send(f"{name} {value}".encode(), lambda _: done())
+
+    def _on_setting_changed(self, message: bytes) -> bytes:
+        """Adopts the setting that some node has broadcast after a CONFIG SET. The response is empty."""
+        name, value = message.decode().split()
+        self._set(name, int(value))
+        return b""
+
+    def _set(self, name: str, value: int) -> None:
+        """Sets one of `SETTING_RANGES` on this node."""
+        if name == THRESHOLD:
+            self.threshold_us, self.threshold_ns = value, NEVER_NS if value < 0 else min(value * 1000, NEVER_NS)
+        else:
+            self.entries_max = value
+            self._trim()
+
+    def _trim(self) -> None:
+        """Drops the oldest entries beyond `entries_max`."""
+        while len(self.entries) > self.entries_max:
+            self.entries.pop()
+
+
+def shortened(arguments: list[bytes]) -> list[bytes]:
+    """Returns the first arguments of a command and the first bytes of each, with Redis' notes on what is left out."""
+    count = len(arguments)
+    shown = []
+    for each in arguments[: count if count <= ARGUMENTS_SHOWN_MAX else ARGUMENTS_SHOWN_MAX - 1]:
+        more = len(each) - ARGUMENT_SHOWN_BYTES_MAX
+        shown.append(each if more <= 0 else b"%b... (%d more bytes)" % (each[:ARGUMENT_SHOWN_BYTES_MAX], more))
+    if len(shown) < count:
+        shown.append(b"... (%d more arguments)" % (count - len(shown)))
+    return shown
