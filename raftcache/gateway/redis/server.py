@@ -7,7 +7,17 @@ what does not fit to the next turn.
 
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
-from raftcache.gateway.redis.commands import cluster, databases, keys, pubsub, scan, strings, transactions
+from raftcache.gateway.redis.commands import (
+    bitmaps,
+    cluster,
+    databases,
+    hyperloglog,
+    keys,
+    pubsub,
+    scan,
+    strings,
+    transactions,
+)
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, general, slowlog
 from raftcache.gateway.redis.commands.server.info import InfoCommand
@@ -62,6 +72,8 @@ class RedisServer:
         """The commands of the standalone port, which are also those that leader calls and scripts can use."""
         self.commands: list[RedisCommand[RedisClient]] = [
             *strings.COMMANDS,
+            *bitmaps.COMMANDS,
+            *hyperloglog.COMMANDS,
             *keys.COMMANDS,
             *databases.COMMANDS,
             *scan.COMMANDS,

@@ -5,6 +5,8 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 `tests/framework/costs/redis_commands.py`, and a line in `tests/gateway/redis/test_rights.py`.
 
 - `strings`: GET, SET, INCR and the other commands on values.
+- `bitmaps`: SETBIT, BITCOUNT, BITFIELD and the other commands on the bits of a value.
+- `hyperloglog`: PFADD, PFCOUNT and PFMERGE.
 - `keys`: DEL, EXISTS, EXPIRE, RENAME and the other commands on keys.
 - `scan`: SCAN, KEYS and RANDOMKEY.
 - `databases`: SELECT, FLUSHDB, FLUSHALL and DBSIZE.

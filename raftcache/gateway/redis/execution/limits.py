@@ -77,6 +77,12 @@ class CostMeter:
         self._count_copy(size)
         self._reserve_memory()
 
+    def count_scan(self, size: int) -> None:
+        """Counts work that takes as long as processing `size` bytes of a value, such as counting their bits. Raises:
+        `BatchTooLarge` beyond `COPIED_BYTES_MAX`.
+        """
+        self._count_copy(size)
+
     def encode(self, reply: object, protocol: int, *, kept: bool) -> bytes:
         """Counts the size of a reply, and returns the reply encoded in RESP version `protocol`.
 
@@ -110,7 +116,7 @@ class CostMeter:
         self._copied_bytes += size
         if self._copied_bytes > COPIED_BYTES_MAX:
             raise BatchTooLarge(
-                f"the commands on one slot copy more than {COPIED_BYTES_MAX} bytes of values: send fewer at a time"
+                f"the commands on one slot process more than {COPIED_BYTES_MAX} bytes of values: send fewer at a time"
             )
 
     def _reserve_memory(self) -> None:

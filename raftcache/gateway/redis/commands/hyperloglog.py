@@ -1,0 +1,206 @@
+"""The commands on HyperLogLogs, which estimate the number of distinct elements: PFADD, PFCOUNT and PFMERGE.
+
+A HyperLogLog is a string in Redis' format, so it can be copied from and to Redis: a header of 16 bytes, and 16,384
+registers. The dense encoding packs them in 6 bits each, lowest bits first. Here they are held as one integer of that
+layout. The estimator is that of Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
+
+Caveat: Redis' sparse encoding is read, but never written, so even a small HyperLogLog takes 12 KiB.
+"""
+
+import math
+import struct
+from typing import Final
+
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import ALL_KEYS, ONE_KEY, RedisCommand
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.protocol.replies import CommandError, refusal
+from raftcache.statemachine.model.limits import INTEGER_MAX, KvLimits
+
+ELEMENTS_BYTES_MAX: Final = 512 << 10
+"""The most bytes of all elements of one PFADD. Hashing them takes about 20 ms."""
+MERGED_KEYS_MAX: Final = 400
+"""The most keys of one PFCOUNT or PFMERGE, which is enough for one for each day of a year."""
+SPARSE_BYTES_MAX: Final = 128 << 10
+"""The most bytes in the sparse encoding that one command decodes. Redis writes at most 3,000 for a key by default."""
+
+_INDEX_BITS: Final = 14
+_REGISTERS: Final = 1 << _INDEX_BITS
+_RANK_MAX: Final = 64 - _INDEX_BITS + 1
+"""The highest value of a register: one more than the bits of a hash that do not select the register."""
+_DENSE_BYTES: Final = _REGISTERS * 6 // 8
+_HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
+"""The header of the dense encoding. Its last bit marks the count that Redis caches there as out of date."""
+_EVEN: Final = int.from_bytes(b"\x3f\xf0\x03" * (_REGISTERS // 4), "little")
+"""The bits of the registers with even numbers."""
+_GUARDS: Final = int.from_bytes(b"\x40\x00\x04" * (_REGISTERS // 4), "little")
+"""The bit above each register with an even number."""
+_LOW_SIX_BITS: Final = bytes(range(64)) * 4
+_WORD: Final = (1 << 64) - 1
+_MULTIPLIER: Final = 0xC6A4A7935BD1E995
+_SEED: Final = 0xADC83B19
+_SLOWDOWN: Final = 64
+"""About how many times as long it takes to hash or decode a byte in Python as to scan it in C."""
+
+
+def _hash(element: bytes) -> int:
+    """Returns the MurmurHash64A of `element`, with the seed that Redis uses."""
+    words = len(element) // 8
+    state = _SEED ^ (len(element) * _MULTIPLIER & _WORD)
+    for word in struct.unpack_from(f"<{words}Q", element):
+        mixed = word * _MULTIPLIER & _WORD
+        state = (state ^ (mixed ^ mixed >> 47) * _MULTIPLIER) * _MULTIPLIER & _WORD
+    if tail := element[8 * words :]:
+        state = (state ^ int.from_bytes(tail, "little")) * _MULTIPLIER & _WORD
+    state = (state ^ state >> 47) * _MULTIPLIER & _WORD
+    return state ^ state >> 47
+
+
+def _is_sparse(value: bytes) -> bool:
+    """Returns whether a HyperLogLog has the sparse encoding. Raises: `CommandError` if `value` is no HyperLogLog."""
+    is_dense = value.startswith(b"HYLL\0") and len(value) == len(_HEADER) + _DENSE_BYTES
+    if not is_dense and not (value.startswith(b"HYLL\1") and len(value) >= len(_HEADER)):
+        raise CommandError("WRONGTYPE Key is not a valid HyperLogLog string value.")
+    return not is_dense
+
+
+def _decode_sparse(codes: bytes) -> bytearray:
+    """Converts registers from the sparse encoding to the dense one. Each code is a run of equal registers: `00xxxxxx`
+    and `01xxxxxx xxxxxxxx` of zeros, and `1vvvvvxx` of the value v + 1. The length of a run is x + 1.
+
+    Raises: `CommandError` if the runs do not cover exactly all registers.
+    """
+    dense, index, remaining = bytearray(_DENSE_BYTES), 0, iter(codes)
+    for code in remaining:
+        length = 1 + (code & 3 if code >= 0x80 else (code & 63) << 8 | next(remaining, 0) if code >= 0x40 else code)
+        if code >= 0x80 and index + length <= _REGISTERS:
+            for each in range(index, index + length):
+                _raise_register(dense, each, (code >> 2 & 31) + 1)
+        index += length
+    if index != _REGISTERS:
+        raise CommandError("INVALIDOBJ Corrupted HLL object detected")
+    return dense
+
+
+def _raise_register(dense: bytearray, index: int, rank: int) -> None:
+    """Sets register `index` of the dense encoding to `rank`, unless it is already higher."""
+    at, shift = divmod(6 * index, 8)
+    pair = dense[at] | (dense[at + 1] << 8 if shift > 2 else 0)
+    if (rise := rank - (pair >> shift & 63)) > 0:
+        pair += rise << shift
+        dense[at] = pair & 255
+        if shift > 2:
+            dense[at + 1] = pair >> 8
+
+
+def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
+    """Returns the highest value of each register among the HyperLogLogs in `keys`, in the dense encoding. Absent keys
+    are empty. `counted` says whether the lookups count as hits or misses in INFO.
+
+    Raises: `CommandError` if a value is no HyperLogLog; `InvalidRequest` beyond `SPARSE_BYTES_MAX`.
+    """
+    values = {key: value for key in keys if (value := view.value(key, counted=counted)) is not None}.values()
+    sparse_bytes = sum([len(value) for value in values if _is_sparse(value)])
+    if sparse_bytes > SPARSE_BYTES_MAX:
+        raise refusal(f"ERR the HyperLogLogs have more than {SPARSE_BYTES_MAX} bytes in the sparse encoding: use fewer")
+    view.meter.count_scan(_SLOWDOWN * sparse_bytes + 4 * _DENSE_BYTES * (len(values) + 1))
+    even = odd = 0
+    for value in values:
+        body = value[len(_HEADER) :]
+        dense = _decode_sparse(body) if _is_sparse(value) else body
+        if len(values) == 1:
+            return bytes(dense)
+        registers = int.from_bytes(dense, "little")
+        even, odd = _maxima(even, registers & _EVEN), _maxima(odd, registers >> 6 & _EVEN)
+    return (even | odd << 6).to_bytes(_DENSE_BYTES, "little")
+
+
+def _maxima(first: int, second: int) -> int:
+    """Returns the higher of each pair of registers in two integers that have only the bits of `_EVEN`."""
+    # A guard bit survives the subtraction exactly where the register of `first` is not lower.
+    guards = ((first | _GUARDS) - second) & _GUARDS
+    return second ^ (first ^ second) & (guards - (guards >> 6))
+
+
+def _estimate(dense: bytes) -> int:
+    """Returns the estimated number of distinct elements for registers in the dense encoding."""
+    registers = int.from_bytes(dense, "little")
+    # Every three bytes hold four registers. Each shift moves one of the four to the start of those bytes.
+    groups = [(registers >> shift).to_bytes(_DENSE_BYTES, "little")[::3] for shift in (0, 6, 12, 18)]
+    ranks = b"".join(groups).translate(_LOW_SIX_BITS)
+    total = _REGISTERS * _tau(1 - ranks.count(_RANK_MAX) / _REGISTERS)
+    for rank in range(_RANK_MAX - 1, 0, -1):
+        total = (total + ranks.count(rank)) / 2
+    total += _REGISTERS * _sigma(ranks.count(0) / _REGISTERS)
+    # Only a forged value has all registers at their maximum.
+    return min(int(0.5 / math.log(2) * _REGISTERS * _REGISTERS / total + 0.5), INTEGER_MAX) if total else INTEGER_MAX
+
+
+def _sigma(share: float) -> float:
+    """Returns Ertl's correction for the `share` of registers that are 0."""
+    if share == 1:
+        return math.inf
+    total, before, weight = share, -1.0, 1.0
+    while total != before:
+        share *= share
+        before, total, weight = total, total + share * weight, 2 * weight
+    return total
+
+
+def _tau(share: float) -> float:
+    """Returns Ertl's correction for the `share` of registers that are below their maximum."""
+    if share in (0, 1):
+        return 0.0
+    total, before, weight = 1 - share, -1.0, 1.0
+    while total != before:
+        share, weight = math.sqrt(share), weight / 2
+        before, total = total, total - (1 - share) ** 2 * weight
+    return total / 3
+
+
+def _pfadd(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs PFADD, which adds elements to a HyperLogLog. Returns 1 if that has created or changed it, and otherwise 0."""
+    key, elements = arguments[1], arguments[2:]
+    old = _union(view, [key], counted=False)
+    view.meter.count_scan(_SLOWDOWN * (sum(map(len, elements)) + 32 * len(elements)))
+    dense = bytearray(old)
+    for element in elements:
+        rest, index = divmod(_hash(element), _REGISTERS)
+        # The rank is the position of the lowest set bit, counted from 1.
+        _raise_register(dense, index, (rest & -rest).bit_length() or _RANK_MAX)
+    if dense == old and view.get(key) is not None:
+        return 0
+    view.put(key, _HEADER + dense)
+    return 1
+
+
+def _pfcount(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs PFCOUNT, which returns the estimated number of distinct elements in the union of HyperLogLogs."""
+    dense = _union(view, arguments[1:], counted=True)
+    view.meter.count_scan(32 * _DENSE_BYTES)
+    return _estimate(dense)
+
+
+def _pfmerge(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs PFMERGE, which stores the union of all its HyperLogLogs in the first."""
+    view.put(arguments[1], _HEADER + _union(view, arguments[1:], counted=True))
+    return "OK"
+
+
+def _check_elements(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `InvalidRequest` if the elements of a PFADD have more than `ELEMENTS_BYTES_MAX` bytes."""
+    if sum(map(len, arguments[2:])) > ELEMENTS_BYTES_MAX:
+        raise refusal(f"ERR the elements of one PFADD may have at most {ELEMENTS_BYTES_MAX} bytes: split it")
+
+
+def _check_keys(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `InvalidRequest` if a PFCOUNT or PFMERGE has more than `MERGED_KEYS_MAX` keys."""
+    if len(arguments) - 1 > MERGED_KEYS_MAX:
+        raise refusal(f"ERR one command may combine at most {MERGED_KEYS_MAX} HyperLogLogs: merge them in steps")
+
+
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand("pfadd", -2, "write denyoom fast", ONE_KEY, _pfadd, check=_check_elements),
+    RedisCommand("pfcount", -2, "readonly", ALL_KEYS, _pfcount, check=_check_keys),
+    RedisCommand("pfmerge", -2, "write denyoom", ALL_KEYS, _pfmerge, check=_check_keys, access="rw r"),
+]
