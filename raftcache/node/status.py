@@ -12,6 +12,7 @@ from raftcache.shard.env import Env
 from raftcache.shard.replica.replica import Replica
 from raftcache.shard.rpc.declaration import Rpc
 from raftcache.shard.settings import MS
+from raftcache.statemachine.model.slots import is_pinned
 
 ROLE_NAMES: Final = {
     RaftRole.FOLLOWER: "follower",
@@ -58,6 +59,10 @@ class ReplicaStatus(Struct, kw_only=True):
     keys: int
     """The number of keys in the replica's state, or -1 if it has no state."""
     state_bytes: int
+    pinned_bytes: dict[int, int]
+    """The bytes that the replica holds of each pinned namespace that has keys there, by the namespace's number."""
+    requests_per_second: int
+    """The recent rate of the requests that the replica receives."""
     stopped: str
     """Why the replica has stopped, or "" if it runs."""
     log_incomplete: str
@@ -107,6 +112,10 @@ class NodeStatus(Struct, kw_only=True):
     election_timeout_ms: int
     free_bytes: int
     """The bytes that the node can store before it refuses writes."""
+    memory_short: bool
+    """Whether the node has used four fifths of the memory that it may use before it refuses writes."""
+    cpu_percent: int
+    """The recent CPU use of the node's process, in per cent of one core."""
     write_refusal: str
     """Why the node refuses writes for lack of disk space or memory, or "" if it accepts them."""
     disk_full: bool
@@ -144,6 +153,7 @@ def node_status(
     balancing are added to them.
     """
     network, latency, metadata = env.network, engine.log.latency, engine.metadata
+    reserve = env.settings.memory_reserve_bytes
     notices = dict.fromkeys(engine.backups.notices(), "node_notice")
     notices |= dict.fromkeys(engine.scrub.notices(), "damage_found")
     notices |= dict.fromkeys(engine.controller.notices(), "not_healing")
@@ -154,6 +164,8 @@ def node_status(
         started_ms=started_ms,
         election_timeout_ms=env.settings.election_timeout_ticks * env.settings.tick_ns // MS,
         free_bytes=engine.space_guard.free_bytes(),
+        memory_short=5 * (env.memory_free() - reserve) < env.settings.memory_bytes_max - reserve,
+        cpu_percent=engine.load_reporter.cpu_percent,
         write_refusal=engine.space_guard.write_refusal,
         disk_full=bool(engine.space_guard.disk_low),
         log_damage=engine.log_repair.problem,
@@ -193,6 +205,8 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         can_lead=raft.promotable(),
         keys=replica.machine.record_count if replica.machine is not None else -1,
         state_bytes=replica.space.state_bytes,
+        pinned_bytes=_pinned_bytes(replica),
+        requests_per_second=engine.load_reporter.request_rates.get(replica.replica_id, 0),
         stopped=replica.stopped,
         log_incomplete=log_incomplete,
         replaying=replica.is_replaying and raft.promotable(),
@@ -201,6 +215,14 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         unreachable_logs=engine.log_refill.unreachable_logs(replica),
         as_leader=_leader_status(engine, replica) if raft.role is RaftRole.LEADER and not replica.stopped else None,
     )
+
+
+def _pinned_bytes(replica: Replica) -> dict[int, int]:
+    """Returns the bytes that the replica holds of each pinned namespace that has keys there, by its number."""
+    if replica.machine is None:
+        return {}
+    table = replica.machine.namespaces
+    return {number: size for number in filter(is_pinned, table.shares) if (size := table.usage(number).record_bytes)}
 
 
 def _leader_status(engine: Engine, replica: Replica) -> LeaderStatus:

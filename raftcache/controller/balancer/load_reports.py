@@ -7,6 +7,7 @@ quiesced Raft group.
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from raftcache.clock import NS_PER_SECOND
 from raftcache.ids import NodeId, ReplicaId, ShardId
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
@@ -20,6 +21,10 @@ from raftcache.shard.settings import MS
 
 STOPPED_EVERY_TICKS = 10
 """How often the node looks for stopped replicas. That is a pass over all its replicas, once a second."""
+USAGE_EVERY_TICKS = 300
+"""The period over which the node averages its CPU use and its replicas' request rates for `raftcache status`. With the
+default tick this is 30 s, which a short burst does not fill.
+"""
 
 
 class ShardLoad(NamedTuple):
@@ -90,6 +95,12 @@ class LoadReporter:
         self._space = space
         self._idle_ns = self._lost_ns = 0
         self._stopped_ms: dict[ReplicaId, int] = {}
+        self.cpu_percent = 0
+        """The CPU time that the process used in the last `USAGE_EVERY_TICKS`, in per cent of one core."""
+        self.request_rates: dict[ReplicaId, int] = {}
+        """The requests per second that each replica received in the last `USAGE_EVERY_TICKS`."""
+        self._measured_ns, self._cpu_ns = env.clock.monotonic_ns(), env.cpu_ns()
+        self._requests: dict[ReplicaId, int] = {}
 
     def tick(self) -> None:
         """Updates the measurements for this node's load report: how long the process was stalled (this timer tick is
@@ -109,6 +120,20 @@ class LoadReporter:
                 replica: self._stopped_ms[replica] + passed_ms if replica in self._stopped_ms else 0
                 for replica in [*stopped, *self._lifecycle.absent]
             }
+        if env.timers.is_due(USAGE_EVERY_TICKS):
+            self._measure_usage()
+
+    def _measure_usage(self) -> None:
+        """Sets `cpu_percent` and `request_rates` to the averages since the last call."""
+        now_ns, cpu_ns = self._env.clock.monotonic_ns(), self._env.cpu_ns()
+        passed_ns = max(1, now_ns - self._measured_ns)
+        requests = {number: replica.requests_received for number, replica in self._registry.replicas.items()}
+        self.cpu_percent = 100 * (cpu_ns - self._cpu_ns) // passed_ns
+        self.request_rates = {
+            number: max(0, count - self._requests.get(number, 0)) * NS_PER_SECOND // passed_ns
+            for number, count in requests.items()
+        }
+        self._measured_ns, self._cpu_ns, self._requests = now_ns, cpu_ns, requests
 
     def report(self) -> LoadReport:
         """Returns this node's current load report for the balancer."""

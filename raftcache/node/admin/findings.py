@@ -46,6 +46,7 @@ NOTICES: Final = {
     "job_stalled": "`raftcache jobs show` says what it waits for: docs/operating/stuck-change.md",
     "node_drained": "`raftcache node undrain` lets it lead again",
     "upgrade_unfinished": "finish it once you will not go back: docs/operating/upgrade.md",
+    "pinned_near_limit": "more nodes do not help: give its nodes more room, or make it sharded: docs/operating/hot-shard.md",
     "node_notice": "",
 }
 """The advice for each code of a notice. A notice needs attention, but the cluster still counts as healthy."""

@@ -5,6 +5,7 @@ The times come from `telemetry.problem_times` on each node.
 """
 
 from collections.abc import Iterator
+from typing import Final
 
 from raftcache.catalog.jobs import DecommissionSpec, JobState, ReplaceSpec, ReplicaChangeSpec
 from raftcache.catalog.metadata import ClusterMetadata, NodeState
@@ -16,13 +17,17 @@ from raftcache.node.admin.findings import NOTICES, PROBLEMS, Finding
 from raftcache.node.admin.model import ClusterInfo, ShardInfo
 from raftcache.node.status import LeaderStatus, NodeStatus, ReplicaStatus
 from raftcache.shard.raft_groups.log_latency import STUCK_NS, is_much_slower
-from raftcache.shard.settings import MS
+from raftcache.shard.settings import MIB, MS
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.telemetry.events import redact_keys
 
 NodeStatuses = dict[NodeId, NodeStatus]
 """The status reports of the nodes that responded."""
 ReplicaStatuses = dict[ReplicaId, ReplicaStatus]
 """The status reports of the replicas on the nodes that responded."""
+
+BUSY_CPU_PERCENT: Final = 80
+"""The CPU use, in per cent of one core, from which a node counts as near its limit. Its event loop has one thread."""
 
 
 def find_problems(
@@ -41,6 +46,7 @@ def find_problems(
     for node, status in statuses.items():
         found.extend(_node_findings(node, metadata.display_name(node), status))
     found.extend(_slow_disk_findings(metadata, statuses))
+    found.extend(_pinned_findings(metadata, info, statuses, reports))
     found.extend(_job_findings(metadata, statuses))
     found.extend(_cluster_findings(metadata, info))
     found.extend(label_findings(metadata))
@@ -248,6 +254,55 @@ def _leader_findings(
 def _statuses_of_shard_nodes(shard: ShardInfo, statuses: NodeStatuses) -> list[NodeStatus]:
     """Returns the status reports of the responding nodes that hold a replica of the shard."""
     return [statuses[replica.node] for replica in shard.replicas if replica.node in statuses]
+
+
+def _pinned_findings(
+    metadata: ClusterMetadata, info: ClusterInfo, statuses: NodeStatuses, reports: ReplicaStatuses
+) -> Iterator[Finding]:
+    """Yields a notice for each pinned namespace that nears the disk space or memory of a node, and for each shard whose
+    pinned namespaces near the CPU of its leader. More nodes would not help, because such a namespace lies in one shard.
+    """
+    pinned = [each for each in metadata.namespaces.by_name.values() if is_pinned(each.number)]
+    if not pinned:
+        return
+    names = {each.number: each.name for each in pinned}
+    for node, status in statuses.items():
+        yield from _pinned_space_findings(names, node, metadata.display_name(node), status)
+    shards = [shard for shard in info.shards if shard.ranges]
+    rates = {each.shard: reports[each.leader].requests_per_second for each in shards if each.leader in reports}
+    total = sum(rates.values())
+    for shard in shards:
+        leader, rate = statuses.get(shard.leader_node), rates.get(shard.shard, 0)
+        # Sharded namespaces load all shards alike, so only twice the average of the others points to a pinned one.
+        stands_out = rate > 0 and rate * (len(rates) - 1) >= 2 * (total - rate)
+        if leader is None or leader.cpu_percent < BUSY_CPU_PERCENT or not stands_out:
+            continue
+        if held := [
+            each.name for each in pinned if any(lo <= pinned_slot(each.number) < hi for lo, hi in shard.ranges)
+        ]:
+            text = (
+                f"pinned namespace {' or '.join(held)} nears the CPU of node {metadata.display_name(shard.leader_node)}, "
+                f"which leads its shard {shard.shard} and uses {leader.cpu_percent} % of a core"
+            )
+            yield Finding("pinned_near_limit", text, shard.leader_node, shard.shard)
+
+
+def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
+    """Yields a notice for each pinned namespace that makes up a quarter or more of one node's data, if the node is short
+    of memory, or its disk would not let the namespace grow by half. `names` has the pinned namespaces by number.
+    """
+    stored = sum([replica.state_bytes for replica in status.replicas])
+    for replica in status.replicas:
+        for number, size in replica.pinned_bytes.items():
+            if number not in names or 4 * size < stored:
+                continue
+            subject = f"pinned namespace {names[number]} ({size / MIB:.0f} MiB)"
+            # A node that refuses writes for lack of memory reports no free bytes, whatever its disk has.
+            if 2 * status.free_bytes < size and (status.disk_full or not status.write_refusal):
+                text = f"{subject} nears the disk space of node {name}: {status.free_bytes / MIB:.0f} MiB are left"
+                yield Finding("pinned_near_limit", text, node, replica.shard)
+            if status.memory_short:
+                yield Finding("pinned_near_limit", f"{subject} nears the memory of node {name}", node, replica.shard)
 
 
 def _job_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> Iterator[Finding]:

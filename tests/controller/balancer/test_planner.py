@@ -149,6 +149,15 @@ def test_a_hot_shard_gets_its_leader_to_itself() -> None:
     assert ({PreferLeader}, {6, 9}) == ({type(each) for each in decided}, {each.shard for each in decided})
 
 
+@pytest.mark.parametrize("nodes", [3, 4, 7])
+def test_one_shard_with_nearly_all_data_and_load_stays_where_it_is(nodes: int) -> None:
+    """Such is the shard of a large pinned namespace. Others make room for it once, and noise then moves nothing."""
+    cluster = ModelCluster(nodes, 9)
+    cluster.sizes[3], cluster.loads[3] = 20_000 * MIB, 50_000
+    assert 3 not in {each.shard for each in cluster.settle()}
+    assert [] == under_noise(cluster)
+
+
 @sizes
 def test_nodes_that_flap_move_nothing(nodes: int, shards: int) -> None:
     """No replica moves while a quarter of the nodes go down and return within `heal.after`."""
