@@ -281,7 +281,7 @@ class SyncMethods:
         timeout: float | None = None,
     ) -> TxnResult[Any]:
         """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-        slot: give them a common `{tag}`.
+        slot: give them a common `{tag}`, or use a pinned namespace.
 
         `guard` is the fencing token of a held lock (`lock.guard`).
 
@@ -727,7 +727,7 @@ class AsyncMethods:
         timeout: float | None = None,
     ) -> TxnResult[Any]:
         """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-        slot: give them a common `{tag}`.
+        slot: give them a common `{tag}`, or use a pinned namespace.
 
         `guard` is the fencing token of a held lock (`lock.guard`).
 
@@ -1127,7 +1127,7 @@ class PipelineMethods:
         guard: Guard | None = None,
     ) -> "Future[TxnResult[Any]]":
         """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-        slot: give them a common `{tag}`.
+        slot: give them a common `{tag}`, or use a pinned namespace.
 
         `guard` is the fencing token of a held lock (`lock.guard`).
 
@@ -1337,7 +1337,7 @@ class AsyncPipelineMethods:
         guard: Guard | None = None,
     ) -> "asyncio.Future[TxnResult[Any]]":
         """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-        slot: give them a common `{tag}`.
+        slot: give them a common `{tag}`, or use a pinned namespace.
 
         `guard` is the fencing token of a held lock (`lock.guard`).
 

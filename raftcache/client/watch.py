@@ -21,7 +21,7 @@ from raftcache.client.sync_driver import SyncDriver
 from raftcache.client.watch_stream import PROGRESS_MS, AsyncResumingStream, SyncResumingStream
 from raftcache.clock import NS_PER_SECOND
 from raftcache.errors import InvalidRequest
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.watch_position import WatchPosition
 from raftcache.v1 import watch_pb2
 
@@ -111,7 +111,7 @@ class _EventBuffer:
         position, unfinished = WatchPosition.decode(self._before), self._events[self._taken].revision
         for event in self._events[: self._taken]:
             if event.revision < unfinished:
-                position.advance(slot_of(event.key), event.revision)
+                position.advance(slot_in(position.namespace, event.key), event.revision)
         return position.encode()
 
     def _is_empty(self) -> bool:

@@ -11,7 +11,8 @@ Rules of this file:
 - quota moves between shards only when every shard has confirmed the last allocation that was sent to it in this term, so
   that none is in flight. While a shard is unreachable no quota moves, but new settings still reach the other shards;
 - a changed limit is divided again at once. It holds as soon as all shards have their new shares;
-- a cluster without limits sends nothing once its shards are up to date.
+- the limits of a pinned namespace are not divided. Every shard is given all of them, since only one can hold its keys;
+- a cluster without limits to divide sends nothing once its shards are up to date.
 """
 
 import struct
@@ -35,7 +36,7 @@ from raftcache.shard.raft_groups.registry import ReplicaRegistry
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE, NodeNamespaceUsage
 from raftcache.shard.settings import MS
-from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned
 from raftcache.statemachine.operations import SetNamespaces
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaAllocation, QuotaShare
 
@@ -152,7 +153,9 @@ class QuotaAllocator:
             and report.allotment.epoch == listed.epoch
         }
         settled = len(confirmed) == len(slots)
-        self._idle = settled and not any(namespace.is_limited() for namespace in listed.by_name.values())
+        self._idle = settled and not any(
+            each.is_limited() and not is_pinned(each.number) for each in listed.by_name.values()
+        )
         division = _QuotaSplit(slots, reports, settled=settled)
         by_namespace = [division.shares_of(namespace) for namespace in listed.by_name.values()]
         for place, shard in enumerate(slots):
@@ -188,6 +191,8 @@ class _QuotaSplit:
 
     def shares_of(self, namespace: Namespace) -> list[QuotaShare]:
         """Returns each shard's share of the namespace's byte limit and key limit."""
+        if is_pinned(namespace.number):
+            return [QuotaShare(namespace, namespace.bytes_max, namespace.keys_max)] * len(self._slots)
         nothing = ReplicaNamespaceUsage(QuotaShare(Namespace()))
         held = [holdings.get(namespace.number, nothing) for holdings in self._holdings]
         pairs, evicts = list(zip(self._slots, held, strict=True)), namespace.eviction is not Eviction.NONE

@@ -8,6 +8,7 @@ from raftcache.errors import Unavailable
 from raftcache.gateway.gateway import Gateway
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.operations import Operation, PickKey, Scan, ScanResult
 
 
@@ -19,6 +20,15 @@ def all_shards(gateway: Gateway) -> list[ShardId]:
     if not shards:
         raise Unavailable("this node knows no shards: the cluster is not initialised, or it has not joined yet")
     return shards
+
+
+def shards_of_namespace(gateway: Gateway, namespace: int) -> list[ShardId]:
+    """Returns the ids of the shards that may hold keys of the namespace with this number: one if it is pinned, and
+    otherwise all. Raises: `Unavailable` if this node knows no shards.
+    """
+    if is_pinned(namespace) and (owner := gateway.routes.slot_owners()[pinned_slot(namespace)]) >= 0:
+        return [owner]
+    return all_shards(gateway)
 
 
 Rounds = Generator[dict[ShardId, Operation], dict[ShardId, Reply], bytes]

@@ -6,8 +6,9 @@ from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceList
+from raftcache.catalog.restore import RESTORING_MESSAGE
 from raftcache.controller.quota_allocator import RPC_TIMEOUT_NS
-from raftcache.errors import RaftCacheError
+from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.ids import CATALOG_SHARD
 from raftcache.node.node import Node
 from raftcache.node.relay import RelayCallback
@@ -39,13 +40,16 @@ class NamespaceUpdater:
     ) -> None:
         """Applies `change` to the list of namespaces in the cluster metadata, then calls `done` with None or the error.
 
-        This node's copy of the list is refreshed too; the shards learn of the change later. Raises: `Unavailable`
-        outside a cluster.
+        This node's copy of the list is refreshed too; the shards learn of the change later. No change is made while a
+        backup is being restored. Raises: `Unavailable` outside a cluster.
         """
         node = self._node
 
         def transform(metadata: ClusterMetadata) -> ClusterMetadata:
             changed = change(metadata.namespaces)
+            if changed is not metadata.namespaces and metadata.restoring:
+                # The restore creates the namespaces, each of the kind and in the slot that it has in the backup.
+                raise Unavailable(RESTORING_MESSAGE)
             return metadata if changed is metadata.namespaces else replace(metadata, namespaces=changed)
 
         def updated(outcome: ClusterMetadata | RaftCacheError) -> None:

@@ -1004,7 +1004,7 @@ Global___RandomKeyResponse: _TypeAlias = RandomKeyResponse  # noqa: Y015
 @_typing.final
 class TransactionRequest(_message.Message):
     """Runs `then` if all conditions hold, else `otherwise`, atomically and at one revision. All keys must share a slot: give them
-    a common part in braces, as in `{user7}.name` and `{user7}.mail`.
+    a common part in braces, as in `{user7}.name` and `{user7}.mail`. In a pinned namespace they always do.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1101,19 +1101,23 @@ class OpenSessionRequest(_message.Message):
 
     SHARD_FIELD_NUMBER: _builtins.int
     KEY_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     shard: _builtins.int
     """The shard by its id."""
     key: _builtins.bytes
     """The shard that owns this key."""
+    namespace: _builtins.str
+    """The namespace of `key`, which matters if it is pinned. If empty, the default one."""
     def __init__(
         self,
         *,
         shard: _builtins.int = ...,
         key: _builtins.bytes = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "shard", b"shard", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "shard", b"shard", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "namespace", b"namespace", "shard", b"shard", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_target: _TypeAlias = _typing.Literal["shard", "key"]  # noqa: Y015
     _WhichOneofArgType_target: _TypeAlias = _typing.Literal["target", b"target"]  # noqa: Y015

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftcache/v1/shard_map.proto\x12\x0craftcache.v1\"\x11\n\x0fShardMapRequest\"\xa1\x01\n\x10ShardMapResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0f\n\x07\x63luster\x18\x02 \x01(\x04\x12(\n\x06shards\x18\x03 \x03(\x0b\x32\x18.raftcache.v1.ShardRoute\x12(\n\x05nodes\x18\x04 \x03(\x0b\x32\x19.raftcache.v1.NodeAddress\x12\x13\n\x0b\x61nswered_by\x18\x05 \x01(\x04J\x04\x08#\x10$\"\x88\x01\n\nShardRoute\x12\r\n\x05shard\x18\x01 \x01(\r\x12\'\n\x06ranges\x18\x02 \x03(\x0b\x32\x17.raftcache.v1.SlotRange\x12\x13\n\x0bleader_node\x18\x03 \x01(\x04\x12\x16\n\x0eleader_address\x18\x04 \x01(\t\x12\x15\n\rreplica_nodes\x18\x05 \x03(\x04\"#\n\tSlotRange\x12\n\n\x02lo\x18\x01 \x01(\r\x12\n\n\x02hi\x18\x02 \x01(\r\"A\n\x0bNodeAddress\x12\x0c\n\x04node\x18\x01 \x01(\x04\x12\x16\n\x0e\x63lient_address\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\tB\x1aZ\x18raftcache/v1;raftcachev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1craftcache/v1/shard_map.proto\x12\x0craftcache.v1\"$\n\x0fShardMapRequest\x12\x11\n\tnamespace\x18# \x01(\t\"\xe4\x01\n\x10ShardMapResponse\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0f\n\x07\x63luster\x18\x02 \x01(\x04\x12(\n\x06shards\x18\x03 \x03(\x0b\x32\x18.raftcache.v1.ShardRoute\x12(\n\x05nodes\x18\x04 \x03(\x0b\x32\x19.raftcache.v1.NodeAddress\x12\x13\n\x0b\x61nswered_by\x18\x05 \x01(\x04\x12\x17\n\x0fnamespace_found\x18\x06 \x01(\x08\x12\x18\n\x0bpinned_slot\x18\x07 \x01(\rH\x00\x88\x01\x01\x42\x0e\n\x0c_pinned_slotJ\x04\x08#\x10$\"\x88\x01\n\nShardRoute\x12\r\n\x05shard\x18\x01 \x01(\r\x12\'\n\x06ranges\x18\x02 \x03(\x0b\x32\x17.raftcache.v1.SlotRange\x12\x13\n\x0bleader_node\x18\x03 \x01(\x04\x12\x16\n\x0eleader_address\x18\x04 \x01(\t\x12\x15\n\rreplica_nodes\x18\x05 \x03(\x04\"#\n\tSlotRange\x12\n\n\x02lo\x18\x01 \x01(\r\x12\n\n\x02hi\x18\x02 \x01(\r\"A\n\x0bNodeAddress\x12\x0c\n\x04node\x18\x01 \x01(\x04\x12\x16\n\x0e\x63lient_address\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\tB\x1aZ\x18raftcache/v1;raftcachev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,13 +33,13 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\030raftcache/v1;raftcachev1'
   _globals['_SHARDMAPREQUEST']._serialized_start=46
-  _globals['_SHARDMAPREQUEST']._serialized_end=63
-  _globals['_SHARDMAPRESPONSE']._serialized_start=66
-  _globals['_SHARDMAPRESPONSE']._serialized_end=227
-  _globals['_SHARDROUTE']._serialized_start=230
-  _globals['_SHARDROUTE']._serialized_end=366
-  _globals['_SLOTRANGE']._serialized_start=368
-  _globals['_SLOTRANGE']._serialized_end=403
-  _globals['_NODEADDRESS']._serialized_start=405
-  _globals['_NODEADDRESS']._serialized_end=470
+  _globals['_SHARDMAPREQUEST']._serialized_end=82
+  _globals['_SHARDMAPRESPONSE']._serialized_start=85
+  _globals['_SHARDMAPRESPONSE']._serialized_end=313
+  _globals['_SHARDROUTE']._serialized_start=316
+  _globals['_SHARDROUTE']._serialized_end=452
+  _globals['_SLOTRANGE']._serialized_start=454
+  _globals['_SLOTRANGE']._serialized_end=489
+  _globals['_NODEADDRESS']._serialized_start=491
+  _globals['_NODEADDRESS']._serialized_end=556
 # @@protoc_insertion_point(module_scope)

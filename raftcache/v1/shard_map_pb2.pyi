@@ -5,7 +5,7 @@ The routing table: which node to ask for which key.
 
 A key's slot is the CRC-16/XMODEM of the key modulo 16384. If the key has a part in braces, only that part counts: the
 bytes between the first `{` and the first `}` after it, if there are any. This is the rule of Redis Cluster. Test vectors
-are in proto/slot_vectors.json.
+are in proto/slot_vectors.json. In a pinned namespace, all keys lie in one slot instead: `ShardMapResponse.pinned_slot`.
 """
 
 from collections import abc as _abc
@@ -29,12 +29,17 @@ class ShardMapRequest(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The namespace that the client uses, to learn whether it is pinned. If empty, the default one, which never is."""
     def __init__(
         self,
+        *,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -51,12 +56,20 @@ class ShardMapResponse(_message.Message):
     SHARDS_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     ANSWERED_BY_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FOUND_FIELD_NUMBER: _builtins.int
+    PINNED_SLOT_FIELD_NUMBER: _builtins.int
     epoch: _builtins.int
     """Grows with every change of the table. The table with the greater epoch is the newer one."""
     cluster: _builtins.int
     """The cluster's id; never changes. A different one means that the address leads to another cluster."""
     answered_by: _builtins.int
     """The node that sent this response."""
+    namespace_found: _builtins.bool
+    """Whether the request names a namespace that exists, and in which the user has some right."""
+    pinned_slot: _builtins.int
+    """The slot of all keys of that namespace, if it was found and is pinned. A flush changes the slot but not its shard. A
+    namespace that is created anew may get another shard.
+    """
     @_builtins.property
     def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___ShardRoute]:
         """Every shard that owns slots, in the order of their ids."""
@@ -73,12 +86,16 @@ class ShardMapResponse(_message.Message):
         shards: _abc.Iterable[Global___ShardRoute] | None = ...,
         nodes: _abc.Iterable[Global___NodeAddress] | None = ...,
         answered_by: _builtins.int = ...,
+        namespace_found: _builtins.bool = ...,
+        pinned_slot: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "pinned_slot", b"pinned_slot"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "cluster", b"cluster", "epoch", b"epoch", "nodes", b"nodes", "shards", b"shards"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "answered_by", b"answered_by", "cluster", b"cluster", "epoch", b"epoch", "namespace_found", b"namespace_found", "nodes", b"nodes", "pinned_slot", b"pinned_slot", "shards", b"shards"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__pinned_slot: _TypeAlias = _typing.Literal["pinned_slot"]  # noqa: Y015
+    _WhichOneofArgType__pinned_slot: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__pinned_slot) -> _WhichOneofReturnType__pinned_slot | None: ...
 
 Global___ShardMapResponse: _TypeAlias = ShardMapResponse  # noqa: Y015
 

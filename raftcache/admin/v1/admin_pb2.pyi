@@ -150,6 +150,30 @@ EVICTION_S3FIFO: Eviction.ValueType  # 5
 """Remove the keys that were not used again, new ones first (S3-FIFO). It is the best choice for most caches."""
 Global___Eviction: _TypeAlias = Eviction  # noqa: Y015
 
+class _NamespaceKind:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _NamespaceKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NamespaceKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    NAMESPACE_KIND_UNSPECIFIED: _NamespaceKind.ValueType  # 0
+    """Keep the current kind. A new namespace is sharded, unless it is a Redis database: that gets the kind of new databases."""
+    NAMESPACE_KIND_SHARDED: _NamespaceKind.ValueType  # 1
+    """Each key lies in its hash slot, so the namespace uses all shards."""
+    NAMESPACE_KIND_PINNED: _NamespaceKind.ValueType  # 2
+    """All keys lie in one slot, so a transaction may use any of them. The namespace is as large and as fast as one shard."""
+
+class NamespaceKind(_NamespaceKind, metaclass=_NamespaceKindEnumTypeWrapper):
+    """How a namespace divides its keys over the shards."""
+
+NAMESPACE_KIND_UNSPECIFIED: NamespaceKind.ValueType  # 0
+"""Keep the current kind. A new namespace is sharded, unless it is a Redis database: that gets the kind of new databases."""
+NAMESPACE_KIND_SHARDED: NamespaceKind.ValueType  # 1
+"""Each key lies in its hash slot, so the namespace uses all shards."""
+NAMESPACE_KIND_PINNED: NamespaceKind.ValueType  # 2
+"""All keys lie in one slot, so a transaction may use any of them. The namespace is as large and as fast as one shard."""
+Global___NamespaceKind: _TypeAlias = NamespaceKind  # noqa: Y015
+
 @_typing.final
 class GetClusterRequest(_message.Message):
     """Asks for the status of the whole cluster."""
@@ -1588,16 +1612,20 @@ class LocateKeyRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     KEY_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
+    namespace: _builtins.str
+    """Its namespace, which matters if it is pinned. If empty, the default one."""
     def __init__(
         self,
         *,
         key: _builtins.bytes = ...,
+        namespace: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "namespace", b"namespace"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1639,6 +1667,7 @@ class NamespaceSettings(_message.Message):
     KEYS_MAX_FIELD_NUMBER: _builtins.int
     EVICTION_FIELD_NUMBER: _builtins.int
     DEFAULT_TTL_MS_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
     bytes_max: _builtins.int
     """The limit of bytes, of all shards together."""
     keys_max: _builtins.int
@@ -1647,6 +1676,8 @@ class NamespaceSettings(_message.Message):
     """The eviction policy. Every policy but `EVICTION_NONE` needs a limit."""
     default_ttl_ms: _builtins.int
     """The TTL of keys that are written without one."""
+    kind: Global___NamespaceKind.ValueType
+    """The kind. It is chosen at creation, and cannot be changed."""
     def __init__(
         self,
         *,
@@ -1654,10 +1685,11 @@ class NamespaceSettings(_message.Message):
         keys_max: _builtins.int | None = ...,
         eviction: Global___Eviction.ValueType = ...,
         default_ttl_ms: _builtins.int | None = ...,
+        kind: Global___NamespaceKind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max", "_default_ttl_ms", b"_default_ttl_ms", "_keys_max", b"_keys_max", "bytes_max", b"bytes_max", "default_ttl_ms", b"default_ttl_ms", "keys_max", b"keys_max"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max", "_default_ttl_ms", b"_default_ttl_ms", "_keys_max", b"_keys_max", "bytes_max", b"bytes_max", "default_ttl_ms", b"default_ttl_ms", "eviction", b"eviction", "keys_max", b"keys_max"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max", "_default_ttl_ms", b"_default_ttl_ms", "_keys_max", b"_keys_max", "bytes_max", b"bytes_max", "default_ttl_ms", b"default_ttl_ms", "eviction", b"eviction", "keys_max", b"keys_max", "kind", b"kind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__bytes_max: _TypeAlias = _typing.Literal["bytes_max"]  # noqa: Y015
     _WhichOneofArgType__bytes_max: _TypeAlias = _typing.Literal["_bytes_max", b"_bytes_max"]  # noqa: Y015
@@ -1682,8 +1714,13 @@ class CreateNamespaceRequest(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     SETTINGS_FIELD_NUMBER: _builtins.int
+    PINNED_SLOT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """1 to 64 of `a-z 0-9 _ . -`, beginning with a letter or digit."""
+    pinned_slot: _builtins.int
+    """The slot of a namespace of `NAMESPACE_KIND_PINNED`, as a restore needs it. If unset, it lies in a shard with the fewest
+    pinned namespaces.
+    """
     @_builtins.property
     def settings(self) -> Global___NamespaceSettings:
         """The settings. By default a namespace has no limit and no default TTL."""
@@ -1693,12 +1730,15 @@ class CreateNamespaceRequest(_message.Message):
         *,
         name: _builtins.str = ...,
         settings: Global___NamespaceSettings | None = ...,
+        pinned_slot: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "pinned_slot", b"pinned_slot", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "settings", b"settings"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "name", b"name", "pinned_slot", b"pinned_slot", "settings", b"settings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__pinned_slot: _TypeAlias = _typing.Literal["pinned_slot"]  # noqa: Y015
+    _WhichOneofArgType__pinned_slot: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__pinned_slot) -> _WhichOneofReturnType__pinned_slot | None: ...
 
 Global___CreateNamespaceRequest: _TypeAlias = CreateNamespaceRequest  # noqa: Y015
 
@@ -1881,6 +1921,7 @@ class Namespace(_message.Message):
     SHARES_FIELD_NUMBER: _builtins.int
     SILENT_SHARDS_FIELD_NUMBER: _builtins.int
     STATISTICS_HIDDEN_FIELD_NUMBER: _builtins.int
+    PINNED_SLOT_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Its name."""
     used_bytes: _builtins.int
@@ -1896,16 +1937,18 @@ class Namespace(_message.Message):
     expirations: _builtins.int
     """The number of expired keys removed since the namespace was created."""
     statistics_hidden: _builtins.bool
-    """Whether all but the name and the settings is left out, because the caller may neither read all keys of the
+    """Whether all but the name, the settings and the slot is left out, because the caller may neither read all keys of the
     namespace nor monitor the cluster.
     """
+    pinned_slot: _builtins.int
+    """The slot of all its keys, if it is pinned."""
     @_builtins.property
     def settings(self) -> Global___NamespaceSettings:
         """Its settings."""
 
     @_builtins.property
     def shares(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceShare]:
-        """The usage and quota share of each shard."""
+        """The usage and quota share of each shard. A pinned namespace has only one."""
 
     @_builtins.property
     def silent_shards(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
@@ -1925,12 +1968,15 @@ class Namespace(_message.Message):
         shares: _abc.Iterable[Global___NamespaceShare] | None = ...,
         silent_shards: _abc.Iterable[_builtins.int] | None = ...,
         statistics_hidden: _builtins.bool = ...,
+        pinned_slot: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["settings", b"settings"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "pinned_slot", b"pinned_slot", "settings", b"settings"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "misses", b"misses", "name", b"name", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot", "evictions", b"evictions", "expirations", b"expirations", "hits", b"hits", "keys", b"keys", "misses", b"misses", "name", b"name", "pinned_slot", b"pinned_slot", "settings", b"settings", "shares", b"shares", "silent_shards", b"silent_shards", "statistics_hidden", b"statistics_hidden", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__pinned_slot: _TypeAlias = _typing.Literal["pinned_slot"]  # noqa: Y015
+    _WhichOneofArgType__pinned_slot: _TypeAlias = _typing.Literal["_pinned_slot", b"_pinned_slot"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__pinned_slot) -> _WhichOneofReturnType__pinned_slot | None: ...
 
 Global___Namespace: _TypeAlias = Namespace  # noqa: Y015
 

@@ -5,6 +5,7 @@ Rules of this file:
 - The users go first, with the call that begins the restore. `raftcache.auth.restore` has the rules.
 - Namespaces get their limits last. A shard's share of a quota follows its usage, so the shard would evict keys while it
   is filled.
+- A namespace keeps its kind, and a pinned one its slot, under which its fencing tokens are stored.
 - Leases, locks and leased keys end with the old cluster. Fencing tokens are restored, so a token that was refused stays
   refused.
 """
@@ -23,7 +24,7 @@ from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.errors import PermissionDenied, Unauthenticated
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.lease_records import FENCES
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot, slot_in
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, SavedShard
 from raftcache.storage.backup.stream import BackupShardHeader, Columns
@@ -133,7 +134,7 @@ def restore_requests(
     requests: dict[int, admin_pb2.RestoreKeysRequest] = {}
     for record_key, record in zip(*columns, strict=True):
         number, entry = namespace_of(record_key), decode_record(record_key, record)
-        slot = slot_of(entry.key)
+        slot = slot_in(number, entry.key)
         if number not in names or entry.lease or not any(lo <= slot < hi for lo, hi in head.ranges):
             continue
         if number not in requests:
@@ -151,19 +152,24 @@ def restore_requests(
 
 def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
     """Makes sure that every namespace of the backup exists and has no limits, so that nothing is evicted during the
-    restore.
+    restore. One that exists with another kind or slot is replaced: it is empty, since no earlier run has written to it.
     """
     listed = admin.call_with_retries(
         "ListNamespaces", admin_pb2.ListNamespacesRequest(), admin_pb2.ListNamespacesResponse
     )
-    present = {namespace.name for namespace in listed.namespaces}
+    slots = {each.name: each.pinned_slot if each.HasField("pinned_slot") else None for each in listed.namespaces}
     for namespace in manifest.namespaces:
-        if namespace.name in present:
+        name, slot = namespace.name, pinned_slot(namespace.number) if is_pinned(namespace.number) else None
+        if name in slots and slots[name] == slot:
             unlimited = admin_pb2.NamespaceSettings(bytes_max=0, keys_max=0, eviction=admin_pb2.EVICTION_NONE)
-            _change_namespace(admin, namespace.name, unlimited)
-        else:
-            request = admin_pb2.CreateNamespaceRequest(name=namespace.name)
-            admin.call_with_retries("CreateNamespace", request, admin_pb2.CreateNamespaceResponse)
+            _change_namespace(admin, name, unlimited)
+            continue
+        if name in slots:
+            drop = admin_pb2.DropNamespaceRequest(name=name)
+            admin.call_with_retries("DropNamespace", drop, admin_pb2.DropNamespaceResponse)
+        request = admin_pb2.CreateNamespaceRequest(name=name, pinned_slot=slot)
+        request.settings.kind = admin_pb2.NAMESPACE_KIND_SHARDED if slot is None else admin_pb2.NAMESPACE_KIND_PINNED
+        admin.call_with_retries("CreateNamespace", request, admin_pb2.CreateNamespaceResponse)
 
 
 def _restore_settings(admin: AdminClient, manifest: BackupManifest) -> None:

@@ -92,17 +92,31 @@ def _settings_options(function: Callable[..., None]) -> Callable[..., None]:
 
 @namespace.command()
 @click.argument("name")
+@click.option(
+    "--pinned/--sharded",
+    default=None,
+    help="Keep all keys in one shard, so that any of them can change atomically together, or spread them over all shards.",
+)
 @_settings_options
 @target_options
 @output_option
-def create(name: str, settings: "admin_pb2.NamespaceSettings", target: Target, output: str) -> None:
+def create(
+    name: str, pinned: bool | None, settings: "admin_pb2.NamespaceSettings", target: Target, output: str
+) -> None:
     """Create a namespace.
 
-    Without options it has no limits, no eviction and no default TTL. The command may be repeated with the same options.
+    Without options it has no limits, no eviction and no default TTL. It is sharded, unless it is a Redis database (redis-0 to
+    redis-15): that gets the kind of new databases. The kind cannot be changed later. The command may be repeated with the same
+    options.
 
     \b
     raftcache namespace create sessions --max-bytes 4G --evict s3fifo --default-ttl 1h
+    raftcache namespace create redis-1 --sharded
     """
+    from raftcache.admin.v1 import admin_pb2
+
+    if pinned is not None:
+        settings.kind = admin_pb2.NAMESPACE_KIND_PINNED if pinned else admin_pb2.NAMESPACE_KIND_SHARDED
     _change(name, target, output, lambda admin: admin.create_namespace(name, settings))
 
 
@@ -209,13 +223,14 @@ def _fetch_namespaces(name: str, target: Target) -> list[dict[str, Any]]:
 
 
 def _namespace_document(found: "admin_pb2.Namespace") -> dict[str, Any]:
-    """Returns a namespace's limits, eviction policy, default TTL and statistics, and its usage on each shard, as a JSON
+    """Returns a namespace's kind, limits, eviction policy, default TTL and statistics, and its usage on each shard, as a JSON
     document. The statistics are None if the user may not see them.
     """
     from raftcache.admin.v1 import admin_pb2
 
     return {
         "name": found.name,
+        "kind": "pinned" if found.HasField("pinned_slot") else "sharded",
         **_limits(found.settings),
         "eviction": admin_pb2.Eviction.Name(found.settings.eviction).removeprefix("EVICTION_").lower(),
         "default_ttl_ms": found.settings.default_ttl_ms or None,
@@ -241,9 +256,9 @@ def _overview_table(documents: list[dict[str, Any]]) -> str:
     for each in documents:
         ttl = format_duration(each["default_ttl_ms"], unit="ms") if each["default_ttl_ms"] else NONE
         counts = [HIDDEN if each[name] is None else each[name] for name in COUNTS[2:]]
-        rows.append((each["name"], *_usage_cells(each), each["eviction"], ttl, *counts))
-    headings = ("NAME", "KEYS", "BYTES", "EVICT", "DEFAULT TTL", "HITS", "MISSES", "EVICTED", "EXPIRED")
-    return table(headings, rows, right=frozenset(range(5, 9)))
+        rows.append((each["name"], each["kind"], *_usage_cells(each), each["eviction"], ttl, *counts))
+    headings = ("NAME", "KIND", "KEYS", "BYTES", "EVICT", "DEFAULT TTL", "HITS", "MISSES", "EVICTED", "EXPIRED")
+    return table(headings, rows, right=frozenset(range(6, 10)))
 
 
 def _usage_cells(document: dict[str, Any]) -> tuple[str, str]:

@@ -4,7 +4,14 @@ import click
 
 from raftcache.cli.cluster.replicas import replicas
 from raftcache.cli.toolkit.failures import translate_errors
-from raftcache.cli.toolkit.options import Target, key_option, reject_extra_arguments, take_key, target_options
+from raftcache.cli.toolkit.options import (
+    Target,
+    key_option,
+    keys_options,
+    reject_extra_arguments,
+    take_key,
+    target_options,
+)
 from raftcache.cli.toolkit.output import JSON, bytes_document, output_option, write_json
 
 
@@ -43,7 +50,7 @@ def list_(target: Target, output: str) -> None:
 @shard.command()
 @click.argument("words", metavar="KEY", nargs=-1)
 @key_option
-@target_options
+@keys_options
 @output_option
 def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: str) -> None:
     """Show a key's slot, shard and nodes. The key need not exist.
@@ -59,7 +66,7 @@ def locate(words: tuple[str, ...], key_b64: bytes | None, target: Target, output
     key = take_key(left, key_b64)
     reject_extra_arguments(left)
     with translate_errors(writes=False), AdminClient(target) as admin:
-        place = admin.locate(key)
+        place = admin.locate(key, target.namespace)
         cluster = admin.cluster()
     found = find_shard(cluster, place.shard)
     names = [node_name(cluster, replica.node) for replica in found.replicas]

@@ -12,6 +12,7 @@ import functools
 import math
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -44,6 +45,7 @@ from raftcache.cli.toolkit.output import (
     write_value,
 )
 from raftcache.cli.toolkit.ttl_options import parse_ttl, ttl_options
+from raftcache.errors import RaftCacheError
 
 if TYPE_CHECKING:
     from raftcache.client import CasResult, Client, Entry, PutResult
@@ -55,6 +57,8 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 SHOWN_BYTES_MAX = 200
 """The most bytes of a value that an error message shows."""
+HINT_SECONDS = 1.0
+"""The timeout of the request by which `get` learns, after a miss, whether the cluster has Redis database 0."""
 
 
 def consistency_option(function: Decorated) -> Decorated:
@@ -196,7 +200,19 @@ def get(
             elif entry is not None:
                 write_value(entry.value)
     if missing:
-        raise keys_not_found(missing)
+        error = keys_not_found(missing)
+        if target.namespace in ("", "default") and _has_redis_database(target):
+            error.hint = "the keys of Redis clients are in other namespaces: --namespace redis-0 reads database 0"
+        raise error
+
+
+def _has_redis_database(target: Target) -> bool:
+    """Returns whether the cluster has Redis database 0, and the user some right in it. After an error it returns False."""
+    try:
+        with open_client(replace(target, namespace="redis-0")) as client:
+            return client.shard_map(timeout=HINT_SECONDS).namespace_found
+    except (CliError, RaftCacheError):
+        return False
 
 
 def _print_entry_json(key: bytes, entry: "Entry | None", consistency: "Consistency") -> None:

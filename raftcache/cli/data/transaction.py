@@ -72,7 +72,7 @@ def txn(file: Path | None, target: Target, output: str) -> None:
     """Run a transaction: compare, then write, atomically.
 
     Reads JSON from FILE or standard input. If all `conditions` hold, the operations of `then` run, else those of `otherwise` (exit
-    code 6). All keys must share a slot: give them a common part in braces.
+    code 6). All keys must share a slot: give them a common part in braces, or use a pinned namespace.
 
     \b
     {"conditions": [{"key": "{u7}.name", "value": "ann"},

@@ -132,9 +132,10 @@ class AdminClient:
         self._chosen_until_ns = self._clock.monotonic_ns() + int(ENDPOINT_CHOICE_SECONDS * NS_PER_SECOND)
         return widest
 
-    def locate(self, key: bytes) -> admin_pb2.LocateKeyResponse:
-        """Returns the slot of `key` and the shard that owns the slot."""
-        return self._read_metadata("LocateKey", admin_pb2.LocateKeyRequest(key=key), admin_pb2.LocateKeyResponse)
+    def locate(self, key: bytes, namespace: str = "") -> admin_pb2.LocateKeyResponse:
+        """Returns the slot of `key` in `namespace`, and the shard that owns the slot."""
+        request = admin_pb2.LocateKeyRequest(key=key, namespace=namespace)
+        return self._read_metadata("LocateKey", request, admin_pb2.LocateKeyResponse)
 
     def init(self, request: admin_pb2.InitRequest) -> admin_pb2.InitResponse:
         """Creates a cluster from the node at the first endpoint and the peers that `request` names."""

@@ -207,7 +207,8 @@ class Lease(Generic[Signal]):
         """Sends a lease or lock request to the shard of this lease, with retries, and returns the response. With
         `exactly_once` a retry is not applied twice.
         """
-        return send_lease_request(self._core, request, slot_of(self._key), timeout, exactly_once=exactly_once)
+        slot = self.id % SLOT_COUNT if self.id else slot_of(self._key)
+        return send_lease_request(self._core, request, slot, timeout, exactly_once=exactly_once)
 
     def _seconds_left(self) -> float:
         """Returns the seconds for which the holder may still rely on the lease."""

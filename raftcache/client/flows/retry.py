@@ -202,6 +202,9 @@ class RetryState:
         if reason == WrongShard.reason:
             routes.needs_refresh = True
             return True
+        if reason == SessionExpired.reason and self._core.options.namespace:
+            # The session may be of the wrong shard, because the namespace was created anew, pinned or sharded.
+            routes.needs_refresh = True
         return reason == SessionExpired.reason
 
     def backoff(self, failure: CallFailure, *, at_once: bool) -> float | None:

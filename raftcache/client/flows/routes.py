@@ -85,6 +85,8 @@ class ClientRoutes:
         """Whether the client may contact only this machine. Invariant: all seeds are then loopback addresses."""
         self._random = random
         self.table: SlotTable | None = None
+        self._pinned_slot = -1
+        """The slot of all keys of the client's namespace if that is pinned, and otherwise -1."""
         self.needs_refresh = True
         """Whether the shard map is missing or known to be out of date. The next call that needs it fetches it."""
         self.cluster = ""
@@ -109,10 +111,16 @@ class ClientRoutes:
         self.leader_reports: dict[str, LeaderReport] = {}
         """The shard map that each endpoint returned when a slow write last checked its leaders."""
 
-    def shard_of(self, slot: int) -> int:
-        """Returns the shard that owns `slot`, or `NO_SHARD` if the shard map is missing or `slot` is negative."""
+    def shard_of(self, slot: int, *, of_key: bool = True) -> int:
+        """Returns the shard that owns `slot`, or `NO_SHARD` if the shard map is missing or `slot` is negative.
+
+        `of_key` says that it is the hash slot of a key in the client's namespace, and not the slot of a lease. A pinned
+        namespace has the same shard for all keys.
+        """
         table = self.table
-        return NO_SHARD if table is None or slot < 0 else table.slots[slot]
+        if table is None or slot < 0:
+            return NO_SHARD
+        return table.slots[self._pinned_slot if of_key and self._pinned_slot >= 0 else slot]
 
     def endpoint_for(self, shard: int, *, stale: bool, now_ns: int) -> str:
         """Returns the address to which a request for `shard` should go. A `stale` read may go to any replica instead of
@@ -227,6 +235,7 @@ class ClientRoutes:
         self.needs_refresh = False
         if table is not None and response.epoch < table.epoch:
             return
+        self._pinned_slot = response.pinned_slot if response.HasField("pinned_slot") else -1
         for route in response.shards:
             if route.leader_address:
                 self.leaders[route.shard] = route.leader_address
@@ -260,4 +269,6 @@ def parse_shard_map(response: shard_map_pb2.ShardMapResponse) -> ShardMap:
             for route in response.shards
         ),
         tuple(NodeInfo(node.node, node.name, node.client_address) for node in response.nodes),
+        response.namespace_found,
+        response.pinned_slot if response.HasField("pinned_slot") else None,
     )

@@ -82,7 +82,9 @@ def send_with_retries(
     help.
     """
     routes = core.routes
-    if core.options.namespace and hasattr(message, "namespace"):
+    # A request that names only a lease has no namespace.
+    of_key = hasattr(message, "namespace")
+    if of_key and core.options.namespace:
         message.namespace = core.options.namespace
     sessions = core.sessions if writes else None
     by_slot = slot != NO_SLOT and (sessions is not None or core.options.routing == "direct")
@@ -95,7 +97,7 @@ def send_with_retries(
             if routes.needs_refresh and (by_slot or not (routes.cluster or method is SHARD_MAP)):
                 failure = yield from refresh_shard_map(core, retry)
             if failure is None:
-                shard = retry.shard = routes.shard_of(slot)
+                shard = retry.shard = routes.shard_of(slot, of_key=of_key)
                 if sessions is not None and ticket is None:
                     found = yield from take_ticket(core, retry, sessions, shard, slot)
                     if isinstance(found, CallFailure):
@@ -207,7 +209,8 @@ def refresh_shard_map(core: ClientCore, retry: RetryState) -> Flow[CallFailure |
     routes = core.routes
     # Other calls use the old map meanwhile, if there is one.
     routes.needs_refresh = routes.table is None
-    outcome = yield route_attempt(core, retry, SHARD_MAP, shard_map_pb2.ShardMapRequest(), NO_SHARD, writes=False)
+    request = shard_map_pb2.ShardMapRequest(namespace=core.options.namespace)
+    outcome = yield route_attempt(core, retry, SHARD_MAP, request, NO_SHARD, writes=False)
     if core.closed:
         raise retry.annotate(ClientClosed("the client was closed meanwhile"))
     if type(outcome) is not CallFailure:

@@ -525,7 +525,7 @@ def txn(
     guard: Guard | None = None,
 ) -> Operation[TxnResult[Any]]:
     """Runs `then` if all conditions hold, and `otherwise` if not, as one atomic transaction. All keys must be in one
-    slot: give them a common `{tag}`.
+    slot: give them a common `{tag}`, or use a pinned namespace.
 
     `guard` is the fencing token of a held lock (`lock.guard`).
 

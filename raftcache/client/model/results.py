@@ -200,10 +200,16 @@ class ShardMap:
     cluster: int
     shards: tuple[ShardInfo, ...]
     nodes: tuple[NodeInfo, ...]
+    namespace_found: bool = False
+    """Whether the client names a namespace that exists, and in which its user has some right."""
+    pinned_slot: int | None = None
+    """The slot of all keys of the client's namespace if that is pinned, and otherwise None."""
 
     def shard_of(self, key: str | bytes) -> ShardInfo:
-        """Returns the shard that owns a key. Raises: `LookupError` if none does."""
-        slot = slot_of(key.encode() if isinstance(key, str) else key)
+        """Returns the shard that owns a key of the client's namespace. Raises: `LookupError` if none does."""
+        slot = self.pinned_slot
+        if slot is None:
+            slot = slot_of(key.encode() if isinstance(key, str) else key)
         for shard in self.shards:
             if any(lo <= slot < hi for lo, hi in shard.ranges):
                 return shard

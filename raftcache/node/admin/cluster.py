@@ -58,7 +58,8 @@ from raftcache.shard.reconcile.replicated_document import pack_document
 from raftcache.shard.rpc.bootstrap import JOIN_CLUSTER
 from raftcache.shard.rpc.messages import TRANSFER_LEADER, TransferLeaderRequest
 from raftcache.shard.settings import MS
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in
+from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
 
 TRANSFER_TIMEOUT_NS = 3_000 * MS
 """How long an admin call waits for a shard to get a new leader. A leader transfer takes two round trips, and is aborted
@@ -111,10 +112,13 @@ class ClusterAdmin:
             await asyncio.sleep(0)
         return info
 
-    def locate(self, key: bytes) -> tuple[Slot, ShardId]:
-        """Returns the key's hash slot and the shard that owns it, by this node's copy of the cluster metadata."""
-        slot = slot_of(key)
-        return slot, self._node.require_engine().owner(slot)
+    def locate(self, key: bytes, namespace: str = "") -> tuple[Slot, ShardId]:
+        """Returns the slot of a key in the named or else the default namespace, and the shard that owns the slot, by this
+        node's copy of the cluster metadata. Raises: `NamespaceNotFound`.
+        """
+        engine = self._node.require_engine()
+        slot = slot_in(engine.metadata.namespaces.named(namespace or DEFAULT_NAME).number, key)
+        return slot, engine.owner(slot)
 
     # --- Nodes --------------------------------------------------------------------------------------------------------
 

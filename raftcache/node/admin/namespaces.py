@@ -11,6 +11,7 @@ from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
+from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
 from raftcache.node.admin.peer_client import POLL_SECONDS, PeerClient
@@ -18,6 +19,7 @@ from raftcache.node.node import Node
 from raftcache.shard.cache.namespace_usage import ReplicaUsageReport, newest_by_shard, read_reports
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.shard.settings import MS
+from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 
 PROPAGATION_TIMEOUT_NS: Final = 5_000 * MS
@@ -33,15 +35,28 @@ class NamespaceAdmin:
         self._node = node
         self._peers = PeerClient(node)
 
-    async def create(self, name: str, settings: NamespaceChange) -> str:
+    async def create(self, name: str, settings: NamespaceChange, slot: int | None = None) -> str:
         """Creates a namespace, waits until the nodes and shards know it, and returns a message for the operator.
+
+        `slot` is the slot that a pinned namespace must get. Without it, a shard with the fewest of them gets it.
 
         Raises: `InvalidRequest` for an invalid name or settings; `PreconditionFailed` if it exists with other settings,
         or there are too many.
         """
         shards = self._node.require_engine().metadata.shard_slots()
+        if slot is not None:
+            if not settings.pinned or slot >= SLOT_COUNT:
+                raise InvalidRequest(
+                    f"only a pinned namespace has a slot, which is below {SLOT_COUNT}",
+                    metadata={"field": "pinned_slot"},
+                )
+            shards = [((slot, slot + 1),)]
         listed = await self._update(lambda old: old.with_new(name, settings, shards))
-        return await self._wait_until_propagated(listed, f"namespace {name} is created")
+        number = listed.named(name).number
+        if slot is not None and slot != pinned_slot(number):
+            raise PreconditionFailed(f"namespace {name} exists, and is pinned to another slot")
+        where = f", pinned to shard {min(self._shards_of(number))}" if is_pinned(number) else ""
+        return await self._wait_until_propagated(listed, f"namespace {name} is created{where}")
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:
         """Changes a namespace's settings, waits until the nodes and shards know them, and returns a message that also
@@ -130,13 +145,18 @@ class NamespaceAdmin:
         """Returns the shards that own hash slots, and so hold keys of namespaces."""
         return {shard.shard for shard in self._node.require_engine().metadata.shards.values() if shard.ranges}
 
+    def _shards_of(self, number: int) -> set[ShardId]:
+        """Returns the shards that may hold keys of the namespace with this number."""
+        return {self._node.require_engine().owner(pinned_slot(number))} if is_pinned(number) else self._shards()
+
     def _info(self, namespace: Namespace, reports: list[ReplicaUsageReport]) -> NamespaceInfo:
         """Sums the replicas' usage reports into the statistics of one namespace. Hits and misses count on every
         replica, the rest once per shard.
         """
-        reports = [report for report in reports if namespace.number in report.namespaces]
+        shards = self._shards_of(namespace.number)
+        reports = [report for report in reports if report.shard in shards and namespace.number in report.namespaces]
         newest = newest_by_shard(reports)
-        info = NamespaceInfo(namespace, [], sorted(self._shards() - set(newest)))
+        info = NamespaceInfo(namespace, [], sorted(shards - set(newest)))
         for report in reports:
             info.hits += report.namespaces[namespace.number].hits
             info.misses += report.namespaces[namespace.number].misses

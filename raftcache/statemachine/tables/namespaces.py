@@ -28,7 +28,7 @@ from raftcache.statemachine.model.layout import (
 )
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.results import Failure
-from raftcache.statemachine.model.slots import serial_of
+from raftcache.statemachine.model.slots import is_pinned, serial_of
 from raftcache.statemachine.tables.meta import META_VERSION, NAMESPACES_KEY, NamespaceUsage, load_body
 
 DEFAULT_NAME: Final = "default"
@@ -304,6 +304,12 @@ class NamespaceTable:
                 QuotaExceeded.reason,
                 f"namespace {name} is limited to {limit} {unit}, and this shard has no key left to evict: keys with a lease "
                 f"stay, and with --evict ttl those without a TTL. Delete keys, or raise --max-{unit}",
+            )
+        if is_pinned(number):
+            return Failure(
+                QuotaExceeded.reason,
+                f"namespace {name} is limited to {limit} {unit}, and holds {held}: delete keys, or use `raftcache namespace set "
+                f"{name}` with a higher --max-{unit} or with --evict s3fifo",
             )
         return Failure(
             QuotaExceeded.reason,

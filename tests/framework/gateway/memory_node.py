@@ -291,6 +291,6 @@ class MemoryAdministration:
         self._ask("change_setting", name, value)
         return "set"
 
-    def locate(self, key: bytes) -> tuple[Slot, ShardId]:
-        self._ask("locate", key)
+    def locate(self, key: bytes, namespace: str) -> tuple[Slot, ShardId]:
+        self._ask("locate", key, namespace)
         return Slot(12182), ShardId(3)

@@ -36,7 +36,7 @@ from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.rpc.endpoint import RpcEndpoint
 from raftcache.shard.settings import MS, EngineSettings
 from raftcache.statemachine.model.limits import CEILINGS, KvLimits
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import Get, LeaseOperation, Operation, Put, SessionStamp
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.data_directory import DataDirectory
@@ -651,7 +651,7 @@ class InProcessCluster:
     ) -> PendingRequest:
         """Submits one request at `node`."""
         key = getattr(operation, "key", None)
-        slot = slot_of(key) if key is not None and shard is None else Slot(-1)
+        slot = slot_in(getattr(operation, "namespace", 0), key) if key is not None and shard is None else Slot(-1)
         if isinstance(operation, LeaseOperation):
             slot = operation.check(CEILINGS)
         deadline_ns = node.clock.monotonic_ns() + timeout_ns

@@ -5,7 +5,7 @@ from raftcache.ids import Index, ShardId, Slot, Term
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import CEILINGS, KvLimits
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SLOT_COUNT, serial_of, slot_in
 from raftcache.statemachine.operations import (
     Command,
     Failure,
@@ -91,7 +91,7 @@ class Shard:
         """Gives the shard the namespaces of these quota shares, in addition to the default one."""
         old = self.machine.namespaces.allocation
         listed = {share.namespace.number: share for share in (*FIRST_ALLOCATION.shares, *shares)}
-        next_number = max(old.next_number, max(listed) + 1)
+        next_number = max(old.next_number, max(map(serial_of, listed)) + 1)
         self.one(SetNamespaces(QuotaAllocation((1, old.stamp[1] + 1), old.epoch, next_number, tuple(listed.values()))))
 
     def open(self) -> int:
@@ -102,7 +102,7 @@ class Shard:
 
     def get(self, key: bytes, namespace: int = 0) -> KeyEntry | None:
         """Returns a key's entry, or None."""
-        slot = slot_of(key) if namespace != 1 else Slot(-1)
+        slot = slot_in(namespace, key) if namespace != 1 else Slot(-1)
         result = self.machine.read(Get(key, namespace), slot)
         assert isinstance(result, GetResult), result
         return result.entry

@@ -81,9 +81,18 @@ def before_each_part(monkeypatch: pytest.MonkeyPatch, act: Callable[[str], None]
 
 @pytest.mark.slow
 def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path: Path) -> None:
-    """A backup restores into another number of shards, even if one shard then holds all of a namespace that evicts."""
+    """A backup restores into another number of shards, even if one shard then holds all of a namespace that evicts.
+    Namespaces get the kind and the slot that they had, also if they exist already.
+    """
     command(old, "namespace", "create", "hot", "--max-keys", 100, "--evict", "lru", "--default-ttl", "1h")
     command(old, "cluster", "set", "read-leases", "on")
+    command(old, "namespace", "create", "queue", "--pinned")
+    with client(old, "queue") as queue:
+        queue.batch([ops.put(f"job{number}", b"") for number in range(20)])
+        with queue.lock("turn", ttl=600) as first:
+            fenced_off = first.guard
+        with queue.lock("turn", ttl=600) as second:
+            queue.put("job0", b"", guard=second.guard)
     with client(old) as rc, client(old, "hot") as hot:
         hot.batch([ops.put(f"{{t}}{number}", b"", ttl=math.inf) for number in range(45)])
         rc.put("timed", b"", ttl=5_000)
@@ -97,8 +106,14 @@ def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path
     assert "holds keys" in command(old, "backup", "restore", tmp_path / "b", code=ExitCode.PRECONDITION)
 
     with running(tmp_path / "new", nodes=1, shards=3) as new, client(new) as rc, client(new, "hot") as hot:
+        command(new, "namespace", "create", "queue", "--pinned")
+        command(new, "namespace", "create", "hot", "--pinned")
         command(new, "backup", "restore", tmp_path / "b")
         assert KEYS == {entry.key: entry.value for entry in rc.scan(prefix="key:")}
+        with client(new, "queue") as queue:
+            assert 20 == queue.count(prefix="job")
+            with pytest.raises(Fenced):
+                queue.put("job7", b"", guard=fenced_off)
         assert 3_000 < rc.ttl("timed") < left + 1
         assert [math.inf] * 45 == [entry.ttl for entry in hot.scan()]
         assert settings(old) == settings(new)
@@ -118,7 +133,7 @@ def test_a_restored_cluster_has_the_keys_and_fools_nobody(old: Cluster, tmp_path
 
 def settings(cluster: Cluster) -> tuple[Any, ...]:
     listed = cluster.admin(cluster.nodes[0]).ListNamespaces(admin_pb2.ListNamespacesRequest()).namespaces
-    return dict(cluster.info().settings), [(each.name, each.settings) for each in listed]
+    return dict(cluster.info().settings), {each.name: (each.settings, each.pinned_slot) for each in listed}
 
 
 @pytest.mark.slow

@@ -53,6 +53,7 @@ def test_backup_of_release_0_3_0_is_restored(tmp_path: Path) -> None:
         for database in (0, 3):
             with Redis("127.0.0.1", port, database) as redis:
                 assert b"db %d" % database == redis.get("from redis")
+        assert "pinned" not in operate(cluster, "namespace", "list")
         assert "lru" in operate(cluster, "namespace", "show", "pages")
         assert "1h" == cluster.info().settings["heal.after"]
 

@@ -22,7 +22,7 @@ from raftcache.statemachine.model.layout import DEFAULT_PREFIX, data_prefix, dec
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import PINNED, slot_of
 from raftcache.statemachine.operations import (
     Append,
     Command,
@@ -260,6 +260,19 @@ def test_write_that_a_quota_refused_does_not_appear(replica: Replica) -> None:
     flip_in(state, b"<fills it>")
     replica.run(Put(b"refused", b"1", namespace=16))
     assert [data_prefix(16) + b"refused"] == replica.recover(state)[1].keys
+
+
+def test_a_pinned_namespace_loses_only_its_damaged_key(replica: Replica) -> None:
+    """Its keys are accounted to its one slot. So the others are saved, and a later write of the lost one is distrusted."""
+    number = PINNED | 16
+    shares = (*FIRST_ALLOCATION.shares, QuotaShare(Namespace(number, "pinned")))
+    replica.run(SetNamespaces(replace(FIRST_ALLOCATION, stamp=(1, 1), next_number=17, shares=shares)))
+    replica.run(Put(b"hit", b"<is damaged>", namespace=number), Put(b"spared", b"1", namespace=number))
+    state = replica.checkpoint()
+    flip_in(state, b"<is damaged>")
+    replica.run(Append(b"hit", b"2", namespace=number), Append(b"spared", b"2", namespace=number))
+    saved, loss = replica.recover(state)
+    assert ([data_prefix(number) + b"hit"], len(KEYS) + 1) == (loss.keys, len(saved))
 
 
 def test_lost_metadata_costs_only_later_writes_and_unknown_expiries(replica: Replica) -> None:

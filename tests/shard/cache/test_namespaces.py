@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from raftcache.catalog.namespaces import NAMESPACES_MAX, NamespaceChange, initial_namespaces
+from raftcache.catalog.namespaces import NAMESPACES_MAX, NamespaceChange, NamespaceList, initial_namespaces
+from raftcache.controller.balancer import load_reports
 from raftcache.controller.quota_allocator import QuotaAllocator
 from raftcache.errors import InvalidRequest, NamespaceNotFound, PreconditionFailed, RaftCacheError
 from raftcache.gateway.gateway import Gateway, GatewaySettings
@@ -16,9 +17,10 @@ from raftcache.node.admin.model import NamespaceInfo
 from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import PINNED, SLOT_COUNT, is_pinned, pinned_slot, slot_of
 from raftcache.statemachine.operations import Put, PutMany
 from raftcache.statemachine.tables.namespaces import Eviction
+from raftcache.statemachine.verification import verify
 from raftcache.v1 import kv_pb2, lease_pb2
 from tests.framework.gateway.memory_node import CollectingSink, call_of
 from tests.framework.network.grpc_errors import details_of
@@ -40,7 +42,7 @@ class Cluster:
         self._submit = KvService(Gateway(self, routes, self.node.clock, KvLimits(), GatewaySettings())).attach(
             self._sink
         )
-        assert "namespace ours is created" == self.admin("create", NamespaceChange(**settings))
+        assert self.admin("create", NamespaceChange(**settings)).partition(",")[0] == "namespace ours is created"
 
     def submit(self, requests: list[Request], sink: ReplySink) -> None:
         self.requests += requests
@@ -304,3 +306,98 @@ def test_no_share_moves_while_an_allocation_may_still_arrive(monkeypatch: pytest
     taken = cluster.fill(30)
     cluster.nodes.tick(12)
     assert taken == cluster.fill(30)
+
+
+# --- Pinned namespaces ------------------------------------------------------------------------------------------------
+
+
+def test_a_pinned_namespace_has_its_keys_and_its_whole_quota_in_one_shard() -> None:
+    """Every kind of request on keys of any hash slots reaches that shard alone, and a drop frees the keys there."""
+    cluster = Cluster(pinned=True, keys_max=30)
+    call, number = cluster.call, cluster.info().namespace.number
+    shard = cluster.node.engine.owner(pinned_slot(number))
+    session = call("OpenSession", key=b"any", namespace="ours").session
+    cluster.requests.clear()
+    assert [""] * 20 == cluster.fill(20, b"k", session)
+    assert [""] * 10 + [FULL] == cluster.fill(11, b"l")
+    lease = call("GrantLease", key=b"k0", ttl_ms=600_000, namespace="ours").lease
+    puts = [{"put": {"key": b"k%d" % each, "value": b"new", "lease": lease}} for each in range(5)]
+    conditions = [{"key": b"l1", "exists": True}]
+    assert call("Transaction", conditions=conditions, then=puts, namespace="ours").succeeded
+    assert b"new" == call("Get", key=b"k3", namespace="ours").entry.value
+    assert 30 == call("Scan", namespace="ours").count
+    assert call("RandomKey", namespace="ours").key
+    token = call("DeleteRange", lo=b"l", namespace="ours").next_token
+    assert 10 == call("DeleteRange", lo=b"l", token=token, namespace="ours").deleted
+    assert {shard} == {each.shard or cluster.node.engine.owner(each.slot) for each in cluster.requests}
+    assert "CROSS_SLOT" == call("Put", key=b"k0", lease=lease)
+    call("RevokeLease", lease=lease)
+    assert [(shard, 15, 30)] == [(each.shard, each.keys, each.keys_max) for each in cluster.info().shares]
+    machine = cluster.nodes.lead(shard).replica(shard).machine
+    assert machine is not None
+    machine.flush()
+    assert [] == verify(machine.table.records).problems
+    cluster.admin("drop")
+    cluster.nodes.until(lambda: not machine.namespaces.usage(number).keys, "the keys are removed")
+
+
+def test_pinned_namespaces_spread_over_the_shards_and_stay_there_when_flushed() -> None:
+    """Each new one goes to a shard with the fewest, and no number is given twice."""
+    shards, listed = [((0, 10),), ((10, 9000),), ((9000, SLOT_COUNT),)], initial_namespaces()
+
+    def places() -> list[int]:
+        slots = [pinned_slot(listed.named(f"n{each}").number) for each in range(6)]
+        return [(slot >= 10) + (slot >= 9000) for slot in slots]
+
+    for each in range(6):
+        listed = listed.with_new(f"n{each}", NamespaceChange(pinned=True), shards)
+    listed = listed.with_new("sharded", NamespaceChange(), shards)
+    before, numbers = places(), [each.number for each in listed.by_name.values()][1:]
+    assert [0, 1, 2] == sorted(before[:3]) == sorted(before[3:])
+    listed = listed.with_flushed(numbers, shards)
+    flushed = [each.number for each in listed.by_name.values()][1:]
+    assert (before, [True] * 6 + [False]) == (places(), list(map(is_pinned, flushed)))
+    assert 14 == len({number % PINNED for number in numbers + flushed} & set(range(listed.next_number)))
+
+
+def test_the_kind_of_a_namespace_is_fixed_and_numbers_do_not_overflow() -> None:
+    """Asking for the other kind is refused, and so is a namespace whose number would not fit into its records."""
+    listed = initial_namespaces().with_new("ours", NamespaceChange(pinned=True))
+    assert listed is listed.with_new("ours", NamespaceChange()).with_changed("ours", NamespaceChange(pinned=True))
+    for change in (listed.with_new, listed.with_changed):
+        with pytest.raises(PreconditionFailed, match="is pinned"):
+            change("ours", NamespaceChange(pinned=False))
+    last = NamespaceList(1, PINNED - 2, listed.by_name).with_new("last", NamespaceChange(pinned=True))
+    with pytest.raises(PreconditionFailed, match="used up"):
+        last.with_new("more", NamespaceChange())
+
+
+@pytest.mark.interpreted
+def test_status_says_which_limit_of_its_nodes_a_pinned_namespace_nears(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Disk, memory and CPU each give a notice, but a busy node does not while all shards get as many requests."""
+    monkeypatch.setattr(load_reports, "USAGE_EVERY_TICKS", 4)
+    cluster = Cluster(pinned=True)
+    nodes, (share,) = cluster.nodes, cluster.info().shares
+    leader = nodes.lead(share.shard)
+
+    def near(*, load: str | None = None) -> list[str]:
+        for _ in range(8):
+            if load is not None:
+                cluster.call("Batch", operations=[{"put": {"key": b"%d" % each}} for each in range(30)], namespace=load)
+            nodes.tick()
+        found = administer(nodes, leader.administration.cluster()).findings
+        return [each.text.split("nears the ")[1].split()[0] for each in found if each.code == "pinned_near_limit"]
+
+    plenty, settings = leader.disk_free, leader.settings
+    leader.memory_free = 2 * settings.memory_reserve_bytes
+    assert [] == near(), "the namespace is empty"
+    cluster.call("Put", key=b"large", value=bytes(200_000), namespace="ours")
+    assert ["memory"] == near()
+    leader.memory_free, leader.disk_free = plenty, settings.disk_free_bytes_min + 50_000
+    assert ["disk"] == near()
+    leader.disk_free = plenty
+    assert [] == near(load="ours")
+    leader = nodes.lead(share.shard)
+    leader.busy = True
+    assert [] == near(load="")
+    assert ["CPU"] == near(load="ours")

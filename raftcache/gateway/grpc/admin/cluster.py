@@ -125,10 +125,12 @@ class ClusterService:
         return admin_pb2.ChangeSettingResponse(description=description)
 
     async def locate_key(self, request: admin_pb2.LocateKeyRequest) -> admin_pb2.LocateKeyResponse:
-        """Returns the hash slot and the shard that a key belongs to. Raises: `InvalidRequest` if the key is empty."""
+        """Returns the slot and the shard that a key belongs to. Raises: `InvalidRequest` if the key is empty;
+        `NamespaceNotFound`.
+        """
         if not request.key:
             raise InvalidRequest("the key is empty; keys have at least one byte", metadata={"field": "key"})
-        slot, shard = self._admin.locate(request.key)
+        slot, shard = self._admin.locate(request.key, request.namespace)
         return admin_pb2.LocateKeyResponse(slot=slot, shard=shard)
 
 

@@ -10,6 +10,7 @@ from raftcache.errors import InvalidRequest
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
 from raftcache.node.admin.model import NamespaceInfo
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction
 
 _EVICTIONS: Final = {
@@ -18,6 +19,11 @@ _EVICTIONS: Final = {
     admin_pb2.EVICTION_LRU: Eviction.LRU,
     admin_pb2.EVICTION_S3FIFO: Eviction.S3FIFO,
     admin_pb2.EVICTION_TTL: Eviction.TTL,
+}
+_PINNED: Final = {
+    admin_pb2.NAMESPACE_KIND_UNSPECIFIED: None,
+    admin_pb2.NAMESPACE_KIND_SHARDED: False,
+    admin_pb2.NAMESPACE_KIND_PINNED: True,
 }
 _NUMBERS: Final = {eviction: number for number, eviction in _EVICTIONS.items()}
 
@@ -32,10 +38,11 @@ class NamespaceService:
         self._admin = admin
 
     async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
-        """Creates a namespace (a separate key space) with the request's limits, eviction policy and default TTL. It is
+        """Creates a namespace (a separate key space) with the request's kind, limits, eviction policy and default TTL. It is
         refused if the namespace exists with other settings.
         """
-        description = await self._admin.namespaces.create(request.name, _to_change(request.settings))
+        slot = request.pinned_slot if request.HasField("pinned_slot") else None
+        description = await self._admin.namespaces.create(request.name, _to_change(request.settings), slot)
         return admin_pb2.CreateNamespaceResponse(description=description)
 
     async def change_namespace(
@@ -71,7 +78,9 @@ class NamespaceService:
             whole, name = _namespace_message(info), info.namespace.name
             if permissions.has(Privilege.MONITOR) or permissions.in_namespace(name).readable.everything:
                 return whole
-            return admin_pb2.Namespace(name=name, settings=whole.settings, statistics_hidden=True)
+            return admin_pb2.Namespace(
+                name=name, settings=whole.settings, statistics_hidden=True, pinned_slot=_slot(info)
+            )
 
         if request.name and not visible(request.name):
             raise caller.deny(f"see namespace {request.name[:64]!r}")
@@ -81,8 +90,10 @@ class NamespaceService:
 
 def _to_change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
     """Converts protobuf namespace settings into a `NamespaceChange`. Raises: `InvalidRequest` for an unknown eviction
-    policy.
+    policy or kind.
     """
+    if settings.kind not in _PINNED:
+        raise InvalidRequest(f"the kind {settings.kind} is not known to this release", metadata={"field": "kind"})
     if settings.eviction not in _EVICTIONS:
         raise InvalidRequest(
             f"the eviction {settings.eviction} is not known to this release", metadata={"field": "eviction"}
@@ -92,6 +103,7 @@ def _to_change(settings: admin_pb2.NamespaceSettings) -> NamespaceChange:
         settings.keys_max if settings.HasField("keys_max") else None,
         _EVICTIONS[settings.eviction],
         settings.default_ttl_ms if settings.HasField("default_ttl_ms") else None,
+        _PINNED[settings.kind],
     )
 
 
@@ -105,7 +117,9 @@ def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
             keys_max=_limit(namespace.keys_max),
             eviction=_NUMBERS[namespace.eviction],
             default_ttl_ms=namespace.default_ttl_ms or None,
+            kind=admin_pb2.NAMESPACE_KIND_PINNED if is_pinned(namespace.number) else admin_pb2.NAMESPACE_KIND_SHARDED,
         ),
+        pinned_slot=_slot(info),
         used_bytes=sum([share.used_bytes for share in info.shares]),
         keys=sum([share.keys for share in info.shares]),
         hits=info.hits,
@@ -123,6 +137,11 @@ def _namespace_message(info: NamespaceInfo) -> admin_pb2.Namespace:
             keys_max=_limit(share.keys_max),
         )
     return message
+
+
+def _slot(info: NamespaceInfo) -> int | None:
+    """Returns the slot of a pinned namespace, or None for a sharded one."""
+    return pinned_slot(info.namespace.number) if is_pinned(info.namespace.number) else None
 
 
 def _limit(limit: int) -> int | None:

@@ -39,7 +39,7 @@ from raftcache.ids import ShardId
 from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Reply, Request
 from raftcache.statemachine.model.limits import all_fit
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slots_in
 from raftcache.statemachine.operations import Failure, Put, PutMany, PutManyResult, WriteResult
 from raftcache.v1 import kv_pb2
 
@@ -57,14 +57,14 @@ def try_put_batch(gateway: Gateway, call: GrpcCall, deadline_ns: int) -> PutBatc
     keys, values = puts.keys, puts.values
     if not keys or not all_fit(keys, values, gateway.kv_limits):
         return None
-    owners = gateway.routes.slot_owners()
-    shards = [owners[slot_of(key)] for key in keys]
-    if min(shards) < 0:
-        return None
     try:
         permissions = gateway.authorizer.permissions(call.peer.login, PUT.method)
         namespace = gateway.routes.namespace(name)
     except RaftCacheError:
+        return None
+    owners = gateway.routes.slot_owners()
+    shards = [owners[slot] for slot in slots_in(namespace, keys)]
+    if min(shards) < 0:
         return None
     # The general path refuses a forbidden put, and records that in the audit log.
     if not permissions.all_keys:
@@ -233,7 +233,7 @@ class PutBatch:
         return Request(
             PutBatchToken(self, (position,)),
             Put(key, puts.values[position], ttl_ms=puts.ttl_ms, namespace=self._namespace),
-            slot_of(key),
+            slot_in(self._namespace, key),
             self._deadline_ns,
             stamp=puts.stamp(position, self._user),
             traceparent=self._traceparent,

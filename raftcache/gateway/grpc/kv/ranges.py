@@ -23,7 +23,7 @@ from struct import Struct
 from typing import Final
 
 from raftcache.errors import InvalidRequest
-from raftcache.gateway.fanout import Rounds, all_shards, draw_key_within, page_of
+from raftcache.gateway.fanout import Rounds, draw_key_within, page_of, shards_of_namespace
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.grpc.kv.scan import client_shard
 from raftcache.gateway.grpc.server.handlers import ErrorStatus, GrpcCall
@@ -79,7 +79,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
     gateway.authorizer.require_range(call.peer.login, call.method, name, scan.lo, scan.hi, reads=True, writes=True)
 
     if not request.token:
-        replies = yield dict.fromkeys(all_shards(gateway), replace(scan, limit=1, count_only=True))
+        replies = yield dict.fromkeys(shards_of_namespace(gateway, namespace), replace(scan, limit=1, count_only=True))
         looks = {shard: page_of(replies[shard]) for shard in sorted(replies)}
         return _encode_step(
             0, [(shard, look.revision) for shard, look in looks.items() if look.count or look.more], b""
@@ -108,7 +108,7 @@ def random_key(gateway: Gateway, call: GrpcCall) -> Rounds:
     random = Random(gateway.clock.monotonic_ns())
     namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
     readable = gateway.readable_keys(call.peer, call.method, namespace, b"", None)
-    key = yield from draw_key_within(all_shards(gateway), namespace, readable, random)
+    key = yield from draw_key_within(shards_of_namespace(gateway, namespace), namespace, readable, random)
     return (kv_pb2.RandomKeyResponse(key=key) if key else kv_pb2.RandomKeyResponse()).SerializeToString()
 
 

@@ -1,7 +1,8 @@
 """The `Scan` method: returns one page of a key range, from one shard or merged from all.
 
-Keys are assigned to slots by hash, so every shard holds a part of every range. A merged page asks all shards for their
-next entries. It keeps those below the *horizon*, the lowest key that some shard has not returned yet:
+Keys are assigned to slots by hash, so every shard holds a part of every range, unless the namespace is pinned to one.
+A merged page asks all shards for their next entries. It keeps those below the *horizon*, the lowest key that some shard
+has not returned yet:
 
     shard 1:  a  d  f | more from g            horizon = g
     shard 2:  b  h    | end                    page    = a b d f, next page from g
@@ -26,7 +27,7 @@ from collections.abc import Callable
 
 from raftcache.auth.permissions import KeyRange
 from raftcache.errors import InvalidRequest, RaftCacheError, WrongShard
-from raftcache.gateway.fanout import all_shards
+from raftcache.gateway.fanout import shards_of_namespace
 from raftcache.gateway.gateway import Gateway, failure_of, in_flight_limit_error
 from raftcache.gateway.grpc.kv.convert import consistency_of, fill_entry, fill_header
 from raftcache.gateway.grpc.kv.response_limit import response_bytes_max
@@ -95,11 +96,11 @@ class ScanCall:
         self._limit = min(request.limit or limits.scan_entries_max, limits.scan_entries_max)
         self._response_bytes_max = max(response_bytes_max(call.peer), request.bytes_max)
         self._bytes_max = min(request.bytes_max or self._response_bytes_max, limits.scan_bytes_max)
-        start_keys = self._start_keys()
+        namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
+        start_keys = self._start_keys(namespace)
         entries_each = min(self._limit, max(SHARE_ENTRIES_MIN, -(-2 * self._limit // len(start_keys))))
         bytes_each = min(self._bytes_max, max(SHARE_BYTES_MIN, 2 * self._bytes_max // len(start_keys)))
         consistency = consistency_of(request.consistency)
-        namespace = gateway.namespace_for(call.peer, call.method, request.namespace)
         parts_from = {key: self._readable_parts(namespace, key) for key in dict.fromkeys(start_keys.values())}
         requests, traceparent = [], gateway.traceparent(self._call.peer)
         for shard, start_key in start_keys.items():
@@ -156,7 +157,7 @@ class ScanCall:
             unfinished.bytes += size
             self._buffered_bytes += size
 
-    def _start_keys(self) -> dict[ShardId, bytes]:
+    def _start_keys(self, namespace: int) -> dict[ShardId, bytes]:
         """Returns the shards to scan and the key at which each starts, according to the request and its page token.
         Raises: `InvalidRequest` if the token does not fit.
         """
@@ -164,7 +165,7 @@ class ScanCall:
         if request.HasField("shard"):
             shards = [client_shard(self._gateway, request.shard)]
         else:
-            shards = all_shards(self._gateway)
+            shards = shards_of_namespace(self._gateway, namespace)
         if not request.page_token:
             return dict.fromkeys(shards, request.lo)
         kind, start_keys = _decode_token(request.page_token)

@@ -15,7 +15,8 @@ Rules of this file:
 from collections.abc import Callable
 from typing import Final
 
-from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.catalog.namespaces import NAME_BYTES_MAX
+from raftcache.errors import InvalidRequest, NamespaceNotFound, RaftCacheError, Unavailable
 from raftcache.gateway.gateway import Decoded, Gateway, failure_of
 from raftcache.gateway.grpc.kv.batch import Batch, BatchRunner
 from raftcache.gateway.grpc.kv.convert import CONVERTERS, SERVICE, Converter, decode, encode_response, set_namespace
@@ -29,10 +30,10 @@ from raftcache.gateway.grpc.server.handlers import CallResponse, CallSink, Error
 from raftcache.gateway.grpc.server.parsing import parse, parse_batch
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.gateway.lease_access import CheckedLeaseRequest, needs_lease_check
-from raftcache.gateway.routes import RoutingTable
+from raftcache.gateway.routes import Routes, RoutingTable
 from raftcache.ids import NodeId, ShardId, Slot
 from raftcache.shard.request import Consistency, Reply, Request
-from raftcache.statemachine.model.slots import SHARD_WIDE, slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot, slot_in
 from raftcache.statemachine.operations import (
     CloseSession,
     Get,
@@ -274,14 +275,14 @@ class _UnaryHandler:
         """Queues the request of an `OpenSession` call, which opens a session for deduplicating retried writes. It goes
         to the shard that the call names, or that owns the key which it names.
 
-        Raises: `InvalidRequest` if it names neither.
+        Raises: `InvalidRequest` if it names neither; `NamespaceNotFound`.
         """
         request = parse(kv_pb2.OpenSessionRequest.FromString, call.message)
         target = request.WhichOneof("target")
         shard: ShardId | None = None
         slot = SHARD_WIDE
         if target == "key":
-            slot = slot_of(request.key)
+            slot = slot_in(self._gateway.namespace_for(call.peer, call.method, request.namespace), request.key)
         elif target == "shard":
             shard = client_shard(self._gateway, request.shard)
         else:
@@ -311,16 +312,21 @@ class _UnaryHandler:
         self._requests.append(Request(token, operation, slot, deadline_ns, shard=shard, traceparent=traceparent))
 
     def _shard_map(self, call: GrpcCall, deadline_ns: int) -> None:
-        """Responds to a `ShardMap` call, by which clients learn each shard's slots and leader and the nodes' addresses.
-        The response comes from this node's routing table, and is cached until that changes.
+        """Responds to a `ShardMap` call, by which clients learn each shard's slots and leader and the nodes' addresses,
+        and the slot of their namespace if it is pinned. The response comes from this node's routing table, and is cached
+        until that changes.
         """
         gateway = self._gateway
-        parse(shard_map_pb2.ShardMapRequest.FromString, call.message)
-        gateway.authorizer.permissions(call.peer.login, call.method)
+        name = parse(shard_map_pb2.ShardMapRequest.FromString, call.message).namespace
+        permissions = gateway.authorizer.permissions(call.peer.login, call.method)
         table = gateway.routes.table()
         if table is not self._table:
             self._table, self._shard_map_bytes = table, _encode_shard_map(table)
-        self._responses.append((call, self._shard_map_bytes))
+        response = self._shard_map_bytes
+        if name and (permissions.all_keys or permissions.in_namespace(name[: NAME_BYTES_MAX + 1]).any_key):
+            # Protobuf merges concatenated messages.
+            response += _encode_namespace_route(gateway.routes, name)
+        self._responses.append((call, response))
 
     def _respond(self, call: GrpcCall, response: bytes | ErrorStatus) -> None:
         """Passes the serialised response or error status of one call to the gRPC server, which sends it to the
@@ -376,6 +382,18 @@ def _encode_shard_map(table: RoutingTable) -> bytes:
         response.nodes.add(node=node.node, client_address=node.client_address, name=node.name)
     data: bytes = response.SerializeToString()
     return data
+
+
+def _encode_namespace_route(routes: Routes, name: str) -> bytes:
+    """Returns the serialised fields of a `ShardMapResponse` that say whether the namespace `name` exists, and to which
+    slot it is pinned.
+    """
+    try:
+        number = routes.namespace(name)
+    except (NamespaceNotFound, Unavailable):
+        return b""
+    slot = pinned_slot(number) if is_pinned(number) else None
+    return shard_map_pb2.ShardMapResponse(namespace_found=True, pinned_slot=slot).SerializeToString()
 
 
 def _token_of(reply: Reply) -> _Token:

@@ -80,7 +80,7 @@ async def test_the_cluster_is_described() -> None:
             ("change_setting", "read-leases", "on"),
         ),
         ("RaiseFeatureLevel", admin_pb2.RaiseFeatureLevelRequest(dry_run=True), ("raise_feature_level", True)),
-        ("LocateKey", admin_pb2.LocateKeyRequest(key=b"foo"), ("locate", b"foo")),
+        ("LocateKey", admin_pb2.LocateKeyRequest(key=b"foo", namespace="n"), ("locate", b"foo", "n")),
     ],
 )
 async def test_calls_are_passed_to_cluster_admin(method: str, request_: Message, asked: tuple[object, ...]) -> None:
