@@ -25,7 +25,6 @@ import zstandard
 from xxhash import xxh3_64_digest
 
 from raftcache.errors import Corruption
-from raftcache.statemachine.model.key_column import encode_column, read_column
 from raftcache.statemachine.model.layout import HASH_BYTES, TABLE_DATA, table_end
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.tables.meta import AppliedState, ShardUsage, SlotOwnership
@@ -106,11 +105,12 @@ class BackupBlock:
         """Decompresses a block of records, and returns its keys and its records as two lists. Raises: `Corruption`."""
         plain = self._plain()
         try:
-            keys, at = read_column(plain, 0, self.records)
+            key_ends = list(accumulate(struct.unpack_from(f">{self.records}H", plain), initial=2 * self.records))
+            at = key_ends[-1]
             ends = accumulate(struct.unpack_from(f">{self.records}I", plain, at), initial=at + 4 * self.records)
         except struct.error as error:
             raise Corruption(f"a block is too short for its {self.records} records") from error
-        return keys, [plain[lo:hi] for lo, hi in pairwise(ends)]
+        return [plain[lo:hi] for lo, hi in pairwise(key_ends)], [plain[lo:hi] for lo, hi in pairwise(ends)]
 
     def _plain(self) -> bytes:
         """Returns the block's decompressed content. Raises: `Corruption` if it cannot be decompressed."""
@@ -136,7 +136,8 @@ def pack(records: Records) -> Iterator[bytes]:
     yield block(json.dumps(asdict(head)).encode(), 0)
     for keys, values in verify_records(head, _columns_of(records)):
         lengths = struct.pack(f">{len(values)}I", *map(len, values))
-        yield block(b"".join([encode_column(keys), lengths, *values]), len(keys))
+        key_lengths = struct.pack(f">{len(keys)}H", *map(len, keys))
+        yield block(b"".join([key_lengths, *keys, lengths, *values]), len(keys))
     yield END
 
 
