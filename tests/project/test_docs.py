@@ -21,7 +21,7 @@ from docs.generate import pages
 from raftcache.catalog.settings import SETTINGS
 from raftcache.config.settings import Config
 from raftcache.errors import RaftCacheError
-from raftcache.node.admin.findings import PROBLEMS
+from raftcache.node.admin.findings import NOTICES, PROBLEMS
 from raftcache.telemetry.names import EVENTS, METRICS
 
 TOP = Path(__file__).parents[2]
@@ -202,7 +202,7 @@ def unknown(span: str) -> bool:
         reasons = {error.reason for error in _errors(RaftCacheError)}
         return span not in reasons and span not in every and not span.startswith("RAFTCACHE_")
     if re.fullmatch(r"[a-z]+(_[a-z]+)+", span):
-        return span not in every and span not in EVENTS and span not in PROBLEMS
+        return span not in every and span not in EVENTS and span not in PROBLEMS | NOTICES
     return False
 
 
