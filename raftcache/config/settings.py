@@ -734,13 +734,19 @@ class RedisSection:
         "above the time of an election, and below the clients' socket timeout: a client that times out "
         "may send a write twice.",
     )
+    database_kind: str = _choice(
+        "pinned",
+        "pinned",
+        "sharded",
+        description="The kind of each database that this node creates. A `pinned` one lies in one shard, and is as "
+        "atomic as a single Redis. A `sharded` one is spread over all shards, and is atomic within each slot.",
+    )
     database_bytes_max: int = _size(
-        GIB,
+        0,
         0,
         16 * TIB,
         description="The size limit of each database that this node creates. Beyond it, keys are evicted by the policy "
-        "s3fifo. 0 means no limit and no eviction. `raftcache namespace set redis-0` changes an "
-        "existing database.",
+        "s3fifo. 0 means no limit and no eviction. CONFIG SET maxmemory changes an existing database.",
     )
     keyspace_events: str = _text(
         "AKE",
@@ -750,8 +756,8 @@ class RedisSection:
     )
     strict_multi: bool = _flag(
         False,
-        description="Refuses a MULTI whose keys are in several slots. Otherwise it runs, and is atomic within each "
-        "slot.",
+        description="Refuses a MULTI that cannot be atomic as a whole, such as one over several slots of a sharded "
+        "database. Otherwise it runs, and is atomic within each slot.",
     )
     script_cpu_ms: int = _duration_ms(
         250,
@@ -776,7 +782,7 @@ class RedisSection:
     strict_order: bool = _flag(
         False,
         description="Runs the commands of a connection one after the other, at a round trip each. Otherwise a "
-        "pipeline keeps its order within each slot, and different slots run concurrently.",
+        "pipeline keeps its order in a pinned database, and within each slot of a sharded one.",
     )
 
 

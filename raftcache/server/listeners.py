@@ -159,6 +159,7 @@ def build_listeners(
         config.redis.deadline_ms,
         config.redis.strict_multi,
         config.redis.database_bytes_max,
+        database_kind=config.redis.database_kind,
         strict_order=config.redis.strict_order,
         script_cpu_ms=config.redis.script_cpu_ms,
         script_memory_bytes=config.redis.script_memory_bytes,

@@ -209,7 +209,10 @@ class RedisConnection(ClientSocket):
         """
         client, transport = self.client, self._transport
         gone = transport is None or transport.is_closing()
-        starved = self._start_commands(now_ns)
+        try:
+            starved = self._start_commands(now_ns)
+        finally:
+            client.slot_queues.release()
         releases = bool(client.withheld) and client.access.is_current()
         if releases:
             client.release_withheld()
@@ -275,6 +278,8 @@ class RedisConnection(ClientSocket):
                 return True
             if arguments:
                 self.active_ns = now_ns
+                if parser.has_input():
+                    client.slot_queues.hold()
                 client.start_command(arguments, now_ns)
             if self._scheduler.budget.spent():
                 break

@@ -4,13 +4,19 @@ servers = RedisServers(shards=2)
 wire = servers.connect(servers.nodes[1])
 wire.call("SET k v")                      the reply; ticks pass only while it is awaited
 wire.send("INCR n", "GET n")              one read of the socket; `wire.replies(2)` awaits the replies
+
+A test that depends on the kind of its databases names it, as in `kind="sharded"`, or runs on `BOTH_KINDS`. The others get
+the kind in the environment variable `REDIS_TEST_KIND`, which is `pinned` by default.
 """
 
 import json
+import os
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from types import SimpleNamespace
 
 import hiredis
+import pytest
 
 from raftcache.auth.authorizer import Authorizer, standalone_authorizer
 from raftcache.auth.roles import Role
@@ -30,6 +36,8 @@ from tests.framework.nodes.cluster import InProcessCluster, InProcessNode, Recor
 Words = str | Sequence[bytes]
 LONG_DEADLINE = RedisSettings(deadline_ms=20_000)
 LIMITS = KvLimits(), GatewaySettings()
+DEFAULT_KIND = os.environ.get("REDIS_TEST_KIND", "pinned")
+BOTH_KINDS = pytest.mark.parametrize("kind", ["pinned", "sharded"])
 
 
 def packed(*commands: Words) -> bytes:
@@ -100,6 +108,7 @@ class RedisServers:
         count: int = 3,
         *,
         shards: int = 1,
+        kind: str = DEFAULT_KIND,
         settings: RedisSettings = LONG_DEADLINE,
         limits: tuple[KvLimits, GatewaySettings] = LIMITS,
         authorizer: Authorizer | None = None,
@@ -108,7 +117,7 @@ class RedisServers:
         self.authorizer = authorizer or standalone_authorizer()
         self.limits = limits
         self.nodes = InProcessCluster(count, init=False, **engine_settings)
-        self.settings = settings
+        self.settings = replace(settings, database_kind=kind)
         self.by_node: dict[InProcessNode, RedisServer] = {}
         self._timers: list[tuple[InProcessNode, int, Callable[[], None]]] = []
         for node in self.nodes:
@@ -197,9 +206,11 @@ class RedisServers:
 class SecuredServers(RedisServers):
     """Redis servers with access control on, whose nodes share the users and roles of `auth`."""
 
-    def __init__(self, count: int = 1, *, shards: int = 1, settings: RedisSettings = LONG_DEADLINE) -> None:
+    def __init__(
+        self, count: int = 1, *, shards: int = 1, kind: str = DEFAULT_KIND, settings: RedisSettings = LONG_DEADLINE
+    ) -> None:
         self.auth = AuthBench(enabled=False)
-        super().__init__(count, shards=shards, settings=settings, authorizer=self.auth.authorizer)
+        super().__init__(count, shards=shards, kind=kind, settings=settings, authorizer=self.auth.authorizer)
         self.switch(on=True)
 
     def switch(self, *, on: bool) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 import grpc
 
 from raftcache.admin.v1 import admin_pb2
+from tests.framework.gateway.redis_servers import DEFAULT_KIND
 from tests.framework.processes.cluster import Cluster, Node, wait_until
 from tests.framework.processes.ports import free_port
 
@@ -18,6 +19,7 @@ from tests.framework.processes.ports import free_port
 @contextlib.contextmanager
 def serving_redis(root: Path, settings: dict[str, object] | None = None) -> Iterator[Cluster]:
     """Runs a cluster of three nodes with their Redis ports open, in which each node leads one shard."""
+    settings = {"redis.database_kind": DEFAULT_KIND} | (settings or {})
     with contextlib.closing(Cluster(root, shards=3, settings=settings)) as cluster:
         for node in cluster.nodes:
             node.settings |= {

@@ -55,7 +55,7 @@ def test_a_read_sees_no_less_than_the_one_before_it() -> None:
 @pytest.mark.parametrize(("strict", "seen"), [(False, b"1"), (True, None)])
 def test_strict_order_holds_between_slots(strict: bool, seen: object) -> None:
     """Strict order holds across slots; without it, a client may see a flag before its data."""
-    servers = RedisServers(settings=replace(LONG_DEADLINE, strict_order=strict))
+    servers = RedisServers(settings=replace(LONG_DEADLINE, strict_order=strict), kind="sharded")
     wire = servers.connect()
     wire.call("SET session opened")
     send_held(wire, "SET data 1")
@@ -130,7 +130,7 @@ def test_a_full_session_ends_the_doubt_only_of_its_oldest_write() -> None:
 
 def test_merged_writes_in_doubt_are_not_repeated_one_by_one() -> None:
     """Merged writes with an unknown outcome are not retried singly, and the read among them reports that it had no effect."""
-    servers = RedisServers(settings=RedisSettings(deadline_ms=300))
+    servers = RedisServers(settings=RedisSettings(deadline_ms=300), kind="sharded")
     wire = servers.connect()
     servers.nodes.lose_answers = lambda call: b"INCR" in call.payload
     replies = wire.pipeline("SET n 0", "INCR n", "GET n")
@@ -212,9 +212,10 @@ def test_watch_notices_a_lock_that_was_taken_and_released() -> None:
     wire, other = servers.connect(), servers.connect()
     for key, reply in (("lock", None), ("{lock}other", [0])):
         wire.call("WATCH lock")
-        other.pipeline(f"SET {key} 1", f"DEL {key}")
+        assert [b"OK", 1] == [other.call(f"SET {key} 1"), other.call(f"DEL {key}")]
         assert reply == wire.pipeline("WATCH lock", "MULTI", "DEL lock", "EXEC")[-1]
-    wire.pipeline("WATCH lock", "SET lock 1", "DEL lock")
+    wire.pipeline("WATCH lock", "SET lock 1")
+    wire.call("DEL lock")
     servers.nodes.lead().engine.watches.histories.of(SHARD).drop_oldest()
     assert wire.pipeline("MULTI", "DEL lock", "EXEC")[-1] is None
 

@@ -56,7 +56,7 @@ def test_exec_loses_its_rights_after_its_connection_was_aborted(revoke: Revocati
 @pytest.mark.parametrize(("prefix", "written"), [(b"other:", IN_FLIGHT_MAX), (b"m", IN_FLIGHT_MAX + 2)])
 def test_commands_that_have_waited_for_other_slots_are_checked_again(prefix: bytes, written: int) -> None:
     """Slow scripts on thousands of slots would otherwise run for minutes. A change that keeps the right fails nothing."""
-    servers = SecuredServers(3)
+    servers = SecuredServers(3, kind="sharded")
     keys = list({slot_of(b"m:%d" % number): f"m:{number}" for number in range(2 * IN_FLIGHT_MAX)}.values())
     wire = begin_held(servers, [f"SETRANGE {key} 0 x" for key in keys[: IN_FLIGHT_MAX + 2]])
     servers.auth.set_roles("ada", prefix_role(prefix))

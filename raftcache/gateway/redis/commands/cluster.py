@@ -2,6 +2,8 @@
 
 MOVED is only advice that saves a hop. Where it could mislead the client, the command is forwarded as on the standalone
 port: during an election, when the leader is unreachable, and in the middle of a transaction.
+
+A pinned database is announced as one shard that owns all slots. Its commands may use keys of any slots together.
 """
 
 from collections.abc import Callable
@@ -14,7 +16,7 @@ from raftcache.gateway.redis.execution.command_table import CommandCall, Deferre
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, keyword, refusal, verbatim
 from raftcache.gateway.redis.state.topology import TopologyNode, redis_node_id
 from raftcache.shard.request import Consistency
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_of
+from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, slot_of
 
 _HASHED_BYTES_MAX: Final = 1 << 20
 """The longest key whose slot CLUSTER KEYSLOT computes, which takes 4 ms. No key that long can be stored."""
@@ -31,10 +33,11 @@ def redirect(client: RedisClient, call: CommandCall) -> None:
     """
     if not call.keys:
         return
-    if len(call.keys) > 1 and len(slots_of([call])) > 1:
+    if len(call.keys) > 1 and not call.pinned and len(slots_of([call])) > 1:
         raise CommandError(CROSSSLOT)
     env, transaction, slot = client.env, client.transaction, slot_of(call.keys[0])
-    topology, shard = client.services.topology, env.gateway.routes.slot_owners()[slot]
+    topology, namespace = client.services.topology, client.services.databases.number_of(client.namespace)
+    shard = env.gateway.routes.slot_owners()[slot if namespace is None else slot_in(namespace, call.keys[0])]
     if client.consistency is Consistency.STALE and not call.command.writes and shard in topology.replica_shards:
         return
     if transaction.queued or transaction.watched or env.relay.leads(shard):

@@ -13,7 +13,6 @@ from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceList
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError
-from raftcache.gateway.fanout import all_shards
 from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
@@ -24,6 +23,7 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     ShardOperations,
     fan_out,
     is_transient,
+    shards_of,
     shards_served,
 )
 from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, parse_integer
@@ -77,7 +77,7 @@ class _RunningFlush:
         if self._old_numbers is None:
             self._old_numbers = [listed.by_name[name].number for name in self._names if name in listed.by_name]
             self._unconfirmed = {
-                (shard, number) for shard in all_shards(self._env.gateway) for number in self._old_numbers
+                (shard, number) for number in self._old_numbers for shard in shards_of(self._env.gateway, number)
             }
         return listed.with_flushed(self._old_numbers, self._catalog.shard_slots())
 
@@ -199,10 +199,10 @@ def _dbsize_rounds(client: RedisClient) -> FanoutRounds:
 
 def count_keys(client: RedisClient, namespace: int) -> ShardOperations:
     """Returns the operations that count the keys of `namespace` for DBSIZE or INFO, as `(shard, CountKeys)` pairs. They
-    cover all shards or, for a client in cluster mode, those of which this node is the master. `KeyCounts.add` sums up
+    cover its shards or, for a client in cluster mode, those of which this node is the master. `KeyCounts.add` sums up
     the replies.
     """
-    return [(shard, CountKeys(namespace)) for shard in shards_served(client)]
+    return [(shard, CountKeys(namespace)) for shard in shards_served(client, namespace)]
 
 
 @dataclass(slots=True)

@@ -41,6 +41,8 @@ SCAN_WINDOW_SLOTS: Final = 256
 """The most slots that one SCAN covers for a user who may read only some keys. So it passes over at most a 64th of the
 other keys, and stops at a position that says nothing about them.
 """
+CURSOR_END: Final = SLOT_COUNT << HASH_BITS
+"""A number above the cursor of every key."""
 
 
 class _FoundKeys:
@@ -84,7 +86,7 @@ def _readable_parts(client: RedisClient, prefix: bytes) -> list[tuple[ShardId, K
     its user may read.
     """
     ranges = readable_keys(client).intersect(prefix, prefix_end(prefix))
-    return [(shard, each) for shard in shards_served(client) for each in ranges]
+    return [(shard, each) for shard in shards_served(client, _namespace(client)) for each in ranges]
 
 
 def _read_in_key_order(
@@ -237,15 +239,11 @@ def _remaining_ranges(client: RedisClient, cursor: int) -> list[tuple[int, int, 
     """Returns the cursor ranges that a SCAN from `cursor` has still to read, as `(lo, hi, shard)` with `hi` excluded.
     The next range to read is last.
     """
-    shards, namespace = set(shards_served(client)), _namespace(client)
+    namespace = _namespace(client)
+    shards = set(shards_served(client, namespace))
     if is_pinned(namespace):
         # A cursor begins with the key's hash slot also here, so the only shard of the database has all cursors.
-        slot, end = pinned_slot(namespace), SLOT_COUNT << HASH_BITS
-        return [
-            (max(1, cursor), end, route.shard)
-            for route in client.env.gateway.routes.table().shards
-            if route.shard in shards and cursor < end and any(lo <= slot < hi for lo, hi in route.ranges)
-        ]
+        return [(max(1, cursor), CURSOR_END, shard) for shard in shards if cursor < CURSOR_END]
     ranges = [
         (max(1, cursor, lo << HASH_BITS), hi << HASH_BITS, route.shard)
         for route in client.env.gateway.routes.table().shards
@@ -309,7 +307,8 @@ def _random_key_rounds(client: RedisClient) -> FanoutRounds:
     database is empty.
     """
     random = Random(client.env.gateway.clock.monotonic_ns())
-    rounds = draw_key(shards_served(client), PickKey(random.getrandbits(64), _namespace(client)), random)
+    namespace = _namespace(client)
+    rounds = draw_key(shards_served(client, namespace), PickKey(random.getrandbits(64), namespace), random)
     operations = next(rounds)
     while True:
         replies = yield list(operations.items())
@@ -341,7 +340,8 @@ def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> F
     """Reads one slot page by page. Returns up to `keys_max` of its keys that the user may read or, if `keys_max` is
     None, their number.
     """
-    namespace, shard, found = _namespace(client), client.env.gateway.routes.slot_owners()[slot], _FoundKeys(client)
+    namespace, found = _namespace(client), _FoundKeys(client)
+    shard = client.env.gateway.routes.slot_owners()[pinned_slot(namespace) if is_pinned(namespace) else slot]
     lo, hi, count = slot << HASH_BITS, (slot + 1) << HASH_BITS, 0
     readable = readable_keys(client)
     page_keys = keys_max if keys_max and readable.everything else PAGE_KEYS_MAX

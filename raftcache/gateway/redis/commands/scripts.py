@@ -450,13 +450,15 @@ def _kill(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _eval_keys(arguments: list[bytes]) -> list[bytes]:
-    """Returns the keys that an EVAL or EVALSHA declares. Raises: `CommandError` if their number is invalid."""
+    """Returns the keys that an EVAL or EVALSHA declares, without empty strings, which some libraries send as
+    placeholders. Raises: `CommandError` if their number is invalid.
+    """
     count = parse_integer(arguments[2])
     if count < 0:
         raise CommandError("ERR Number of keys can't be negative")
     if count > len(arguments) - 3:
         raise CommandError("ERR Number of keys can't be greater than number of args")
-    return arguments[3 : 3 + count]
+    return [key for key in arguments[3 : 3 + count] if key]
 
 
 def _split_shebang(source: bytes) -> tuple[bytes, list[bytes]]:

@@ -1,7 +1,8 @@
 """The transaction commands: MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
 Rules of this file:
-- EXEC is atomic in each slot. After WATCH, or if the client is `strict`, it is atomic as a whole or refused.
+- EXEC is atomic in each slot, and a pinned database has only one. After WATCH, or if the client is `strict`, it is
+  atomic as a whole or refused.
 - As in Redis, a command that fails inside EXEC undoes nothing. A refusal that Redis does not have undoes all commands
   of its slot.
 - An error that follows from the arguments alone is reported before any slot is written: when the command is queued, or
@@ -14,8 +15,8 @@ Rules of this file:
 - EXEC checks the user's rights again, because a revocation, a SELECT or an AUTH may have come in between. As in Redis, a
   command that is no longer allowed gets NOPERM, and the others run.
 
-Caveat: WATCH misses a TTL that was changed and changed back, and a key whose creation and deletion are both concurrent
-with the EXEC.
+Caveat: WATCH misses a TTL that was changed and changed back, and an absent key whose creation and deletion are both
+concurrent with the EXEC, or take effect together, as in one script or pipeline.
 """
 
 from collections import deque
@@ -26,7 +27,14 @@ from typing import Final
 from raftcache.errors import InvalidRequest, PermissionDenied
 from raftcache.gateway.redis.dispatch.client import RedisClient, on_rejected
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
-from raftcache.gateway.redis.execution.command_table import ALL_KEYS, CommandCall, DeferredReply, Needs, RedisCommand
+from raftcache.gateway.redis.execution.command_table import (
+    ALL_KEYS,
+    WHOLE_DATABASE,
+    CommandCall,
+    DeferredReply,
+    Needs,
+    RedisCommand,
+)
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit, check_call_size, command_memory
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_in_steps, clear_in_steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -39,7 +47,6 @@ from raftcache.gateway.redis.protocol.replies import (
     refusal,
 )
 from raftcache.gateway.redis.state.multi import MultiState, execabort_error
-from raftcache.statemachine.model.slots import slot_of
 
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
 _RIGHTS_CHANGED: Final = (
@@ -48,11 +55,12 @@ _RIGHTS_CHANGED: Final = (
 )
 
 
-def watch_calls(keys: list[bytes]) -> list[CommandCall]:
+def watch_calls(keys: list[bytes], *, pinned: bool) -> list[CommandCall]:
     """Returns one internal WATCH command per key. Run at the slot's leader, each returns its key's version tag, a value
-    that changes with every write, by which EXEC detects that a watched key has changed.
+    that changes with every write, by which EXEC detects that a watched key has changed. `pinned` is the kind of the
+    keys' database.
     """
-    return [CommandCall(_WATCH, [b"WATCH", key], [key]) for key in keys]
+    return [CommandCall(_WATCH, [b"WATCH", key], [key], pinned) for key in keys]
 
 
 class _RunningExec:
@@ -69,6 +77,7 @@ class _RunningExec:
         self._atomic = not transaction.why_not_atomic(with_watched=False)
         self._reply_limit = RedisReplyLimit(client.env.gateway.settings.batch_reply_bytes_max)
         self._watched = transaction.watched
+        self._watches_pinned = transaction.watched_slot == WHOLE_DATABASE
         self._held_bytes = transaction.held_bytes
         self._replies = [b""] * len(self._calls)
         self._next = 0
@@ -92,7 +101,8 @@ class _RunningExec:
                 return None
             positions: list[int] = []
             yield from self._next_phase(positions)
-            calls = watch_calls(list(self._watched)) + [self._calls[position] for position in positions]
+            calls = watch_calls(list(self._watched), pinned=self._watches_pinned)
+            calls += [self._calls[position] for position in positions]
             if calls:
                 multi_slot = self._client.multi_slot(calls, partial(self._on_keys_done, positions))
                 yield from multi_slot.start(list(self._watched.values()))
@@ -274,7 +284,9 @@ def _watch(client: RedisClient, arguments: list[bytes]) -> object:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
     if transaction.watched and transaction.namespace != client.namespace:
         return on_rejected(client, arguments[0], refusal(_OTHER_DATABASE))
-    if slot_of(next(iter(transaction.watched), keys[0])) != slot_of(keys[0]):
+    calls = watch_calls(keys, pinned=client.pinned)
+    slot = calls[0].slot_of(keys[0])
+    if transaction.watched and transaction.watched_slot != slot:
         return on_rejected(client, arguments[0], refusal(CROSSSLOT))
     try:
         check_call_size(keys=len(transaction.watched) + len(set(keys).difference(transaction.watched)))
@@ -283,7 +295,7 @@ def _watch(client: RedisClient, arguments: list[bytes]) -> object:
 
     def note(done: Callable[[object], None], multi_slot: MultiSlotRequest) -> None:
         if multi_slot.failure is None:
-            transaction.namespace = client.namespace
+            transaction.namespace, transaction.watched_slot = client.namespace, slot
             transaction.held_bytes += 3 * command_memory(keys)  # This includes the version tags and their dictionary.
             for key, version in zip(keys, multi_slot.replies, strict=True):
                 transaction.watched.setdefault(key, version)
@@ -291,9 +303,7 @@ def _watch(client: RedisClient, arguments: list[bytes]) -> object:
             transaction.watch_failure = multi_slot.failure
         done(multi_slot.failure or "OK")
 
-    return DeferredReply(
-        lambda done: client.env.pacer.start(client.multi_slot(watch_calls(keys), partial(note, done)).start())
-    )
+    return DeferredReply(lambda done: client.env.pacer.start(client.multi_slot(calls, partial(note, done)).start()))
 
 
 def _key_version(view: SlotView, arguments: list[bytes]) -> object:

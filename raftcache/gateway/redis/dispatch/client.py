@@ -5,15 +5,19 @@ the replies of the earlier commands, and later commands wait for its reply. So i
 sees the effect of every earlier command.
 
 A command with many arguments is started in steps, and later commands wait for its reply too.
+
+How a command on keys is split and ordered depends on whether its database is pinned. So it waits until this node knows
+the database, which it creates if necessary, and later commands wait behind it.
 """
 
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from raftcache.errors import Overloaded, RaftCacheError
+from raftcache.clock import NS_PER_MS
+from raftcache.errors import DeadlineExpired, Overloaded, RaftCacheError
 from raftcache.gateway.caller import BUG
-from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
+from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS, Dispatcher
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.dispatch.slot_queues import IN_FLIGHT_MAX, SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
@@ -44,11 +48,14 @@ from raftcache.gateway.redis.state.databases import namespace_of_database
 from raftcache.gateway.redis.state.multi import MultiState, execabort_error
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.shard.request import Consistency
-from raftcache.statemachine.model.slots import slot_of
 
 PIPELINE_BYTES_MAX: Final = 4 << 20
 """A client that holds more bytes than this starts no further command until those in flight have finished. It is the
 size of a full gRPC batch.
+"""
+GIVEN_UP_NS: Final[int] = 100 * NS_PER_MS
+"""For this long after a command has waited in vain for its database, the next ones fail without waiting. Otherwise each
+command of a pipeline would wait for a deadline of its own.
 """
 
 
@@ -60,7 +67,7 @@ class _SingleKeyRequest(SlotRequest):
         super().__init__(
             client,
             client.slot_queues,
-            slot_of(call.keys[0]),
+            call.slot_of(call.keys[0]),
             [call.arguments],
             command.native_op,
             writes=command.writes,
@@ -104,6 +111,10 @@ class RedisClient(ClientState):
         self.filters: list[Callable[[RedisClient, CommandCall], None]] = []
         """Functions that see each command before it is queued or run, and may reject it by raising `CommandError`."""
 
+        self.pinned = False
+        """Whether the database of the last command on keys was pinned."""
+        self._given_up_ns = 0
+        """The monotonic time until which commands do not wait for a database that this node does not know."""
         self._running_count = 0
         """The number of started commands that have no reply yet."""
         self._throttle_calls: int = 0 if settings.strict_order else limits.in_flight_max // 2
@@ -192,12 +203,18 @@ class RedisClient(ClientState):
         """Starts the client's next command, whose name is `arguments[0]`. Its reply or error comes from `take_replies`
         later.
         """
-        pending = self._add_pending(now_ns, arguments)
+        self._start(arguments, self._add_pending(now_ns, arguments))
+
+    def _start(self, arguments: list[bytes], pending: PendingReply) -> None:
+        """Validates and starts a command whose reply goes to `pending`, or makes it wait for its database."""
         try:
             command = self.table.find(arguments)
             pending.method, self.last_command = command.method, command.name
             if command.needs is not Needs.NOTHING:
                 self.access.admit(command.method)
+            if command.on_keys and not self._learn_kind():
+                self._wait_for_database(arguments, pending)
+                return
             if len(arguments) > AT_ONCE_MAX:
                 self._exclusive = pending
                 paced = self._begin_in_steps(command, arguments, pending)
@@ -209,16 +226,53 @@ class RedisClient(ClientState):
         except (CommandError, RaftCacheError) as error:
             self._on_begun(arguments[0], pending, error)
 
+    def _learn_kind(self) -> bool:
+        """Sets `pinned` for the command on keys that is starting, and returns True. Returns False if the command must
+        wait: because this node does not know its database, or because earlier commands were started for another kind.
+        """
+        transaction = self.transaction
+        name = transaction.selected or self.namespace
+        pinned = self.services.databases.is_pinned(name)
+        if pinned is None:
+            # A user without a right there creates no database, and is about to be refused.
+            return not self.access.has_right_in(name)
+        if pinned != self.pinned:
+            if self._running_count > 1:
+                return False
+            if not transaction.selected and transaction.sizes.slots():
+                transaction.refused = True
+            self.pinned = pinned
+        return True
+
+    def _wait_for_database(self, arguments: list[bytes], pending: PendingReply) -> None:
+        """Fetches or creates the database of a command, and tries to start the command again after a delay. No later
+        command starts meanwhile. Raises: `DeadlineExpired`.
+        """
+        error = self.services.refresh_database(self, self.transaction.selected)
+        now_ns = self.env.gateway.clock.monotonic_ns()
+        if now_ns >= pending.begun_ns + self.env.settings.deadline_ms * NS_PER_MS:
+            self._given_up_ns = now_ns + GIVEN_UP_NS
+        if now_ns < self._given_up_ns:
+            raise DeadlineExpired(error.message)
+        self._exclusive = pending
+        self.env.loop.call_later(RETRY_DELAY_SECONDS, partial(self._start_again, arguments, pending))
+
+    def _start_again(self, arguments: list[bytes], pending: PendingReply) -> None:
+        """Makes another attempt to start a command that waits for its database."""
+        self._exclusive = None
+        self._start(arguments, pending)
+        self.connection.request_turn()
+
     def _begin_in_steps(self, command: RedisCommand[Any], arguments: list[bytes], pending: PendingReply) -> Steps:
         """Validates and starts a command with many arguments, and yields after each group of arguments."""
         if command.paced:
-            call = CommandCall(command, arguments, [])
+            call = CommandCall(command, arguments, [], self.pinned)
             for at in range(1, len(arguments), AT_ONCE_MAX):
                 part = self._validate(command, [arguments[0], *arguments[at : at + AT_ONCE_MAX]])
                 call.keys += part.keys
                 for command_filter in self.filters:
                     # The filter has seen this part alone. It must also see it together with the first part.
-                    command_filter(self, CommandCall(command, arguments, call.keys[:1] + part.keys[:1]))
+                    command_filter(self, CommandCall(command, arguments, call.keys[:1] + part.keys[:1], call.pinned))
                 yield
         else:
             call = self._validate(command, arguments)
@@ -280,7 +334,7 @@ class RedisClient(ClientState):
         if command.rewrite is not None:
             arguments = command.rewrite(self, arguments)
             command = self.table.find(arguments)
-        call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.kv_limits))
+        call = CommandCall(command, arguments, command.checked_keys(arguments, gateway.kv_limits), self.pinned)
         self.access.require(call, self.transaction.selected or self.namespace)
         if len(call.keys) > 1 and command.split is None and len(slots_of([call])) > 1:
             raise refusal(CROSSSLOT)

@@ -34,6 +34,7 @@ from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.attempts import Attempt, AttemptTracker
 from raftcache.gateway.redis.dispatch.slot_request import GatewaySession, SlotRequest
 from raftcache.gateway.redis.dispatch.write_queue import SMALL_REPLY_BYTES_MAX, WriteQueue
+from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
 from raftcache.gateway.redis.execution.leader_call import (
     CONTENDED,
     TOPIC,
@@ -47,7 +48,7 @@ from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.ids import REDIS_SERVER, ShardId
 from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
-from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
 from raftcache.statemachine.operations import (
     Failure,
     OpenSession,
@@ -67,6 +68,8 @@ RIGHTS_VALID_NS: Final[int] = NS_PER_SECOND
 """How long a command may wait to be sent before its user's rights are checked again. The commands of one transaction on
 thousands of slots can wait for minutes.
 """
+_OTHER_KIND: Final = {"redis": "other kind"}
+"""The metadata of the error for a request that was made for a pinned database and finds a sharded one, or the reverse."""
 
 
 class _PutGroup:
@@ -165,15 +168,16 @@ class Dispatcher:
                     slot_request, DeadlineExpired("the deadline passed while the command waited for other slots")
                 )
                 continue
-            shard, slot_request.operation = owners[slot_request.slot], None
+            slot_request.operation = None
             try:
                 if slot_request.client.namespace != name:
                     self._env.relay.require_cluster()
                     namespace = self._gateway.routes.namespace(slot_request.client.namespace)
                     name = slot_request.client.namespace
-                slot_request.namespace = namespace
+                _set_namespace(slot_request, namespace)
+                shard = owners[slot_request.routed_slot]
                 if shard < 0:
-                    raise Unavailable(f"this node knows no shard that owns slot {slot_request.slot}")
+                    raise Unavailable(f"this node knows no shard that owns slot {slot_request.routed_slot}")
                 self._prepare(slot_request)
                 if slot_request.client.is_busy_since(admitted_long_ago_ns):
                     slot_request.client.check_rights_again(slot_request.commands)
@@ -304,7 +308,13 @@ class Dispatcher:
             consistency = Consistency.LINEARIZABLE if slot_request.writes else client.consistency
             self._submit(
                 Request(
-                    slot_request, slot_request.operation, slot_request.slot, deadline_ns, shard, stamp, consistency
+                    slot_request,
+                    slot_request.operation,
+                    slot_request.routed_slot,
+                    deadline_ns,
+                    shard,
+                    stamp,
+                    consistency,
                 ),
                 shard,
             )
@@ -312,7 +322,7 @@ class Dispatcher:
         expected = slot_request.watch_versions or []
         call = LeaderCall(
             shard,
-            slot_request.slot,
+            slot_request.routed_slot,
             slot_request.namespace,
             client.protocol,
             deadline_ns,
@@ -500,8 +510,24 @@ class Dispatcher:
         slot_request.owner.on_finished(slot_request.slot)
 
 
+def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
+    """Addresses a request to the namespace with this number, which now stores its database.
+
+    Raises: `Unavailable` if the request was made for the other kind of database, pinned or sharded. It would lack the
+    atomicity or the order that this kind promises.
+    """
+    pinned = is_pinned(namespace)
+    if pinned != (slot_request.slot == WHOLE_DATABASE):
+        raise Unavailable("the database was dropped, and created again as another kind", metadata=_OTHER_KIND)
+    slot_request.namespace = namespace
+    if pinned:
+        slot_request.routed_slot = pinned_slot(namespace)
+
+
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
     """Returns whether a request whose attempt failed with `error` should be sent again."""
+    if error.metadata == _OTHER_KIND:
+        return False
     if isinstance(error, SessionExpired):
         return not slot_request.in_doubt
     if error.metadata == CONTENDED:

@@ -1,6 +1,7 @@
 """Runs commands whose keys lie in several slots, such as MGET, MSET and the commands of a transaction.
 
-Each slot gets one request, which is atomic in that slot. The replies are then merged again.
+Each slot gets one request, which is atomic in that slot. The replies are then merged again. A pinned database has
+one slot, so there all commands are one request.
 """
 
 from collections.abc import Callable
@@ -15,7 +16,6 @@ from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_
 from raftcache.gateway.redis.protocol.replies import encode, is_error
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.ids import Slot
-from raftcache.statemachine.model.slots import slot_of
 
 SLOT_OVERHEAD_BYTES: Final = 512
 """The memory that is counted for each slot of a multi-slot request."""
@@ -91,12 +91,13 @@ class MultiSlotRequest:
         for call in self._calls:
             split, step = call.command.split, call.command.key_positions[2]
             if split is None:
-                self._add(parts, call.keys[0] if call.keys else anywhere, call.command, call.arguments)
+                self._add(parts, call.slot_of(call.keys[0] if call.keys else anywhere), call.command, call.arguments)
                 yield
                 continue
             each = self._table.commands[split.per_key_command]
             for at in range(1, len(call.arguments), step):
-                self._add(parts, call.arguments[at], each, [split.per_key_command, *call.arguments[at : at + step]])
+                piece = [split.per_key_command, *call.arguments[at : at + step]]
+                self._add(parts, call.slot_of(piece[1]), each, piece)
                 yield
         self._awaited = len(parts)
         for part in parts.values():
@@ -113,12 +114,11 @@ class MultiSlotRequest:
         self._client.charge(size)
 
     def _add(
-        self, parts: dict[Slot, _SlotPart], key: bytes, command: RedisCommand[Any], arguments: list[bytes]
+        self, parts: dict[Slot, _SlotPart], slot: Slot, command: RedisCommand[Any], arguments: list[bytes]
     ) -> None:
-        """Appends a command to the request in `parts` that will go to the slot of `key`, creating that if necessary,
+        """Appends a command to the request in `parts` that will go to `slot`, creating that if necessary,
         and reserves the position of the command's reply.
         """
-        slot = slot_of(key)
         part = parts.get(slot)
         if part is None:
             part = parts[slot] = _SlotPart(self, self._client, self._queues, slot)

@@ -6,9 +6,12 @@ Rules of this file:
 - The requests that have queued up meanwhile are merged and sent as one. A pipeline on one key therefore costs one log
   entry per `IN_FLIGHT_MAX` commands. If the merged request is refused, its parts run one by one, and each gets the
   reply that it would have got alone.
+- A pinned database is one slot, `WHOLE_DATABASE`. The commands that arrive together are merged from the first one on,
+  so that a pipeline takes one round trip.
 
-Caveat: different slots run concurrently, as in a Redis Cluster. Other clients may see a pipeline's writes to different
-slots in another order. `redis.strict_order` prevents that, at the cost of a round trip per command.
+Caveat: in a sharded database, different slots run concurrently, as in a Redis Cluster. Other
+clients may see a pipeline's writes to different slots in another order. `redis.strict_order` prevents that, at the cost
+of a round trip per command.
 """
 
 from collections import deque
@@ -17,6 +20,8 @@ from typing import Final
 from raftcache.errors import DeadlineExpired, RaftCacheError
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
+from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE
+from raftcache.gateway.redis.execution.limits import command_memory, commands_memory
 from raftcache.ids import Slot
 from raftcache.shard.request import Consistency
 
@@ -24,6 +29,8 @@ IN_FLIGHT_MAX: Final = 128
 """The maximum number of commands, and of slot requests, that one connection has in flight. With replies of 1 MiB each,
 they take half of the default `limits.in_flight_bytes_max`.
 """
+MERGED_BYTES_MAX: Final = 1 << 20
+"""Requests are merged only up to this much memory, which is well below the limits of one leader call."""
 
 
 class _MergedRequest(SlotRequest):
@@ -71,10 +78,22 @@ class SlotQueues(RequestOwner):
         """The requests that wait behind the current request of their slot, oldest first."""
         self._overflow: deque[SlotRequest] = deque()
         """The current requests that are not sent yet, because `IN_FLIGHT_MAX` others are in flight."""
+        self._holding = False
+        """Whether the requests for a pinned database wait for `release`."""
+
+    def hold(self) -> None:
+        """Makes the next requests for a pinned database wait until `release` is called, so that they can be merged."""
+        self._holding = True
+
+    def release(self) -> None:
+        """Sends the requests that have waited since `hold`, unless an earlier one has not finished."""
+        self._holding = False
+        if self._waiting and WHOLE_DATABASE not in self._busy:
+            self._start_waiting(WHOLE_DATABASE)
 
     def add(self, request: SlotRequest) -> None:
         """Sends the connection's next request, or queues it if an earlier request for its slot has not finished."""
-        if request.slot in self._busy:
+        if request.slot in self._busy or (self._holding and request.slot == WHOLE_DATABASE):
             # A merged request would go to the leader, but a stale read may be served by a local replica.
             request.unmergeable = request.unmergeable or (
                 request.client.consistency is Consistency.STALE and not request.writes
@@ -107,14 +126,25 @@ class SlotQueues(RequestOwner):
         if len(self._busy) > IN_FLIGHT_MAX:
             self._dispatcher.send(self._overflow.popleft())
         self._busy.remove(slot)
-        if self._waiting and slot in self._waiting:
-            waiting = self._waiting[slot]
-            parts = [waiting.popleft()]
-            while waiting and not (parts[0].unmergeable or waiting[0].unmergeable):
+        if self._waiting:
+            self._start_waiting(slot)
+
+    def _start_waiting(self, slot: Slot) -> None:
+        """Sends the first requests that wait for `slot`, if there are any, merged as far as possible."""
+        waiting = self._waiting.get(slot)
+        if waiting is None:
+            return
+        parts = [waiting.popleft()]
+        if waiting and not parts[0].unmergeable:
+            size = _merged_bytes(parts[0])
+            while waiting and not waiting[0].unmergeable:
+                size += _merged_bytes(waiting[0])
+                if size > MERGED_BYTES_MAX:
+                    break
                 parts.append(waiting.popleft())
-            if not waiting:
-                del self._waiting[slot]
-            self._start(parts[0] if len(parts) == 1 else _MergedRequest(self, parts))
+        if not waiting:
+            del self._waiting[slot]
+        self._start(parts[0] if len(parts) == 1 else _MergedRequest(self, parts))
 
     def _start(self, request: SlotRequest) -> None:
         """Marks the request's slot as busy and sends the request, or holds it back if the connection already has
@@ -125,3 +155,11 @@ class SlotQueues(RequestOwner):
             self._overflow.append(request)
         else:
             self._dispatcher.send(request)
+
+
+def _merged_bytes(request: SlotRequest) -> int:
+    """Returns the memory of a request's commands, or more than `MERGED_BYTES_MAX` if they are too many to be merged."""
+    commands = request.commands
+    if len(commands) == 1:
+        return command_memory(commands[0])
+    return commands_memory(commands) if len(commands) <= IN_FLIGHT_MAX else MERGED_BYTES_MAX + 1

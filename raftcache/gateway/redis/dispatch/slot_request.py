@@ -90,6 +90,7 @@ class SlotRequest:
         self.client = client
         self.owner = owner
         self.slot = slot
+        """The slot of the commands' keys, or `WHOLE_DATABASE` if the database is pinned."""
         self.commands = commands
         """The arguments of each command, with its name first."""
         self.native_op = native_op
@@ -111,6 +112,8 @@ class SlotRequest:
         # The dispatcher sets these.
         self.begun_ns = 0
         self.namespace = 0
+        self.routed_slot = slot
+        """The slot in which `namespace` stores the commands' keys."""
         self.operation: KeyOperation | None = None
         """The native operation that `native_op` has built, or None if the commands are sent to the leader as a
         `LeaderCall`.

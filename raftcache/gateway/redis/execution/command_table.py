@@ -15,10 +15,10 @@ from enum import Enum
 from typing import Any, Final, Generic, TypeVar
 
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.replies import CommandError, keyword, refusal, text
+from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, keyword, refusal, text
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_key
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations import KeyOperation, Result
 
 AnyClient = TypeVar("AnyClient")
@@ -36,6 +36,11 @@ PAIRS: Final = (1, -1, 2)
 STEP_ARGUMENTS_MAX: Final = 10_000
 """The maximum number of arguments of a command that is checked and run in one step. Lua passes at most 8,000 to a
 function.
+"""
+
+WHOLE_DATABASE: Final[Slot] = SHARD_WIDE
+"""What the client's node takes for the slot of every key of a pinned database. The real slot changes with each flush, so
+it is looked up only when a request is sent.
 """
 
 READ: Final = 1
@@ -178,6 +183,8 @@ class RedisCommand(Generic[AnyClient]):
         """Called on the client's node when the command has passed all checks, before it is queued or run."""
         self.serve = serve
         """Executes the command on the client's node, and returns its reply."""
+        self.on_keys: bool = serve is None or positions[0] > 0 or find_keys is not None
+        """Whether the command uses keys or is a script, so that it matters whether the database is pinned."""
         self.in_multi = in_multi
         """When `serve` is called inside MULTI: `now`, without queueing; `after` the transaction's commands on keys; or
         `between` the commands queued before it and those queued after it.
@@ -268,8 +275,10 @@ class CommandTable:
             if command.run is None:
                 raise refusal(f"ERR raftcache does not allow '{command.name}' in a script")
             for key in command.checked_keys(arguments, view.limits):
-                if slot_of(key) != view.slot:
-                    raise refusal(f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS")
+                if slot_in(view.call.namespace, key) != view.slot:
+                    raise refusal(
+                        f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS. {SHARDED_HINT}"
+                    )
             return command.run(view, arguments)
         except CommandError as error:
             return error
@@ -312,8 +321,14 @@ class CommandCall:
     command: RedisCommand[Any]
     arguments: list[bytes]
     keys: list[bytes]
+    pinned: bool = False
+    """Whether the command is for a pinned database, which keeps all its keys in one slot."""
+
+    def slot_of(self, key: bytes) -> Slot:
+        """Returns the slot of one of the command's keys, which is `WHOLE_DATABASE` in a pinned database."""
+        return WHOLE_DATABASE if self.pinned else slot_of(key)
 
 
 def slots_of(calls: list[CommandCall]) -> set[Slot]:
     """Returns the slots of all keys of the commands."""
-    return {slot_of(key) for call in calls for key in call.keys}
+    return {call.slot_of(key) for call in calls for key in call.keys}

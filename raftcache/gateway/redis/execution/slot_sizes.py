@@ -9,7 +9,6 @@ from raftcache.gateway.redis.execution.limits import check_call_size, command_me
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 
@@ -41,7 +40,7 @@ class SlotSizes:
             self._keyless_arguments += len(arguments)
         overhead, step = CONDITION_OVERHEAD_BYTES + command.writes * REQUEST_OVERHEAD_BYTES, command.key_positions[2]
         for place, key in enumerate(call.keys):
-            slot = slot_of(key)
+            slot = call.slot_of(key)
             if key not in self._key_bytes:
                 self._keys[slot] = self._keys.get(slot, 0) + 1
             size = max(0, overhead + len(key) - self._key_bytes.get(key, 0))
@@ -78,6 +77,8 @@ def check_multi_slot_write(call: CommandCall, limits: KvLimits) -> Steps:
 
     Raises: `BatchTooLarge` if the part for one of the slots is too large.
     """
+    if call.pinned:
+        return None
     overhead = REQUEST_OVERHEAD_BYTES * (len(call.keys) + 2)
     if len(call.keys) > AT_ONCE_MAX or 2 * command_memory(call.arguments) + overhead > limits.transaction_bytes_max:
         sizes = SlotSizes()

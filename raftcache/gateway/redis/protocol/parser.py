@@ -72,6 +72,10 @@ class RespParser:
         self._reads.append(data)
         self.waiting_bytes += len(data)
 
+    def has_input(self) -> bool:
+        """Returns whether bytes have arrived that parsing has not reached yet."""
+        return self._at < len(self._buffer) or self.waiting_bytes > 0
+
     def held_bytes(self) -> int:
         """Returns the memory of the input that has arrived and has not been returned as a command yet."""
         return self.waiting_bytes + ARGUMENT_OVERHEAD_BYTES * len(self._reads) + len(self._buffer) + self._size

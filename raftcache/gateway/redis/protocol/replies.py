@@ -18,7 +18,12 @@ from raftcache.errors import (
 
 OK: Final = b"+OK\r\n"
 SYNTAX_ERROR: Final = "ERR syntax error"
-CROSSSLOT: Final = "CROSSSLOT Keys in request don't hash to the same slot"
+SHARDED_HINT: Final = (
+    "This database is sharded. A pinned one has no such limit: `raftcache namespace create redis-N --pinned` makes "
+    "database N one"
+)
+"""The end of the errors that only a sharded database has."""
+CROSSSLOT: Final = f"CROSSSLOT Keys in request don't hash to the same slot. {SHARDED_HINT}"
 
 _VERBATIM: Final = {"redis": "verbatim"}
 """The metadata that marks an error whose message is the whole text of the reply, including the error code."""

@@ -3,6 +3,9 @@
 Database n is the namespace `redis-n`, which is created at its first use. So no Redis client evicts or flushes the keys
 of other clients. Database 0 is not the default namespace, because a flush gives a namespace a new number, and that of
 the default namespace is fixed.
+
+A database is of one of two kinds. A *pinned* one keeps all its keys in one slot, and is as atomic as a single Redis. A
+*sharded* one spreads them over all shards by their hash slots.
 """
 
 from collections.abc import Callable
@@ -10,7 +13,9 @@ from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.node.namespaces import NamespaceUpdater
+from raftcache.statemachine.model.slots import is_pinned
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace
 
 DATABASES: Final = 16
@@ -42,12 +47,30 @@ class Databases:
     database at its first use.
     """
 
-    def __init__(self, catalog: NamespaceUpdater, bytes_max: int) -> None:
+    def __init__(self, catalog: NamespaceUpdater, settings: RedisSettings) -> None:
         self.catalog = catalog
-        self._defaults = NamespaceChange(bytes_max, eviction=Eviction.S3FIFO if bytes_max else Eviction.NONE)
+        bytes_max = settings.database_bytes_max
+        self._defaults = NamespaceChange(
+            bytes_max,
+            eviction=Eviction.S3FIFO if bytes_max else Eviction.NONE,
+            pinned=settings.database_kind == "pinned",
+        )
         self._refreshing: set[str] = set()
         self._refresh_errors: dict[str, str] = {}
         """The error message of the last refresh of each namespace, or "" if it succeeded."""
+
+    def number_of(self, name: str) -> int | None:
+        """Returns the number of the namespace `name`, or None if this node's cluster metadata has no such namespace."""
+        try:
+            namespace = self.catalog.cached().by_name.get(name)
+        except Unavailable:
+            return None
+        return None if namespace is None else namespace.number
+
+    def is_pinned(self, name: str) -> bool | None:
+        """Returns whether the namespace `name` is pinned, or None if this node's cluster metadata does not list it."""
+        number = self.number_of(name)
+        return None if number is None else is_pinned(number)
 
     def existing(self) -> dict[int, Namespace]:
         """Returns the namespace of each database that exists, by database number, according to this node's cluster

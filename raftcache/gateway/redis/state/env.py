@@ -29,12 +29,13 @@ class RedisSettings:
 
     deadline_ms: int = 4_000
     strict_multi: bool = False
-    database_bytes_max: int = 1 << 30
+    database_bytes_max: int = 0
     script_cpu_ms: int = 250
     script_memory_bytes: int = 64 << 20
     keyspace_events: str = "AKE"
     strict_order: bool = False
     slowlog_threshold_us: int = 100_000
+    database_kind: str = "pinned"
     turn_ns: int = TURN_BUDGET_NS // 2
     """The time budget that each part of the Redis server has in one event-loop iteration. It is not in the
     configuration file.

@@ -8,7 +8,7 @@ from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.slot_sizes import SlotSizes
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT, CommandError, error_text
-from raftcache.statemachine.model.slots import slot_of
+from raftcache.ids import Slot
 
 QUEUED_BYTES_MAX: Final = 64 << 20
 """The maximum memory of the commands that one MULTI queues. It is as much as one command may have, and enough for
@@ -28,8 +28,9 @@ class MultiState:
         self.refused = False
         """Whether a command was rejected instead of queued. EXEC then discards the transaction."""
         self.watched: dict[bytes, bytes] = {}
-        """The version tag that each watched key had at WATCH. All keys are in `namespace`, and in one slot."""
+        """The version tag that each watched key had at WATCH. All keys are in `namespace` and `watched_slot`."""
         self.namespace = ""
+        self.watched_slot = Slot(0)
         self.selected = ""
         """The namespace of the database that the last queued SELECT will switch to, or "" if none is queued."""
         self.watch_failure: RaftCacheError | None = None
@@ -51,7 +52,7 @@ class MultiState:
         """
         slots = self.sizes.slots()
         if with_watched and self.watched:
-            slots.add(slot_of(next(iter(self.watched))))
+            slots.add(self.watched_slot)
         if len(slots) > 1:
             return CROSSSLOT
         return self.divider and f"ERR '{self.divider}' cannot be part of an atomic transaction"

@@ -21,8 +21,8 @@ class RedisServices:
         self.env = env
         self.connected: dict[int, ClientState] = {}
         """The clients whose sockets are open, by client id."""
-        self.databases: Databases = Databases(catalog, env.settings.database_bytes_max)
-        self.topology: RedisTopology = RedisTopology(env)
+        self.databases: Databases = Databases(catalog, env.settings)
+        self.topology: RedisTopology = RedisTopology(env, self.databases)
         self.pubsub: PubSub = PubSub(env)
         self.notifier: KeyspaceNotifier = KeyspaceNotifier(env, self.pubsub, self.databases, self.connected)
         env.gateway.authorizer.subscribe(self._on_rights_changed)
@@ -34,10 +34,10 @@ class RedisServices:
         for client in self.connected.values():
             client.connection.request_turn()
 
-    def refresh_database(self, client: ClientState) -> RaftCacheError:
-        """Starts fetching the namespace of the client's database after `NamespaceNotFound`, and returns the retryable
-        error to report meanwhile. It creates a missing namespace if the client's user has a right in it.
+    def refresh_database(self, client: ClientState, name: str = "") -> RaftCacheError:
+        """Starts fetching the namespace `name`, by default that of the client's database, after `NamespaceNotFound`.
+        Returns the retryable error to report meanwhile. It creates a missing namespace if the client's user has a right in it.
         """
-        name, access = client.namespace, client.access
+        name, access = name or client.namespace, client.access
         audit = partial(access.record_change, "redis.create_database", f"namespace {name}")
         return self.databases.refresh(name, audit if access.has_right_in(name) else None)

@@ -7,19 +7,23 @@ Rules of this file:
 - Every slot has a master that has just responded, because clients fail on a gap. If a leader is missing or has no
   cluster port, another node is listed in its place and forwards the commands.
 - A master is never listed as a replica, because clients keep one role for each address.
+- If database 0 is pinned, only its shard is listed, as the owner of all slots.
 """
 
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
+from raftcache.gateway.redis.state.databases import Databases, namespace_of_database
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.routes import ShardRoute
 from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import parse_address
+from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 
 POLL_INTERVAL_MS: Final = 500
 """The interval between two polls of all nodes, and the timeout of one poll. ioredis waits one second for CLUSTER
@@ -63,7 +67,7 @@ class RedisTopology:
     addresses at which they serve Redis Cluster clients, and for the shards that they lead.
     """
 
-    def __init__(self, env: RedisEnv) -> None:
+    def __init__(self, env: RedisEnv, databases: Databases) -> None:
         self.members: dict[NodeId, TopologyNode] = {}
         """The nodes with a cluster port that responded to the last poll."""
         self.leaders: dict[ShardId, TopologyNode] = {}
@@ -75,6 +79,7 @@ class RedisTopology:
         self.replica_shards: set[ShardId] = set()
         """The shards of which this node has a replica."""
         self._env = env
+        self._databases = databases
         self._address = ""
         self._minority_since_ns: int | None = None
         """The time since which only a minority of the nodes responds and some shard has no leader among them, or
@@ -148,13 +153,23 @@ class RedisTopology:
             self._minority_since_ns = None
         elif self._minority_since_ns is None:
             self._minority_since_ns = self._env.gateway.clock.monotonic_ns()
-        _assign_roles(self.members, leaders, table.shards)
+        _assign_roles(self.members, leaders, self._announced(table.shards))
         self.leaders = {shard: member for shard, member in leaders.items() if member.node != table.this_node}
         self.own_shards = {route.shard for route in self.members[table.this_node].shards}
         self.replica_shards = {route.shard for route in table.shards if table.this_node in route.replica_nodes}
         waiting, self._waiting = self._waiting, []
         for done in waiting:
             done()
+
+    def _announced(self, shards: tuple[ShardRoute, ...]) -> tuple[ShardRoute, ...]:
+        """Returns the shards as cluster clients are told of them: all `shards` or, if database 0 is pinned, only its
+        shard with all slots.
+        """
+        namespace = self._databases.number_of(namespace_of_database(0))
+        if namespace is None or not is_pinned(namespace):
+            return shards
+        owner = self._env.gateway.routes.slot_owners()[pinned_slot(namespace)]
+        return tuple([replace(each, ranges=((0, SLOT_COUNT),)) for each in shards if each.shard == owner])
 
 
 def _assign_roles(

@@ -27,7 +27,7 @@ def ports(wire: Wire) -> list[list[int]]:
 
 def test_clients_are_sent_to_the_leader() -> None:
     """After READONLY a follower serves reads."""
-    servers = RedisServers()
+    servers = RedisServers(kind="sharded")
     servers.nodes.make_leader(servers.nodes[1])
     leader, follower, _ = opened(servers, *servers.nodes)
     moved = "MOVED 15495 host:7000"
@@ -42,7 +42,7 @@ def test_clients_are_sent_to_the_leader() -> None:
 
 def test_a_master_is_never_listed_as_a_replica() -> None:
     """Clients would leave a node that is also a replica out when they ask all masters."""
-    servers = RedisServers(shards=3)
+    servers = RedisServers(shards=3, kind="sharded")
     for number, node in enumerate(servers.nodes):
         servers.nodes.make_leader(node, ShardId(number + 1))
     assert [[[7000], [7001], [7002]]] * 3 == [ports(wire) for wire in opened(servers, *servers.nodes)]

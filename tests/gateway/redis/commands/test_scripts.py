@@ -88,7 +88,7 @@ def test_scripts_count_once_when_their_leader_dies() -> None:
 
 def test_undeclared_keys_must_share_the_slot() -> None:
     """A script may use a key that it has not declared, but only in the slot of those that it has."""
-    wire = RedisServers().connect()
+    wire = RedisServers(kind="sharded").connect()
     wire.call("SET {k}2 v")
     source = "return {redis.call('incr', 'k'), pcall(redis.call, 'get', '{k}2')}"
     assert [1, 1, b"v"] == wire.call(script(source, "k"))

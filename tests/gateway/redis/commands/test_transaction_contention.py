@@ -54,7 +54,7 @@ def test_without_latches_a_transaction_starves(monkeypatch: pytest.MonkeyPatch) 
 
 def test_a_latch_that_is_not_released_expires() -> None:
     """Until it expires, the latch delays writes to its slot, but no read and no earlier write."""
-    servers = RedisServers()
+    servers = RedisServers(kind="sharded")
     wire, leader, slot = servers.connect(), next(node for node in servers.nodes if node.leads()), slot_of(b"n")
     wire.call("SET n 0")
     ends_ns = leader.clock.monotonic_ns() + executor.LATCH_NS

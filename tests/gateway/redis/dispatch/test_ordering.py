@@ -21,7 +21,7 @@ def test_a_write_whose_leader_dies_before_it_responds_counts_once(commands: list
     """The retry gets the first attempt's reply, and leaves a later write alone."""
     servers = RedisServers()
     wire, leader = servers.connect(), servers.nodes.lead()
-    wire.pipeline("SET n 1", "GETSET n 1")  # Opens both sessions.
+    assert [b"OK", b"1"] == [wire.call("SET n 1"), wire.call("GETSET n 1")]  # Opens both sessions.
     servers.nodes.lose_answers = lambda call: call.target == leader.node
     wire.send(*commands)
     servers.nodes.run()
@@ -82,12 +82,13 @@ def test_watch_notices_a_change(between: str, reply: object) -> None:
 def test_watch_notices_a_key_that_the_client_saw_come_and_go() -> None:
     """The key is absent again, as it was at WATCH."""
     wire = RedisServers().connect()
-    assert wire.pipeline("WATCH k", "SET k 1", "GET k", "DEL k", "MULTI", "INCR k", "EXEC")[-1] is None
+    assert [b"OK", b"OK", b"1"] == wire.pipeline("WATCH k", "SET k 1", "GET k")
+    assert wire.pipeline("DEL k", "MULTI", "INCR k", "EXEC")[-1] is None
 
 
 def test_what_must_be_atomic_is_refused_over_slots() -> None:
     """A command that must be atomic is refused across slots, and with `redis.strict_multi` so is MULTI."""
-    wire = RedisServers(settings=RedisSettings(strict_multi=True)).connect()
+    wire = RedisServers(settings=RedisSettings(strict_multi=True), kind="sharded").connect()
     assert [CROSSSLOT] * 3 == wire.pipeline("RENAME a b", "MSETNX a 1 b 1", "WATCH a b", "UNWATCH")[:3]
     assert [CROSSSLOT, 0] == wire.pipeline("MULTI", "SET a 1", "SET b 1", "EXEC", "EXISTS a b")[-2:]
 

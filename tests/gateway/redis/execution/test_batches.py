@@ -13,6 +13,7 @@ from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import Slot
 from raftcache.shard.routing.hot_keys import KeySampler
+from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations import Put, TimeToLive
@@ -76,7 +77,9 @@ def test_a_script_runs_once_however_many_keys_it_has_not_declared(servers: Redis
 )
 def test_a_script_that_is_stopped_harms_no_other_of_its_batch(source: str, said: str) -> None:
     """The scripts before and behind it count once, and see nothing of what it wrote."""
-    servers = RedisServers(settings=replace(LONG_DEADLINE, script_cpu_ms=50, script_memory_bytes=16 << 20))
+    servers = RedisServers(
+        settings=replace(LONG_DEADLINE, script_cpu_ms=50, script_memory_bytes=16 << 20), kind="sharded"
+    )
     servers.connect().call(script(COUNT, "session"))
     bad = script(f"redis.call('set', KEYS[1], 100) redis.call('set', '{{n}}trace', 1) {source}", "n", "{n}trace")
     first, second, stopped, third = servers.together([INCR], [INCR], [bad], [INCR])
@@ -224,7 +227,7 @@ def test_damage_that_a_script_reads_starts_a_rebuild(servers: RedisServers) -> N
     wire, leader = servers.connect(), servers.nodes.lead()
     wire.call("SET n 41")
     damaged = leader.replica().machine
-    (key,) = [key for key in damaged.table.records.active if key.endswith(b"\0\0\0%cn" % namespace_of(servers))]
+    (key,) = [key for key in damaged.table.records.active if key == data_prefix(namespace_of(servers)) + b"n"]
     damaged.table.records.active[key] = damaged.table.records.active[key].replace(b"41", b"77")
     assert 42 == wire.call(INCR)
     assert leader.replica().machine is not damaged

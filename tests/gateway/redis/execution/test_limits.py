@@ -14,7 +14,7 @@ from raftcache.gateway.redis.execution.command_table import STEP_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.protocol.parser import RespParser
 from raftcache.statemachine.model.limits import KvLimits
-from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire, Words
+from tests.framework.gateway.redis_servers import DEFAULT_KIND, LONG_DEADLINE, RedisServers, Wire, Words
 
 PAGE = bytes(10_000)
 SMALL = (
@@ -29,9 +29,9 @@ def script(text: str, *keys: str) -> Words:
     return [b"EVAL", text.encode(), b"%d" % len(keys), *[key.encode() for key in keys]]
 
 
-def small_limits() -> Wire:
+def small_limits(kind: str = DEFAULT_KIND) -> Wire:
     """Returns a client of nodes with `SMALL` limits, which have the key `{t}page`."""
-    wire = RedisServers(limits=SMALL).connect()
+    wire = RedisServers(kind=kind, limits=SMALL).connect()
     wire.call([b"SET", b"{t}page", PAGE])
     return wire
 
@@ -98,7 +98,7 @@ def test_too_many_arguments_or_keys_are_refused_without_effect() -> None:
 
 def test_a_reply_over_several_slots_is_limited() -> None:
     """A read is refused. In a transaction that has written, the replies that do not fit say so."""
-    wire, keys = small_limits(), [f"page{number}" for number in range(12)]
+    wire, keys = small_limits("sharded"), [f"page{number}" for number in range(12)]
     wire.pipeline(*[[b"SET", key.encode(), PAGE] for key in keys])
     assert wire.call("MGET " + " ".join(keys)).startswith("ERR the whole reply exceeds limits.batch_reply_bytes_max")
     replies = wire.pipeline("MULTI", *[f"GETDEL {key}" for key in keys], "EXEC")[-1]
@@ -124,7 +124,7 @@ def test_commands_keep_their_order_when_the_server_pauses() -> None:
 
 def test_the_cluster_port_sees_all_slots_of_a_long_command() -> None:
     """The command is checked in parts, each of which has one slot."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="sharded")
     server = servers.by_node[servers.nodes[1]]
     wire = Wire(servers, server.connect_cluster(ClientListener(server.env.limiter, server.connect_cluster)))
     assert wire.call("MGET" + " a" * 256 + " b").startswith("CROSSSLOT")
@@ -132,7 +132,7 @@ def test_the_cluster_port_sees_all_slots_of_a_long_command() -> None:
 
 def test_the_scripts_of_two_connections_take_turns() -> None:
     """A script does not wait for the whole pipeline of another client."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="sharded")
     first, second, listener = (servers.connect(servers.nodes[1]) for _ in range(3))
     listener.call("SUBSCRIBE order")
     text = "redis.call('publish', 'order', KEYS[1])"

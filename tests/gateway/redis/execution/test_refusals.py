@@ -9,7 +9,7 @@ LARGE, HALF = bytes((1 << 20) + 1), bytes(600_000)
 
 @pytest.fixture(scope="module")
 def servers() -> RedisServers:
-    return RedisServers(shards=2)
+    return RedisServers(shards=2, kind="sharded")
 
 
 @pytest.fixture

@@ -169,8 +169,8 @@ def test_scripts_behind_failed_speculative_runs_are_not_sent_again_and_again(
     assert 40 <= sum(sizes) <= 4 * 40
 
 
-def test_a_run_that_is_given_up_does_not_affect_the_other_slots(servers: RedisServers, trips: list[bool]) -> None:
+def test_a_run_that_is_given_up_does_not_affect_the_other_slots(trips: list[bool]) -> None:
     """The scripts behind it in the message still get their own transcripts, and so no backoff."""
-    given_up = script("return redis.call('strlen', KEYS[1])", "a")
+    servers, given_up = RedisServers(kind="sharded"), script("return redis.call('strlen', KEYS[1])", "a")
     assert ([0, 1], 1) == (servers.together([given_up], [script(LIMITER, "b")]), sum(trips))
     assert servers.by_node[servers.nodes.lead()]._speculator.accepts(0, LIMITER.encode())

@@ -108,7 +108,7 @@ def test_switching_on_checks_the_credentials_of_open_connections(servers: Secure
     in_multi.pipeline(ADA, "MULTI", "INCR m:t")
     wrong.call("AUTH ada wrong")
     right.send(*["INCR m:n"] * 300)
-    while not right.received.endswith(b":1\r\n"):
+    while b":1\r\n" not in right.received:
         assert servers.nodes[1].scheduler.step() or servers.nodes.deliver_mail() or servers.tick() is None
     servers.switch(on=True)
     in_multi.send("EXEC")
