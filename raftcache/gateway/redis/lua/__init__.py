@@ -6,6 +6,6 @@
 - `process`: the program that the process runs.
 
 The process loads `sandbox.lua`, which defines what a script can access. `resp.lua` converts replies, `errors.lua` words
-errors as Redis does, and `predict.lua` predicts replies for speculative runs. `cjson.lua`, `cmsgpack.lua` and `bit.lua`
-are the libraries that Redis offers to scripts.
+errors as Redis does, and `predict.lua` predicts replies for speculative runs. `cjson.lua`, `cmsgpack.lua`, `bit.lua`
+and `struct.lua` are the libraries that Redis offers to scripts, and `binary.lua` converts numbers for two of them.
 """

@@ -1,10 +1,14 @@
 -- The library `cjson` that Redis offers to scripts: `encode`, `decode` and `null`, with Redis' default settings.
 
 local errors = ...
+local byte, find, gsub, match, sub, concat = string.byte, string.find, string.gsub, string.match, string.sub, table.concat
+local tonumber, type = tonumber, type
 local DEPTH_MAX = 1000
+local BACKSLASH, COMMA = byte("\\,", 1, 2)
 local null = newproxy()
 
 local UNESCAPED = { ['"'] = '"', ["\\"] = "\\", ["/"] = "/", b = "\b", f = "\f", n = "\n", r = "\r", t = "\t" }
+local TO_ESCAPE = '[%c"\\/]'
 local ESCAPED = { ["\127"] = "\\u007f" }
 for code = 0, 31 do ESCAPED[string.char(code)] = string.format("\\u%04x", code) end
 for letter, character in pairs(UNESCAPED) do ESCAPED[character] = "\\" .. letter end
@@ -14,30 +18,53 @@ local function array_length(value)
   local last, count = 0, 0
   for key in pairs(value) do
     if type(key) ~= "number" or key < 1 or key % 1 ~= 0 then return 0 end
-    last, count = math.max(last, key), count + 1
+    last, count = key > last and key or last, count + 1
   end
   if last > 10 and last > 2 * count then error("Cannot serialise table: excessively sparse array", 0) end
   return last
 end
 
-local function encode(value, depth)
+-- Appends the encoding of `value` to the first `count` elements of `parts`, and returns their new number. `names` caches
+-- the encoded keys of objects.
+local function encode(parts, count, names, value, depth)
   local kind = type(value)
-  if kind == "string" then return '"' .. value:gsub('[%c"\\/]', ESCAPED) .. '"' end
-  if kind == "number" and value - value ~= 0 then error("Cannot serialise number: must not be NaN or Inf", 0) end
-  if kind == "number" or kind == "boolean" then return tostring(value) end
-  if value == nil or value == null then return "null" end
-  if kind ~= "table" then error("Cannot serialise " .. kind .. ": type not supported", 0) end
-  if depth > DEPTH_MAX then error("Cannot serialise, excessive nesting (" .. depth .. ")", 0) end
-  local parts = {}
-  for i = 1, array_length(value) do parts[i] = encode(rawget(value, i), depth + 1) end
-  if #parts > 0 then return "[" .. table.concat(parts, ",") .. "]" end
-  for key, each in pairs(value) do
-    if type(key) ~= "string" and type(key) ~= "number" then
-      error("Cannot serialise " .. type(key) .. ": table key must be a number or string", 0)
+  count = count + 1
+  if kind == "string" then
+    parts[count] = '"' .. gsub(value, TO_ESCAPE, ESCAPED) .. '"'
+  elseif kind == "number" then
+    if value - value ~= 0 then error("Cannot serialise number: must not be NaN or Inf", 0) end
+    parts[count] = value -- `concat` formats it as `tostring` does.
+  elseif kind == "boolean" then
+    parts[count] = value and "true" or "false"
+  elseif value == nil or value == null then
+    parts[count] = "null"
+  else
+    if kind ~= "table" then error("Cannot serialise " .. kind .. ": type not supported", 0) end
+    if depth > DEPTH_MAX then error("Cannot serialise, excessive nesting (" .. depth .. ")", 0) end
+    -- A comma follows each element, and the closing sign replaces the last.
+    local first, length = count, array_length(value)
+    parts[first] = length > 0 and "[" or "{"
+    for i = 1, length do
+      count = encode(parts, count, names, rawget(value, i), depth + 1) + 1
+      parts[count] = ","
     end
-    parts[#parts + 1] = encode(tostring(key)) .. ":" .. encode(each, depth + 1)
+    if length == 0 then
+      for key, each in pairs(value) do
+        if not names[key] then
+          if type(key) ~= "string" and type(key) ~= "number" then
+            error("Cannot serialise " .. type(key) .. ": table key must be a number or string", 0)
+          end
+          names[key] = '"' .. gsub(key, TO_ESCAPE, ESCAPED) .. '":'
+        end
+        parts[count + 1] = names[key]
+        count = encode(parts, count + 1, names, each, depth + 1) + 1
+        parts[count] = ","
+      end
+    end
+    if count == first then count = count + 1 end
+    parts[count] = length > 0 and "]" or "}"
   end
-  return "{" .. table.concat(parts, ",") .. "}"
+  return count
 end
 
 local WORDS = { ["true"] = true, ["false"] = false, null = null }
@@ -77,45 +104,79 @@ local function escape(text, at)
   return utf8(0x10000 + (code - 0xD800) * 1024 + tonumber(low, 16) - 0xDC00), at + 12
 end
 
-local function quoted(text, at)
+local function quoted_in_steps(text, at)
   local parts = {}
   while true do
-    local plain, stop, sign = text:match('^([^"\\]*)()(.?)', at)
+    local plain, stop, sign = match(text, '^([^"\\]*)()(.?)', at)
     parts[#parts + 1] = plain
-    if sign == '"' then return table.concat(parts), stop + 1 end
+    if sign == '"' then return concat(parts), stop + 1 end
     parts[#parts + 1], at = escape(text, stop)
   end
 end
 
+-- The metatable of a table `escapes`, which caches what each escape stands for, with the hex digits behind it. An invalid
+-- escape, or half of a surrogate pair, sets its field `irregular`.
+local ON_NEW_ESCAPE = {
+  __index = function(known, found)
+    local plain, code = UNESCAPED[sub(found, 2, 2)], #found == 6 and sub(found, 2, 2) == "u" and tonumber(sub(found, 3), 16)
+    local text = plain and plain .. sub(found, 3) or code and (code < 0xD800 or code > 0xDFFF) and utf8(code) or nil
+    if text then known[found] = text else known.irregular = true end
+    return text
+  end,
+}
+
+-- Does what `quoted_in_steps` does, but replaces all escapes in one call if they are regular.
+local function quoted(text, from, escapes)
+  local stop = from - 1
+  repeat
+    stop = find(text, '"', stop + 1, true)
+    if not stop then return quoted_in_steps(text, from) end
+    local before = stop - 1
+    while byte(text, before) == BACKSLASH do before = before - 1 end
+  until (stop - before) % 2 == 1
+  local body = sub(text, from, stop - 1)
+  if not find(body, "\\", 1, true) then return body, stop + 1 end
+  escapes.irregular = false
+  body = gsub(body, "\\.%x?%x?%x?%x?", escapes)
+  if escapes.irregular then return quoted_in_steps(text, from) end
+  return body, stop + 1
+end
+
 local function next_sign(text, at)
-  return text:match("^[ \t\r\n]*(.?)()", at)
+  return match(text, "^[ \t\r\n]*(.?)()", at)
+end
+
+-- Parses the key of an object and its colon.
+local function name(text, from, escapes)
+  local key, at = match(text, '^ ?"([^"\\]*)":()', from)
+  if key then return key, at end
+  local sign
+  sign, at = next_sign(text, from)
+  if sign ~= '"' then expected("object key string", text, at - #sign) end
+  key, at = quoted(text, at, escapes)
+  sign, at = next_sign(text, at)
+  if sign ~= ":" then expected("colon", text, at - #sign) end
+  return key, at
 end
 
 local CLOSING = { ["["] = "]", ["{"] = "}" }
 
-local function decode(text, from, depth)
-  local sign, at = next_sign(text, from)
-  if sign == '"' then return quoted(text, at) end
-  local closing = CLOSING[sign]
+local function decode(text, from, escapes, depth)
+  local word, at, sign = match(text, "^[ \t\r\n]*([%w.+-]*)()(.?)", from)
+  if word == "" and sign == '"' then return quoted(text, at + 1, escapes) end
+  local closing = word == "" and CLOSING[sign]
   if not closing then
-    local word, after = text:match("^([%w.+-]*)()", at - #sign)
-    if WORDS[word] ~= nil then return WORDS[word], after end
-    return tonumber(word) or expected("value", text, at - #sign), after
+    if WORDS[word] ~= nil then return WORDS[word], at end
+    return tonumber(word) or expected("value", text, at - #word), at
   end
-  if depth > DEPTH_MAX then error("Found too many nested data structures (" .. depth .. ") at character " .. at - 1, 0) end
-  local result, first, after = {}, next_sign(text, at)
+  if depth > DEPTH_MAX then error("Found too many nested data structures (" .. depth .. ") at character " .. at, 0) end
+  local result, key, first, after = {}, 0, next_sign(text, at + 1)
   if first == closing then return result, after end
+  at = at + 1
   repeat
-    local key = #result + 1
-    if closing == "}" then
-      sign, at = next_sign(text, at)
-      if sign ~= '"' then expected("object key string", text, at - #sign) end
-      key, at = quoted(text, at)
-      sign, at = next_sign(text, at)
-      if sign ~= ":" then expected("colon", text, at - #sign) end
-    end
-    result[key], at = decode(text, at, depth + 1)
-    sign, at = next_sign(text, at)
+    if closing == "}" then key, at = name(text, at, escapes) else key = key + 1 end
+    result[key], at = decode(text, at, escapes, depth + 1)
+    if byte(text, at) == COMMA then sign, at = ",", at + 1 else sign, at = next_sign(text, at) end
   until sign ~= ","
   if sign ~= closing then expected(closing == "}" and "comma or object end" or "comma or array end", text, at - #sign) end
   return result, at
@@ -128,12 +189,16 @@ end
 
 return {
   null = null,
-  encode = function(...) return encode(only_argument("encode", ...), 1) end,
+  encode = function(...)
+    local parts = {}
+    encode(parts, 0, {}, only_argument("encode", ...), 1)
+    return concat(parts)
+  end,
   decode = function(...)
     local problem = errors.bad_argument("decode", 1, "string", only_argument("decode", ...))
     if problem then error(problem, 0) end
     local text = tostring((...))
-    local value, at = decode(text, 1, 1)
+    local value, at = decode(text, 1, setmetatable({}, ON_NEW_ESCAPE), 1)
     local sign, after = next_sign(text, at)
     if sign ~= "" then expected("the end", text, after - 1) end
     return value

@@ -15,6 +15,7 @@ local function library(name, ...)
 end
 
 local errors = library("errors")
+local binary = library("binary")
 local predict = library("predict")
 local resp = library("resp")
 local EXIT_NO_MEMORY = 3
@@ -187,8 +188,8 @@ end
 
 local shared = { redis = redis }
 local IN_LUA = { redis = true } -- The libraries that are written in Lua here, and in C in Redis.
-for _, name in ipairs({ "cjson", "cmsgpack", "bit" }) do
-  shared[name], IN_LUA[name] = errors.positioned(library(name, errors)), true
+for _, name in ipairs({ "cjson", "cmsgpack", "bit", "struct" }) do
+  shared[name], IN_LUA[name] = errors.positioned(library(name, errors, binary)), true
 end
 for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math next pairs rawequal rawget rawset select
   setmetatable string table tonumber tostring type]]):gmatch("%S+") do
@@ -196,8 +197,8 @@ for name in ([[_VERSION assert coroutine error gcinfo getmetatable ipairs math n
 end
 getmetatable("").__metatable = false
 
-local MISSING_GLOBALS = { load = true, struct = true }
-for owner, name in ([[redis.acl_check_cmd cmsgpack.unpack_one cmsgpack.unpack_limit cjson.new cjson.decode_invalid_numbers
+local MISSING_GLOBALS = { load = true }
+for owner, name in ([[redis.acl_check_cmd cjson.new cjson.decode_invalid_numbers
   cjson.decode_max_depth cjson.encode_invalid_numbers cjson.encode_keep_buffer cjson.encode_max_depth
   cjson.encode_number_precision cjson.encode_sparse_array string.dump]]):gmatch("(%w+)%.(%S+)") do
   shared[owner][name] = function() missing(owner .. "." .. name .. "()") end

@@ -36,7 +36,7 @@ def wire(servers: RedisServers) -> Wire:
         ("redis.pcall('copy', 'k', '{k}2', 'db', 1)", "another database"),
         ("redis.pcall('publish', ('c'):rep(1025), 'x')", "1024 bytes"),
         ("redis.set_repl(redis.REPL_NONE)", "set_repl"),
-        ("struct.pack('b', 1)", "does not support struct"),
+        ("load(type)", "does not support load"),
         ("cjson.encode_max_depth(5)", "cjson.encode_max_depth()"),
     ],
 )

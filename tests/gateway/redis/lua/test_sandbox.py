@@ -20,7 +20,7 @@ from tests.framework.gateway.redis_servers import COUNT, LONG_DEADLINE, RedisSer
 
 LONG = pytest.mark.long
 LOOP = "function() while true do end end"
-LIBRARIES = "_G redis string table math coroutine cjson cmsgpack bit"
+LIBRARIES = "_G redis string table math coroutine cjson cmsgpack bit struct"
 # A script whose result stays the same as long as nothing in the sandbox has changed.
 PROBE = script(
     f"local r = {{}} for name in ('{LIBRARIES}'):gmatch('%S+') do r[#r + 1] = type(next(_G[name])) .. type(_G[name].KEYS) end "
@@ -150,6 +150,7 @@ def test_a_script_gets_no_response_after_its_deadline() -> None:
 FUNCTIONS = (
     "pcall xpcall error rawset rawget next unpack select setmetatable getmetatable loadstring tostring collectgarbage "
     "redis.call redis.pcall redis.sha1hex redis.error_reply redis.setresp cjson.encode cjson.decode cmsgpack.pack "
+    "struct.pack struct.unpack cmsgpack.unpack_one "
     "cmsgpack.unpack bit.tohex bit.band string.rep string.format string.gsub string.find string.byte table.insert "
     "table.concat table.sort table.foreach coroutine.wrap coroutine.create coroutine.resume coroutine.yield math.randomseed"
 )
