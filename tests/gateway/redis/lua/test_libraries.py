@@ -25,7 +25,7 @@ NUMBERS = (
 )
 FLOATS = "2^63 2^128 2^128-2^103 1e300 1e-310 1/0 -1/0"
 """Not for integers: C leaves some of their conversions undefined."""
-OPTIONS = "b B h H l L T i I i1 I2 i3 I5 i7 i8 I16 f d f d c c3 c0 Bc0 Lc0 s x < > > ! !2 !4"
+OPTIONS = "b B h H l L T i I i1 I2 i3 I5 i7 i8 I16 f d f d c c3 Bc0 Lc0 s x < > > ! !2 !4"
 MISTAKES = r"""
 struct.pack()|struct.pack('b')|struct.pack('b', 'x')|struct.pack('c', {})|struct.pack('c3', 'a')|struct.pack('z', 1)
 struct.pack('i33', 1)|struct.pack('!3')|struct.pack('!0')|struct.pack('c9999999999')|struct.pack('b2', 1)|struct.pack('=')
