@@ -22,7 +22,7 @@ OFFSET_MAX: Final = (1 << 32) - 1
 PIECE_BITS: Final = 8 << 16
 """The most bits that BITCOUNT and BITPOS convert to one integer."""
 OPERAND_BYTES_MAX: Final = 16 << 20
-"""The most bytes that one BITOP combines, unless two of the largest values have more. That takes about 30 ms."""
+"""The most bytes that one BITOP combines, unless two of the largest values have more. That takes about 50 ms."""
 
 _BAD_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 _BAD_BIT: Final = "ERR bit is not an integer or out of range"

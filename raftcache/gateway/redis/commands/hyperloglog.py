@@ -18,7 +18,7 @@ from raftcache.gateway.redis.protocol.replies import CommandError, refusal
 from raftcache.statemachine.model.limits import INTEGER_MAX, KvLimits
 
 ELEMENTS_BYTES_MAX: Final = 512 << 10
-"""The most bytes of all elements of one PFADD. Hashing them takes about 20 ms."""
+"""The most bytes of all elements of one PFADD. Hashing them takes about 40 ms."""
 MERGED_KEYS_MAX: Final = 400
 """The most keys of one PFCOUNT or PFMERGE, which is enough for one for each day of a year."""
 SPARSE_BYTES_MAX: Final = 128 << 10
@@ -36,6 +36,10 @@ _EVEN: Final = int.from_bytes(b"\x3f\xf0\x03" * (_REGISTERS // 4), "little")
 _GUARDS: Final = int.from_bytes(b"\x40\x00\x04" * (_REGISTERS // 4), "little")
 """The bit above each register with an even number."""
 _LOW_SIX_BITS: Final = bytes(range(64)) * 4
+_RUNS: Final = [
+    bytes(code + 1) if code < 0x80 else bytes([(code >> 2 & 31) + 1] * (code % 4 + 1)) for code in range(256)
+]
+"""The registers, one in each byte, for which each one-byte code of the sparse encoding stands."""
 _WORD: Final = (1 << 64) - 1
 _MULTIPLIER: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
@@ -64,22 +68,28 @@ def _is_sparse(value: bytes) -> bool:
     return not is_dense
 
 
-def _decode_sparse(codes: bytes) -> bytearray:
-    """Converts registers from the sparse encoding to the dense one. Each code is a run of equal registers: `00xxxxxx`
+def _decode_sparse(codes: bytes) -> int:
+    """Returns the registers of a sparse encoding as an integer. Each code is a run of equal registers: `00xxxxxx`
     and `01xxxxxx xxxxxxxx` of zeros, and `1vvvvvxx` of the value v + 1. The length of a run is x + 1.
 
     Raises: `CommandError` if the runs do not cover exactly all registers.
     """
-    dense, index, remaining = bytearray(_DENSE_BYTES), 0, iter(codes)
+    ranks, remaining = bytearray(), iter(codes)
     for code in remaining:
-        length = 1 + (code & 3 if code >= 0x80 else (code & 63) << 8 | next(remaining, 0) if code >= 0x40 else code)
-        if code >= 0x80 and index + length <= _REGISTERS:
-            for each in range(index, index + length):
-                _raise_register(dense, each, (code >> 2 & 31) + 1)
-        index += length
-    if index != _REGISTERS:
+        if 0x40 <= code < 0x80:
+            ranks += bytes(1 + ((code & 63) << 8 | next(remaining, 0)))
+            if len(ranks) > _REGISTERS:
+                break
+        else:
+            ranks += _RUNS[code]
+    if len(ranks) != _REGISTERS:
         raise CommandError("INVALIDOBJ Corrupted HLL object detected")
-    return dense
+    # Every three bytes hold four registers. Each of the four is put at the start of those bytes, and then shifted.
+    spread, registers = bytearray(_DENSE_BYTES), 0
+    for place in range(4):
+        spread[::3] = ranks[place::4]
+        registers |= int.from_bytes(spread, "little") << 6 * place
+    return registers
 
 
 def _raise_register(dense: bytearray, index: int, rank: int) -> None:
@@ -107,10 +117,7 @@ def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
     even = odd = 0
     for value in values:
         body = value[len(_HEADER) :]
-        dense = _decode_sparse(body) if _is_sparse(value) else body
-        if len(values) == 1:
-            return bytes(dense)
-        registers = int.from_bytes(dense, "little")
+        registers = _decode_sparse(body) if _is_sparse(value) else int.from_bytes(body, "little")
         even, odd = _maxima(even, registers & _EVEN), _maxima(odd, registers >> 6 & _EVEN)
     return (even | odd << 6).to_bytes(_DENSE_BYTES, "little")
 
