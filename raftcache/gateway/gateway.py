@@ -64,6 +64,8 @@ class GatewaySettings:
     """The maximum bytes of values in the response to one batch, or in one Redis reply
     (`limits.batch_reply_bytes_max`).
     """
+    pinned_by_default: tuple[str, ...] = ()
+    """The names of the namespaces that are created pinned unless the request says otherwise (`redis.database_kind`)."""
     deadline_default_ms: int = 10_000
     """The timeout for calls that set no deadline. It is twice the time for which a node looks for a leader, so that a
     call that found no leader still gets that error.

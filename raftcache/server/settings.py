@@ -7,6 +7,7 @@ from raftcache.config.settings import Config, LimitsSection, StorageSection
 from raftcache.config.validation import MEMTABLES_PER_MEMORY_MIN
 from raftcache.gateway.gateway import GatewaySettings
 from raftcache.gateway.listener import ClientLimits
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
 from raftcache.net.addresses import parse_address
 from raftcache.server.system.memory import memory_reserve
 from raftcache.shard.settings import EngineSettings
@@ -123,6 +124,7 @@ def gateway_settings(config: Config) -> GatewaySettings:
         batch_bytes_max=limits.batch_bytes_max,
         batch_reply_bytes_max=limits.batch_reply_bytes_max,
         in_flight_bytes_max=limits.in_flight_bytes_max,
+        pinned_by_default=tuple(DATABASE_NAMESPACES) if config.redis.database_kind == "pinned" else (),
     )
 
 

@@ -63,9 +63,18 @@ async def test_a_client_follows_a_namespace_that_is_created_anew(cluster: Cluste
 
 
 def test_a_miss_in_the_default_namespace_hints_at_the_redis_database(cluster: Cluster) -> None:
-    """The hint comes only once that exists. Its keys are reached under their own names."""
+    """The hint comes only once that exists. It is pinned by default, and has keys under their own names."""
     assert "redis-0" not in command(cluster, "get", "hinted", code=ExitCode.NOT_FOUND).stderr
-    command(cluster, "namespace", "create", "redis-0")
+    assert "pinned" in command(cluster, "namespace", "create", "redis-0").output
     command(cluster, "put", "hinted", "here", "--namespace=redis-0")
     assert "--namespace redis-0" in command(cluster, "get", "hinted", code=ExitCode.NOT_FOUND).stderr
     assert "here" == command(cluster, "get", "hinted", "--namespace=redis-0").stdout
+
+
+def test_a_redis_database_may_be_created_sharded(cluster: Cluster) -> None:
+    """It stays so when the command is repeated without a kind, and the other kind is refused."""
+    command(cluster, "namespace", "create", "redis-7", "--sharded")
+    command(cluster, "namespace", "create", "redis-7")
+    refusal = command(cluster, "namespace", "create", "redis-7", "--pinned", code=ExitCode.PRECONDITION)
+    assert "is sharded" in refusal.stderr
+    assert "sharded" == json.loads(command(cluster, "namespace", "show", "redis-7", "-o", "json").stdout)["kind"]

@@ -35,10 +35,13 @@ class NamespaceAdmin:
         self._node = node
         self._peers = PeerClient(node)
 
-    async def create(self, name: str, settings: NamespaceChange, slot: int | None = None) -> str:
+    async def create(
+        self, name: str, settings: NamespaceChange, slot: int | None = None, *, pinned_by_default: bool = False
+    ) -> str:
         """Creates a namespace, waits until the nodes and shards know it, and returns a message for the operator.
 
         `slot` is the slot that a pinned namespace must get. Without it, a shard with the fewest of them gets it.
+        `pinned_by_default` is the kind of a new namespace if `settings` name none.
 
         Raises: `InvalidRequest` for an invalid name or settings; `PreconditionFailed` if it exists with other settings,
         or there are too many.
@@ -51,7 +54,12 @@ class NamespaceAdmin:
                     metadata={"field": "pinned_slot"},
                 )
             shards = [((slot, slot + 1),)]
-        listed = await self._update(lambda old: old.with_new(name, settings, shards))
+
+        def with_new(old: NamespaceList) -> NamespaceList:
+            by_default = settings.pinned is None and name not in old.by_name
+            return old.with_new(name, replace(settings, pinned=pinned_by_default) if by_default else settings, shards)
+
+        listed = await self._update(with_new)
         number = listed.named(name).number
         if slot is not None and slot != pinned_slot(number):
             raise PreconditionFailed(f"namespace {name} exists, and is pinned to another slot")

@@ -34,15 +34,19 @@ class NamespaceService:
     `NamespaceAdmin`.
     """
 
-    def __init__(self, admin: ClusterAdmin) -> None:
+    def __init__(self, admin: ClusterAdmin, pinned_by_default: tuple[str, ...]) -> None:
         self._admin = admin
+        self._pinned_by_default = pinned_by_default
+        """The names of the namespaces that are created pinned if the request names no kind."""
 
     async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
         """Creates a namespace (a separate key space) with the request's kind, limits, eviction policy and default TTL. It is
         refused if the namespace exists with other settings.
         """
         slot = request.pinned_slot if request.HasField("pinned_slot") else None
-        description = await self._admin.namespaces.create(request.name, _to_change(request.settings), slot)
+        description = await self._admin.namespaces.create(
+            request.name, _to_change(request.settings), slot, pinned_by_default=request.name in self._pinned_by_default
+        )
         return admin_pb2.CreateNamespaceResponse(description=description)
 
     async def change_namespace(

@@ -126,7 +126,7 @@ def admin_methods(admin: ClusterAdmin, gateway: Gateway) -> dict[str, AwaitedMet
     services = (
         ClusterService(admin, gateway),
         JobService(admin),
-        NamespaceService(admin),
+        NamespaceService(admin, gateway.settings.pinned_by_default),
         BackupService(admin, gateway.authorizer),
         DiagnosticsService(admin),
         AuthService(admin, gateway.clock),
