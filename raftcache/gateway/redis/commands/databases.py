@@ -56,6 +56,8 @@ class _RunningFlush:
         self._unconfirmed: set[tuple[ShardId, int]] = set()
         """The `(shard, old namespace number)` pairs for which the shard may still serve keys."""
         self._awaited = 0
+        self._obstacle = ""
+        """The message of the error with which the last attempt to change the namespaces failed, or "" if it did not."""
         self._pause_seconds = 0.001
         self._env.loop.call_later(self._env.settings.deadline_ms / 1000, self._on_timeout)
 
@@ -85,6 +87,7 @@ class _RunningFlush:
         """Continues a flush after the attempt to give its databases new namespace numbers: polls the shards on success,
         retries after a transient `error`, and otherwise replies with the error.
         """
+        self._obstacle = "" if error is None else error.message
         if error is None:
             self._poll_shards()
         elif not is_transient(error):
@@ -122,7 +125,7 @@ class _RunningFlush:
 
     def _on_timeout(self) -> None:
         """Fails the flush at its deadline, unless the client already has its reply."""
-        self._fail(DeadlineExpired("the catalog or a shard did not respond; see `raftcache status`"))
+        self._fail(DeadlineExpired(self._obstacle or "the catalog or a shard did not respond; see `raftcache status`"))
 
     def _fail(self, error: RaftCacheError) -> None:
         """Replies with `error`, or with `OutcomeUnknown` if the flush may already have begun."""

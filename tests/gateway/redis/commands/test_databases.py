@@ -2,12 +2,14 @@
 
 import pytest
 
+from raftcache.auth.table import AuthTable
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ShardId
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.statemachine.indexes import slot_index
 from raftcache.statemachine.tables.keys import KeyTable
 from tests.framework.gateway.redis_servers import RedisServers, Wire
+from tests.framework.nodes.cluster import administer
 
 
 def fill(wire: Wire, count: int, prefix: str = "k") -> list[bytes]:
@@ -35,6 +37,19 @@ def test_databases_are_separate_and_a_flush_frees_their_space() -> None:
         "FLUSHDB", "DBSIZE", "SELECT 0", "DBSIZE", "FLUSHALL", "DBSIZE"
     )
     servers.until(lambda: not any(table.usage for table in tables(servers)))
+
+
+def test_no_database_is_created_or_flushed_during_a_restore() -> None:
+    """Either would give a namespace another kind or slot than it has in the backup."""
+    servers = RedisServers(settings=RedisSettings(deadline_ms=500))
+    wire, node = servers.connect(), servers.nodes.lead()
+    wire.call("GET k")
+    administer(servers.nodes, node.administration.backups.begin_restore(1, revision=1, saved_ms=0, auth=AuthTable()))
+    before = node.engine.metadata.namespaces
+    flushed, _, read = wire.pipeline("FLUSHDB", "SELECT 3", "GET k")
+    assert "restore" in str(flushed)
+    assert "restore" in str(read)
+    assert before == node.engine.metadata.namespaces
 
 
 def test_a_database_evicts_also_after_a_flush() -> None:
