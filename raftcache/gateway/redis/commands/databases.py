@@ -13,6 +13,7 @@ from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceList
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError
+from raftcache.gateway.fanout import shards_of_namespace
 from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
@@ -23,7 +24,6 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     ShardOperations,
     fan_out,
     is_transient,
-    shards_of,
     shards_served,
 )
 from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, parse_integer
@@ -79,7 +79,9 @@ class _RunningFlush:
         if self._old_numbers is None:
             self._old_numbers = [listed.by_name[name].number for name in self._names if name in listed.by_name]
             self._unconfirmed = {
-                (shard, number) for number in self._old_numbers for shard in shards_of(self._env.gateway, number)
+                (shard, number)
+                for number in self._old_numbers
+                for shard in shards_of_namespace(self._env.gateway, number)
             }
         return listed.with_flushed(self._old_numbers, self._catalog.shard_slots())
 

@@ -13,15 +13,15 @@ from functools import partial
 
 from raftcache.clock import NS_PER_MS
 from raftcache.errors import DeadlineExpired, NamespaceNotFound, RaftCacheError, Unavailable
-from raftcache.gateway.fanout import all_shards
-from raftcache.gateway.gateway import Gateway, failure_of
+from raftcache.gateway.fanout import shards_of_namespace
+from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import RETRY_DELAY_SECONDS
 from raftcache.gateway.redis.execution.command_table import DeferredReply
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply, Request
-from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
+from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import Operation
 
 ShardOperations = list[tuple[ShardId, Operation]]
@@ -39,14 +39,6 @@ def fan_out(client: RedisClient, begin: Callable[[], FanoutRounds]) -> DeferredR
     return DeferredReply(lambda done: RedisFanout(client, begin, done, client.env.settings.deadline_ms).attempt())
 
 
-def shards_of(gateway: Gateway, namespace: int) -> list[ShardId]:
-    """Returns the shards that hold the keys of the namespace with this number: one if it is pinned, and otherwise all."""
-    shards = all_shards(gateway)
-    if not is_pinned(namespace):
-        return shards
-    return [shard for shard in shards if shard == gateway.routes.slot_owners()[pinned_slot(namespace)]]
-
-
 def shards_served(client: RedisClient, namespace: int) -> list[ShardId]:
     """Returns the shards that a command on a whole database, such as KEYS, covers. `namespace` is the number of the
     database's namespace. For a standalone client that is all its shards. In cluster mode it is those of which this node
@@ -54,7 +46,7 @@ def shards_served(client: RedisClient, namespace: int) -> list[ShardId]:
 
     Raises: `Unavailable` if this node does not know its shards yet.
     """
-    shards, topology = shards_of(client.env.gateway, namespace), client.services.topology
+    shards, topology = shards_of_namespace(client.env.gateway, namespace), client.services.topology
     if client.mode != "cluster":
         return shards
     if not topology.members:
