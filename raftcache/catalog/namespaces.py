@@ -51,7 +51,7 @@ class NamespaceChange:
     def apply_to(self, old: Namespace) -> Namespace:
         """Returns the namespace `old` with these settings changed.
 
-        Raises: `InvalidRequest` if the default TTL is too long, or if the result has an eviction policy but no limit.
+        Raises: `InvalidRequest` if the default TTL is too long.
         """
         new = Namespace(
             old.number,
@@ -63,11 +63,6 @@ class NamespaceChange:
         )
         if new.default_ttl_ms > TTL_MS_MAX:
             raise bad_ttl_error(new.default_ttl_ms)
-        if new.eviction is not Eviction.NONE and not new.is_limited():
-            raise InvalidRequest(
-                f"namespace {new.name} would never evict, as it has no limit: give it one of bytes or of keys",
-                metadata={"field": "eviction"},
-            )
         return new
 
 

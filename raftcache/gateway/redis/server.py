@@ -19,7 +19,7 @@ from raftcache.gateway.redis.commands import (
     transactions,
 )
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
-from raftcache.gateway.redis.commands.server import auth, clients, general, slowlog
+from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog
 from raftcache.gateway.redis.commands.server.info import InfoCommand
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -81,6 +81,7 @@ class RedisServer:
             *ScriptCommands(gateway, relay, self._interpreter, self._speculator, self.table).commands(),
             *auth.COMMANDS,
             *clients.COMMANDS,
+            *config.COMMANDS,
             *general.COMMANDS,
             *slowlog.COMMANDS,
             InfoCommand().command(),

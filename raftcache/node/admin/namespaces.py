@@ -64,7 +64,9 @@ class NamespaceAdmin:
         if slot is not None and slot != pinned_slot(number):
             raise PreconditionFailed(f"namespace {name} exists, and is pinned to another slot")
         where = f", pinned to shard {min(self._shards_of(number))}" if is_pinned(number) else ""
-        return await self._wait_until_propagated(listed, f"namespace {name} is created{where}")
+        return await self._wait_until_propagated(
+            listed, f"namespace {name} is created{where}{_idle_policy_note(listed.named(name))}"
+        )
 
     async def change(self, name: str, change: NamespaceChange, before_loss: Callable[[], None] = lambda: None) -> str:
         """Changes a namespace's settings, waits until the nodes and shards know them, and returns a message that also
@@ -90,7 +92,9 @@ class NamespaceAdmin:
         if size > namespace.bytes_max or keys > namespace.keys_max:
             outcome = "refuses writes that add to it" if namespace.eviction is Eviction.NONE else "evicts the excess"
             excess = f"; with {keys} keys of {size} bytes it is over its limit, and {outcome}"
-        return await self._wait_until_propagated(listed, f"namespace {name} is changed{excess}")
+        return await self._wait_until_propagated(
+            listed, f"namespace {name} is changed{excess}{_idle_policy_note(namespace)}"
+        )
 
     async def drop(self, name: str) -> str:
         """Drops a namespace if it exists, waits until the nodes and shards know it, and returns a message for the
@@ -174,6 +178,15 @@ class NamespaceAdmin:
             info.expirations += held.expirations
             info.shares.append(ShareInfo(shard, held.used_bytes, held.keys, held.share.bytes_max, held.share.keys_max))
         return info
+
+
+def _idle_policy_note(namespace: Namespace) -> str:
+    """Returns a warning to append to the operator's message if `namespace` has an eviction policy and no limit, and
+    otherwise "".
+    """
+    if namespace.eviction is Eviction.NONE or namespace.is_limited():
+        return ""
+    return "; it has no limit, and evicts nothing until it gets one of bytes or of keys"
 
 
 def _may_lose_keys(*, old: Namespace, new: Namespace) -> bool:

@@ -52,6 +52,10 @@ CLIENT SETNAME 'a b';CLIENT NO-EVICT x;HELLO x;HELLO 2 x;HELLO 2 AUTH a;ACL;ACL 
 COMMAND GETKEYS get;COMMAND GETKEYS get a b;COMMAND GETKEYS nosuch a;COMMAND GETKEYS ping a;COMMAND GETKEYS eval x 3 a;COMMAND GETKEYS eval x 0
 COMMAND nosuch;COMMAND GETKEYS object nosuch a
 CONFIG SET a;CONFIG SET a b c;CONFIG GET;CONFIG SET notify-keyspace-events '?'
+CONFIG SET maxmemory 1tb;CONFIG SET maxmemory -1;CONFIG SET maxmemory 1.5g;CONFIG SET maxmemory 0 MAXMEMORY 0;CONFIG SET maxmemory-policy x
+CONFIG SET maxmemory 3GB;CONFIG GET maxmemory;CONFIG SET maxmemory 2g maxmemory-policy x;CONFIG GET maxmemory;CONFIG SET maxmemory 0b
+CONFIG SET maxmemory-policy Allkeys-LRU;CONFIG GET maxmemory-policy;CONFIG SET maxmemory-policy noeviction
+CONFIG SET slowlog-max-len x;CONFIG SET slowlog-log-slower-than -2;CONFIG SET slowlog-max-len 9;CONFIG GET slowlog-max-len
 SELECT x;SELECT 16;SELECT 99999999999
 MEMORY USAGE s x;MEMORY USAGE s SAMPLES x;MEMORY USAGE s SAMPLES -1;MEMORY USAGE no SAMPLES 5
 WAIT x 0;WAIT 0 x;WAIT 0 -1

@@ -78,6 +78,8 @@ MATRIX: list[tuple[set[str], str]] = [
     (ALL | {"readonly"}, "PSUBSCRIBE m*; PSUBSCRIBE *; PSUBSCRIBE m[:]*; SUBSCRIBE m:c o:c"),
     (ALL | {"owner", "publisher"}, "PUBLISH m:c a; SPUBLISH m:c a"),
     (set(), "PUBLISH __keyevent@0__:del K; SPUBLISH __keyspace@0__:a del"),
+    ({"database-admin", "admin"}, "CONFIG SET maxmemory 0; CONFIG SET MAXMEMORY-policy noeviction maxmemory 0"),
+    ({"admin"}, "CONFIG SET maxmemory 0 notify-keyspace-events AKE"),
     ({"operator", "admin"}, "CONFIG SET notify-keyspace-events AKE; SLOWLOG RESET"),
 ]
 """The kinds of users that may run each group of commands. K and L are keys of one slot, and SHA names `return 1`."""

@@ -267,7 +267,6 @@ def test_a_silent_shard_holds_up_no_other() -> None:
     ("name", "settings", "error"),
     [
         *[(name, {}, InvalidRequest) for name in ("", "Upper", "-a", "a b", "ä", "a\n", "a" * 65)],
-        ("a", {"eviction": Eviction.LRU}, InvalidRequest),
         ("a", {"default_ttl_ms": 1 << 63}, InvalidRequest),
         ("default", {"keys_max": 1}, PreconditionFailed),
     ],
@@ -275,7 +274,7 @@ def test_a_silent_shard_holds_up_no_other() -> None:
 def test_what_cannot_be_a_namespace_is_refused(
     name: str, settings: dict[str, Any], error: type[RaftCacheError]
 ) -> None:
-    """A namespace with a bad or taken name, eviction without a limit, or a TTL out of range is refused."""
+    """A namespace with a bad or taken name, or a TTL out of range is refused."""
     with pytest.raises(error):
         initial_namespaces().with_new(name, NamespaceChange(**settings))
 

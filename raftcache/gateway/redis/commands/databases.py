@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from raftcache.catalog.namespaces import NamespaceList
-from raftcache.errors import DeadlineExpired, NamespaceNotFound, OutcomeUnknown, RaftCacheError
+from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.fanout import shards_of_namespace
 from raftcache.gateway.gateway import failure_of
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
@@ -32,62 +32,65 @@ from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABAS
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply, Request
+from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import CountKeys, IncrementResult, TransactionResult
 
 
-class _RunningFlush:
-    """One FLUSHDB or FLUSHALL in progress.
-
-    A database's keys are stored under the number of its namespace. So the flush gives the namespace a new number in the
-    cluster's metadata, and then polls the shards until all refuse the old one.
+class DatabaseChange:
+    """One change of Redis databases in progress, such as a flush or a new quota. It changes their namespaces in the
+    cluster metadata, and then polls their shards until all have adopted the new list of namespaces.
     """
 
-    def __init__(self, services: RedisServices, names: list[str], done: Callable[[object], None]) -> None:
+    def __init__(
+        self,
+        services: RedisServices,
+        names: list[str],
+        change: Callable[[NamespaceList], NamespaceList],
+        done: Callable[[object], None],
+    ) -> None:
+        """Prepares to apply `change`, which may be called several times, to the list of namespaces. It concerns those in
+        `names`. `done` gets "OK" or an error, by `redis.deadline_ms`.
+        """
         self._env = services.env
         self._catalog = services.databases.catalog
         self._names = names
+        self._change = change
         self._done = done
         self._replied = False
-        self._old_numbers: list[int] | None = None
-        """The numbers that the namespaces had at the first attempt. Every attempt replaces only these, so a retry does
-        not flush twice.
-        """
-        self._unconfirmed: set[tuple[ShardId, int]] = set()
-        """The `(shard, old namespace number)` pairs for which the shard may still serve keys."""
-        self._awaited = 0
+        self._begun = False
+        """Whether a changed list has been proposed to the catalog."""
+        self._epoch = 0
+        """The epoch of the list of namespaces that the shards must reach."""
+        self._unconfirmed: set[ShardId] = set()
         self._obstacle = ""
         """The message of the error with which the last attempt to change the namespaces failed, or "" if it did not."""
+        self._awaited = 0
         self._pause_seconds = 0.001
         self._env.loop.call_later(self._env.settings.deadline_ms / 1000, self._on_timeout)
 
     def attempt(self) -> None:
-        """Starts or retries the flush by asking the catalog (the Raft group that holds the cluster's metadata) to give
-        the databases' namespaces new numbers. That makes the keys under the old numbers unreachable.
-        """
+        """Starts or retries the change in the catalog, the Raft group that holds the cluster's metadata."""
         try:
-            self._catalog.update(self._renumber, self._on_renumbered)
+            self._catalog.update(self._apply, self._on_updated)
         except RaftCacheError as error:
-            self._on_renumbered(error)
+            self._on_updated(error)
 
-    def _renumber(self, listed: NamespaceList) -> NamespaceList:
-        """Returns the cluster's list of namespaces with new numbers for the databases that are flushed, which makes
-        their keys unreachable. It changes nothing once the client has its reply.
+    def _apply(self, listed: NamespaceList) -> NamespaceList:
+        """Returns the changed list of namespaces, and notes the shards that must adopt it. It changes nothing once the
+        client has its reply.
         """
         if self._replied:
             return listed
-        if self._old_numbers is None:
-            self._old_numbers = [listed.by_name[name].number for name in self._names if name in listed.by_name]
-            self._unconfirmed = {
-                (shard, number)
-                for number in self._old_numbers
-                for shard in shards_of_namespace(self._env.gateway, number)
-            }
-        return listed.with_flushed(self._old_numbers, self._catalog.shard_slots())
+        changed = self._change(listed)
+        self._begun, self._epoch = self._begun or changed is not listed, changed.epoch
+        numbers = [changed.by_name[name].number for name in self._names if name in changed.by_name]
+        self._unconfirmed = {shard for number in numbers for shard in shards_of_namespace(self._env.gateway, number)}
+        return changed
 
-    def _on_renumbered(self, error: RaftCacheError | None) -> None:
-        """Continues a flush after the attempt to give its databases new namespace numbers: polls the shards on success,
-        retries after a transient `error`, and otherwise replies with the error.
+    def _on_updated(self, error: RaftCacheError | None) -> None:
+        """Continues after an attempt to change the list of namespaces: polls the shards on success, retries after a
+        transient `error`, and otherwise replies with the error.
         """
         self._obstacle = "" if error is None else error.message
         if error is None:
@@ -98,8 +101,8 @@ class _RunningFlush:
             self._env.loop.call_later(RETRY_DELAY_SECONDS, self.attempt)
 
     def _poll_shards(self) -> None:
-        """Sends a read to each shard that may still serve the flushed keys under their old namespace number, to learn
-        whether it now refuses them. It replies OK to the client if no such shard is left.
+        """Sends a read to each shard that may not have the changed list of namespaces yet, to learn whether it has. It
+        replies OK to the client if no such shard is left.
         """
         if not self._unconfirmed:
             self._reply("OK")
@@ -107,17 +110,17 @@ class _RunningFlush:
             gateway = self._env.gateway
             deadline_ns = gateway.clock.monotonic_ns() + SILENCE_TIMEOUT_NS
             self._awaited = len(self._unconfirmed)
-            requests = [
-                Request((shard, number), CountKeys(number), SHARD_WIDE, deadline_ns, shard)
-                for shard, number in sorted(self._unconfirmed)
-            ]
+            count = CountKeys(DEFAULT_NAMESPACE)
+            requests = [Request(shard, count, SHARD_WIDE, deadline_ns, shard) for shard in sorted(self._unconfirmed)]
             gateway.node.submit(requests, self)
 
     def deliver(self, replies: list[Reply]) -> None:
-        """Notes from the shards' replies which of them now refuse to serve the flushed databases' old keys. It replies
-        OK to the client when all do, and otherwise polls again after a backoff.
+        """Notes from the shards' replies which of them have the changed list of namespaces. It replies OK to the client
+        when all do, and otherwise polls again after a backoff.
         """
-        self._unconfirmed -= {reply.token for reply in replies if isinstance(failure_of(reply), NamespaceNotFound)}
+        for reply in replies:
+            if failure_of(reply) is None and _counted(reply)[-1] >= self._epoch:
+                self._unconfirmed.discard(reply.token)
         self._awaited -= len(replies)
         if not self._unconfirmed:
             self._reply("OK")
@@ -126,15 +129,15 @@ class _RunningFlush:
             self._env.loop.call_later(self._pause_seconds, self._poll_shards)
 
     def _on_timeout(self) -> None:
-        """Fails the flush at its deadline, unless the client already has its reply."""
+        """Fails the change at its deadline, unless the client already has its reply."""
         self._fail(DeadlineExpired(self._obstacle or "the catalog or a shard did not respond; see `raftcache status`"))
 
     def _fail(self, error: RaftCacheError) -> None:
-        """Replies with `error`, or with `OutcomeUnknown` if the flush may already have begun."""
-        self._reply(OutcomeUnknown(error.message) if self._old_numbers else error)
+        """Replies with `error`, or with `OutcomeUnknown` if the change may already have begun."""
+        self._reply(OutcomeUnknown(error.message) if self._begun else error)
 
     def _reply(self, reply: object) -> None:
-        """Sends the client the reply of its FLUSHDB or FLUSHALL, unless it already has one."""
+        """Sends the client the reply of its command, unless it already has one."""
         if not self._replied:
             self._replied = True
             self._done(reply)
@@ -180,11 +183,21 @@ def _flush(client: RedisClient, arguments: list[bytes]) -> object:
     names = [client.namespace] if command.name == "flushdb" else DATABASE_NAMESPACES
     detail = f"namespace {client.namespace}" if command.name == "flushdb" else "all Redis databases"
 
+    old_numbers: list[int] = []
+
+    def renumber(listed: NamespaceList) -> NamespaceList:
+        # Every attempt replaces only the numbers that the first has found, so a retry does not flush twice.
+        if not old_numbers:
+            old_numbers.extend([listed.by_name[name].number for name in names if name in listed.by_name])
+        return listed.with_flushed(old_numbers, client.services.databases.catalog.shard_slots())
+
     def on_flushed(done: Callable[[object], None], reply: object) -> None:
         client.access.record_change(command.method, detail, reply)
         done(reply)
 
-    return DeferredReply(lambda done: _RunningFlush(client.services, names, partial(on_flushed, done)).attempt())
+    return DeferredReply(
+        lambda done: DatabaseChange(client.services, names, renumber, partial(on_flushed, done)).attempt()
+    )
 
 
 def _dbsize(client: RedisClient, arguments: list[bytes]) -> object:
@@ -224,14 +237,18 @@ class KeyCounts:
     def add(self, replies: list[Reply]) -> None:
         """Adds the shards' replies to `CountKeys` to these totals."""
         for reply in replies:
-            assert isinstance(reply.result, TransactionResult), f"a count returned {reply.result}"
-            numbers = [each.value for each in reply.result.results if isinstance(each, IncrementResult)]
-            keys, expiring, used_bytes, expired, evicted = numbers
+            keys, expiring, used_bytes, expired, evicted, _ = _counted(reply)
             self.keys += keys
             self.expiring += expiring
             self.used_bytes += used_bytes
             self.expired += expired
             self.evicted += evicted
+
+
+def _counted(reply: Reply) -> list[int]:
+    """Returns the numbers in a shard's successful reply to `CountKeys`."""
+    assert isinstance(reply.result, TransactionResult), f"a count returned {reply.result}"
+    return [each.value for each in reply.result.results if isinstance(each, IncrementResult)]
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [

@@ -1,6 +1,4 @@
-"""The pub/sub commands: SUBSCRIBE, PUBLISH, PUBSUB and their relatives. CONFIG SET is here too, because it changes only
-`notify-keyspace-events`.
-"""
+"""The pub/sub commands: SUBSCRIBE, PUBLISH, PUBSUB and their relatives."""
 
 from collections.abc import Callable
 from functools import partial
@@ -22,7 +20,7 @@ from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.packing import pack, unpack
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, EncodedReply, keyword, refusal, text
+from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, refusal, text
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED, TOO_MANY, encode_push
 from raftcache.statemachine.model.limits import KvLimits, check_value
 
@@ -161,7 +159,7 @@ def _publish_after_commit(kind: bytes, view: SlotView, arguments: list[bytes]) -
     return 0
 
 
-# --- PUBSUB and CONFIG SET --------------------------------------------------------------------------------------------
+# --- PUBSUB -----------------------------------------------------------------------------------------------------------
 
 
 def _check_pubsub_names(arguments: list[bytes], limits: KvLimits) -> None:
@@ -234,32 +232,6 @@ def _pubsub_numsub(kind: bytes, client: RedisClient, arguments: list[bytes]) -> 
     return _query_subscribers(
         client, [kind, b"", *names], lambda totals: [part for name in names for part in (name, totals.get(name, 0))]
     )
-
-
-def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
-    """Checks that a CONFIG SET names only `notify-keyspace-events`, the one setting that it may change. Raises:
-    `CommandError` for a name without a value; `InvalidRequest` for any other setting.
-    """
-    if len(arguments) % 2:
-        raise CommandError(SYNTAX_ERROR)
-    if len(arguments) != 4 or keyword(arguments[2]).lower() != b"notify-keyspace-events":
-        raise refusal(
-            "ERR CONFIG SET changes only notify-keyspace-events; "
-            "see `raftcache namespace set redis-N` for memory and eviction, `raftcache config` for the rest"
-        )
-
-
-def _config_set(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs CONFIG SET notify-keyspace-events, which sets on all nodes which keyspace events are published. The deferred
-    reply is OK.
-    """
-    flags = text(arguments[3])
-
-    def on_set(done: Callable[[object], None]) -> None:
-        client.access.record_change("redis.config|set", f"notify-keyspace-events {flags}", None)
-        done("OK")
-
-    return DeferredReply(lambda done: client.services.notifier.set_event_flags(flags, partial(on_set, done)))
 
 
 def _no_keys(arguments: list[bytes]) -> list[bytes]:
@@ -349,13 +321,5 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         _FLAGS,
         serve=lambda client, _: _query_subscribers(client, [PATTERN, b"*"], len),
         needs=Needs.USER,
-    ),
-    RedisCommand(
-        "config|set",
-        -4,
-        "admin noscript loading stale",
-        check=_check_config_set,
-        serve=_config_set,
-        needs=Needs.OPERATE,
     ),
 ]

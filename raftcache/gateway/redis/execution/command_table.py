@@ -81,6 +81,10 @@ class Needs(Enum):
     """
     OPERATE = "operate"
     """The user must have the privilege `operate`."""
+    SETTINGS = "settings"
+    """The arguments name settings. The user must have the right `admin` on the selected database for its own settings,
+    and the privilege `operate` for the others.
+    """
     ADMIN = "admin"
     """The user must be an administrator. This is the default for a command without keys."""
 

@@ -127,7 +127,12 @@ def error_text(error: RaftCacheError) -> str:
         return f"UNCERTAIN the command may have taken effect, or may still: {error.message}"
     if error.metadata == _VERBATIM:
         return error.message
-    if isinstance(error, (QuotaExceeded, StorageFull)):
+    if isinstance(error, QuotaExceeded):
+        return (
+            "OOM command not allowed when used memory > 'maxmemory'. CONFIG SET maxmemory changes this database's limit, "
+            f"and CONFIG SET maxmemory-policy allkeys-lru makes it evict. In detail: {error.message}"
+        )
+    if isinstance(error, StorageFull):
         return f"OOM {error.message}"
     if isinstance(error, Unauthenticated):
         return f"NOAUTH {error.message}"

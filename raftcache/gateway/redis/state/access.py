@@ -23,9 +23,9 @@ from raftcache.errors import PermissionDenied, RaftCacheError, Unauthenticated, 
 from raftcache.gateway.redis.execution.command_table import CommandCall, Needs
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX, UNCHECKED, KeyRights
 from raftcache.gateway.redis.protocol.patterns import literal_prefix
-from raftcache.gateway.redis.protocol.replies import CommandError
+from raftcache.gateway.redis.protocol.replies import CommandError, text
 from raftcache.gateway.redis.state.client_socket import ClientSocket
-from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASE_SETTINGS
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.ids import NO_USER
 
@@ -215,7 +215,7 @@ class ClientAccess:
             for name in call.arguments[1:]:
                 if not self.may_subscribe(name, is_pattern=needs is Needs.PSUBSCRIBE):
                     raise self.deny(command.method, _ON_CHANNELS, "subscribe to this channel or pattern")
-        elif forbidden := self._forbidden_command(needs, namespace):
+        elif forbidden := self._forbidden_command(call, namespace):
             raise self.deny(
                 command.method, f"this user has no permissions to run the '{command.name}' command", forbidden
             )
@@ -243,11 +243,16 @@ class ClientAccess:
         if forbidden := self._rights_in(namespace).forbidden_on_keys(call.command, call.arguments, call.keys):
             raise self.deny(call.command.method, _ON_KEYS, forbidden)
 
-    def _forbidden_command(self, needs: Needs, namespace: str) -> str:
-        """Returns "" if the user has the right `needs`, which concerns no particular key or channel, while the database
+    def _forbidden_command(self, call: CommandCall, namespace: str) -> str:
+        """Returns "" if the user has the right that `call` needs, apart from keys and channels, while the database
         in `namespace` is selected. Otherwise it returns words that complete "user NAME may not ...".
         """
-        permissions = self.permissions
+        permissions, needs = self.permissions, call.command.needs
+        if needs is Needs.SETTINGS:
+            of_database = [text(name).lower() in DATABASE_SETTINGS for name in call.arguments[2::2]]
+            if any(of_database) and not permissions.in_namespace(namespace).admin:
+                return f"administer namespace '{namespace}'"
+            needs = Needs.USER if all(of_database) else Needs.OPERATE
         if needs is Needs.NOTHING or needs is Needs.USER:
             return ""
         if needs is Needs.SOME_READ:

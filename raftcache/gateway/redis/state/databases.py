@@ -20,6 +20,21 @@ from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namesp
 
 DATABASES: Final = 16
 """The number of Redis databases. It is Redis' default, and a quarter of the namespaces that a cluster may have."""
+MAXMEMORY: Final = "maxmemory"
+MAXMEMORY_POLICY: Final = "maxmemory-policy"
+DATABASE_SETTINGS: Final = (MAXMEMORY, MAXMEMORY_POLICY)
+"""The settings of Redis that each database has for itself here."""
+EVICTIONS: Final[dict[str, Eviction]] = {
+    "volatile-lru": Eviction.TTL,
+    "volatile-lfu": Eviction.TTL,
+    "volatile-random": Eviction.TTL,
+    "volatile-ttl": Eviction.TTL,
+    "allkeys-lru": Eviction.LRU,
+    "allkeys-lfu": Eviction.S3FIFO,
+    "allkeys-random": Eviction.S3FIFO,
+    "noeviction": Eviction.NONE,
+}
+"""The eviction policy for each `maxmemory-policy` of Redis. It may evict the same keys, in some cases in another order."""
 _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.NONE: "noeviction",
     Eviction.LRU: "allkeys-lru",
@@ -93,6 +108,14 @@ class Databases:
         stored = None if database is None else self.existing().get(database)
         namespace = stored or self._defaults.apply_to(Namespace())
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
+
+    def with_settings(self, name: str, change: NamespaceChange, listed: NamespaceList) -> NamespaceList:
+        """Returns the list of namespaces with `change` applied to the database in the namespace `name`, which is created
+        if it is missing. Raises: `PreconditionFailed` if there are too many namespaces.
+        """
+        if name not in listed.by_name:
+            listed = listed.with_new(name, self._defaults, self.catalog.shard_slots())
+        return listed.with_changed(name, change)
 
     def refresh(self, name: str, on_created: Callable[[RaftCacheError | None], None] | None) -> RaftCacheError:
         """Starts fetching the current state of a Redis database's namespace `name` from the cluster's metadata. Call it

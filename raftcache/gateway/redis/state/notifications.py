@@ -17,7 +17,6 @@ from raftcache.clock import NS_PER_MS
 from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.gateway.redis.execution.key_rights import KEYSPACE_PREFIX
 from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
@@ -36,7 +35,7 @@ QUEUED_BYTES_MAX: Final = 1 << 20
 EVENT_BYTES: Final = 128
 """The memory of a queued event, without its key."""
 
-_FLAGS: Final = "Ag$lshzxeKEtmdn"
+EVENT_FLAGS: Final = "Ag$lshzxeKEtmdn"
 _EVENTS: Final[dict[ChangeKind, tuple[str, bytes]]] = {
     ChangeKind.PUT: ("$", b"set"),
     ChangeKind.DELETED: ("g", b"del"),
@@ -77,13 +76,8 @@ class KeyspaceNotifier:
     def set_event_flags(self, flags: str, done: Callable[[], None]) -> None:
         """Sets the flags of `notify-keyspace-events` on all running nodes, and then calls `done`.
 
-        Raises: `CommandError` for an unknown flag; `Unavailable` if this node belongs to no cluster.
+        Raises: `Unavailable` if this node belongs to no cluster.
         """
-        if flags.strip(_FLAGS):
-            raise CommandError(
-                "ERR CONFIG SET failed (possibly related to argument 'notify-keyspace-events') - "
-                f"Invalid event class character. Use '{_FLAGS}'."
-            )
         self._flag_changes.send(flags.encode(), lambda _: done())
 
     def _on_flags_changed(self, flags: bytes) -> bytes:

@@ -8,7 +8,7 @@ from raftcache.ids import ShardId
 from raftcache.shard.rpc.messages import NAMESPACE_USAGE
 from raftcache.statemachine.indexes import slot_index
 from raftcache.statemachine.tables.keys import KeyTable
-from tests.framework.gateway.redis_servers import RedisServers, Wire
+from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, Wire
 from tests.framework.nodes.cluster import administer
 
 
@@ -50,6 +50,23 @@ def test_no_database_is_created_or_flushed_during_a_restore() -> None:
     assert "restore" in str(flushed)
     assert "restore" in str(read)
     assert before == node.engine.metadata.namespaces
+
+
+@BOTH_KINDS
+def test_config_set_gives_the_selected_database_a_quota_and_a_policy(kind: str) -> None:
+    """Each change holds for the next command. A new database has neither, and is created if it is missing."""
+    wire = RedisServers(shards=2, kind=kind).connect()
+    assert [b"maxmemory", b"0", b"maxmemory-policy", b"noeviction"] == wire.call("CONFIG GET maxmemory*")
+    assert [b"OK", b"OK"] == wire.pipeline("SELECT 5", "CONFIG SET maxmemory 10kb")
+    writes = [f"SET {number} {'v' * 1000}" for number in range(20)]
+    replies = wire.pipeline(*writes)
+    assert (b"OK", "OOM", True) == (replies[0], replies[-1].split()[0], "CONFIG SET maxmemory" in replies[-1])
+    assert [b"OK"] * 21 == wire.pipeline("CONFIG SET maxmemory-policy allkeys-random", *writes)
+    wire.servers.until(lambda: wire.call("DBSIZE") < 10)
+    assert {b"maxmemory:10240", b"maxmemory_policy:allkeys-lfu"} <= set(wire.call("INFO memory").split())
+    assert [b"OK"] * 21 == wire.pipeline("CONFIG SET maxmemory 0 maxmemory-policy volatile-lru", *writes)
+    assert [20, [b"maxmemory-policy", b"volatile-ttl"]] == wire.pipeline("DBSIZE", "CONFIG GET maxmemory-policy")
+    assert [b"maxmemory-policy", b"noeviction"] == wire.pipeline("SELECT 0", "CONFIG GET maxmemory-policy")[1]
 
 
 def test_a_database_evicts_also_after_a_flush() -> None:

@@ -54,7 +54,7 @@ def test_a_refused_script_has_no_effect(wire: Wire, form: str, source: str, said
         *([name, b"k", b"9", LARGE] for name in (b"SETEX", b"PSETEX", b"SETRANGE")),
         "SETRANGE k 2000000 x",
         "COPY k {k}2 DB 1",
-        "CONFIG SET maxmemory 1",
+        "CONFIG SET appendonly no",
         *(f"{words} {'x' * 1025}" for words in ("GET", "KEYS", "SCAN 0 MATCH", "PUBSUB NUMSUB", "CLIENT SETNAME")),
     ],
     ids=lambda command: command[:14] if isinstance(command, str) else command[0].decode(),

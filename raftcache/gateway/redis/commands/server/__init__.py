@@ -2,7 +2,8 @@
 
 - `auth`: AUTH, HELLO and ACL.
 - `clients`: CLIENT.
-- `general`: PING, CONFIG GET and COMMAND.
+- `config`: CONFIG GET and CONFIG SET.
+- `general`: PING and COMMAND.
 - `info`: INFO.
 - `slowlog`: SLOWLOG.
 """

@@ -1,19 +1,12 @@
 """The commands about the connection and the server, which clients send when they connect and which tools use:
-PING, CONFIG GET, COMMAND and others. INFO is in `info`.
+PING, COMMAND and others. INFO is in `info`.
 """
 
 from typing import Final
 
-from raftcache.gateway.redis.commands.server.info import visible_memory_limit
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer, wrong_arity
-from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
 from raftcache.gateway.redis.protocol.replies import CommandError, keyword
-from raftcache.gateway.redis.state.databases import DATABASES
-
-SETTING_PATTERN_BYTES_MAX: Final = 128
-"""CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
 
 # --- The connection ---------------------------------------------------------------------------------------------------
 
@@ -44,39 +37,6 @@ def _reset(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 # --- The server -------------------------------------------------------------------------------------------------------
-
-
-def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
-    """Runs CONFIG GET. The deferred reply has those settings that match the patterns, out of the few Redis settings
-    which clients and tools ask for, such as `maxmemory`.
-    """
-    bytes_max, policy = visible_memory_limit(client)
-    settings = {
-        "appendfsync": "always",
-        "appendonly": "yes",
-        "cluster-enabled": "yes" if client.mode == "cluster" else "no",
-        "databases": "1" if client.mode == "cluster" else str(DATABASES),
-        "maxmemory": str(bytes_max),
-        "maxmemory-policy": policy,
-        "maxclients": str(client.env.limiter.limits.connections_max),
-        "notify-keyspace-events": client.services.notifier.event_flags,
-        "proto-max-bulk-len": str(client.env.gateway.kv_limits.value_bytes_max),
-        "save": "",
-        "timeout": "0",
-    }
-    return client.env.pacer.deferred_reply(_matching_settings(settings, arguments[2:]))
-
-
-def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
-    """Returns the reply of CONFIG GET: the settings whose names match one of the glob patterns. It yields after each
-    pattern.
-    """
-    found: set[str] = set()
-    for glob in globs:
-        pattern = GlobPattern(glob[:SETTING_PATTERN_BYTES_MAX].lower())
-        found.update([name for name in settings if pattern.matches(name.encode())])
-        yield
-    return {name.encode(): value.encode() for name, value in settings.items() if name in found}
 
 
 def _time(now_ms: int) -> object:
@@ -141,7 +101,6 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("echo", 2, "fast", run=_ping, serve=_ping, needs=Needs.USER),
     RedisCommand("quit", -1, _NOSCRIPT_FLAGS, serve=_quit, in_multi="now", needs=Needs.NOTHING),
     RedisCommand("reset", 1, _NOSCRIPT_FLAGS, serve=_reset, in_multi="now", needs=Needs.NOTHING),
-    RedisCommand("config|get", -3, _NOSCRIPT_FLAGS, serve=_config_get, needs=Needs.USER),
     RedisCommand(
         "time",
         1,

@@ -1,0 +1,164 @@
+"""CONFIG GET and CONFIG SET, for the few Redis settings that clients and tools use.
+
+`maxmemory` and `maxmemory-policy` are the quota and the eviction policy of the selected database, and are kept in the
+cluster metadata. Every other setting is changed on all running nodes, each until its restart.
+
+CONFIG SET checks all its values before it changes any.
+"""
+
+import re
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.errors import OutcomeUnknown, RaftCacheError
+from raftcache.gateway.redis.commands.databases import DatabaseChange
+from raftcache.gateway.redis.commands.server.info import visible_memory_limit
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.protocol.patterns import GlobPattern
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, refusal, text
+from raftcache.gateway.redis.state.databases import DATABASE_SETTINGS, DATABASES, EVICTIONS, MAXMEMORY, MAXMEMORY_POLICY
+from raftcache.gateway.redis.state.notifications import EVENT_FLAGS
+from raftcache.gateway.redis.state.slow_log import SETTING_RANGES
+from raftcache.statemachine.model.limits import KvLimits
+
+SETTING_PATTERN_BYTES_MAX: Final = 128
+"""CONFIG GET truncates patterns to this length, which is several times the longest name of a setting."""
+
+_EVENTS: Final = "notify-keyspace-events"
+_CHANGEABLE: Final = (*DATABASE_SETTINGS, _EVENTS, *SETTING_RANGES)
+_UNITS: Final = {"": 1, "b": 1, "k": 10**3, "kb": 1 << 10, "m": 10**6, "mb": 1 << 20, "g": 10**9, "gb": 1 << 30}
+
+Done = Callable[[object], None]
+
+
+def _config_get(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CONFIG GET. The deferred reply has those settings that match the patterns, out of the few Redis settings
+    which clients and tools ask for, such as `maxmemory`.
+    """
+    bytes_max, policy = visible_memory_limit(client)
+    settings = {
+        "appendfsync": "always",
+        "appendonly": "yes",
+        "cluster-enabled": "yes" if client.mode == "cluster" else "no",
+        "databases": "1" if client.mode == "cluster" else str(DATABASES),
+        MAXMEMORY: str(bytes_max),
+        MAXMEMORY_POLICY: policy,
+        "maxclients": str(client.env.limiter.limits.connections_max),
+        _EVENTS: client.services.notifier.event_flags,
+        "proto-max-bulk-len": str(client.env.gateway.kv_limits.value_bytes_max),
+        "save": "",
+        "timeout": "0",
+        **client.env.slow_log.settings(),
+    }
+    return client.env.pacer.deferred_reply(_matching_settings(settings, arguments[2:]))
+
+
+def _matching_settings(settings: dict[str, str], globs: list[bytes]) -> Steps:
+    """Returns the reply of CONFIG GET: the settings whose names match one of the glob patterns. It yields after each
+    pattern.
+    """
+    found: set[str] = set()
+    for glob in globs:
+        pattern = GlobPattern(glob[:SETTING_PATTERN_BYTES_MAX].lower())
+        found.update([name for name in settings if pattern.matches(name.encode())])
+        yield
+    return {name.encode(): value.encode() for name, value in settings.items() if name in found}
+
+
+def _check_config_set(arguments: list[bytes], limits: KvLimits) -> None:
+    """Checks that a CONFIG SET names only settings that it may change. Raises: `CommandError` for a name without a
+    value; `InvalidRequest` for any other setting.
+    """
+    if len(arguments) % 2:
+        raise CommandError(SYNTAX_ERROR)
+    if any(text(name).lower() not in _CHANGEABLE for name in arguments[2::2]):
+        raise refusal(f"ERR CONFIG SET changes only {', '.join(_CHANGEABLE)}; see `raftcache config` for the rest")
+
+
+def _config_set(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CONFIG SET. The deferred reply is OK once the shards and the running nodes have the new values.
+
+    Raises: `CommandError` if a value is invalid, or a setting is named twice.
+    """
+    values: dict[str, str] = {}
+    for name, value in zip(arguments[2::2], arguments[3::2], strict=True):
+        if text(name).lower() in values:
+            raise _invalid(text(name), "duplicate parameter")
+        values[text(name).lower()] = text(value)
+    of_nodes = [_node_change(client, name, value) for name, value in values.items() if name not in DATABASE_SETTINGS]
+    of_database = NamespaceChange(
+        _parse_memory(values[MAXMEMORY]) if MAXMEMORY in values else None,
+        eviction=EVICTIONS[_parse_policy(values[MAXMEMORY_POLICY])] if MAXMEMORY_POLICY in values else None,
+    )
+    namespace, changes_database = client.namespace, of_database != NamespaceChange()
+    detail = " ".join([f"{setting} {value}" for setting, value in values.items()])
+
+    def proceed(done: Done, outcome: object = "OK") -> None:
+        if of_nodes and outcome == "OK":
+            try:
+                of_nodes.pop()(partial(proceed, done))
+            except RaftCacheError as error:
+                proceed(done, OutcomeUnknown(error.message) if len(values) > len(of_nodes) + 1 else error)
+            return
+        where = f"namespace {namespace}: " if changes_database else ""
+        client.access.record_change("redis.config|set", where + detail, outcome)
+        done(outcome)
+
+    def start(done: Done) -> None:
+        if changes_database:
+            change = partial(client.services.databases.with_settings, namespace, of_database)
+            DatabaseChange(client.services, [namespace], change, partial(proceed, done)).attempt()
+        else:
+            proceed(done)
+
+    return DeferredReply(start)
+
+
+def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Callable[[], None]], None]:
+    """Returns a function that sets the setting `name` to `value` on all running nodes, and then calls its argument.
+
+    Raises: `CommandError` if the value is invalid.
+    """
+    if name == _EVENTS:
+        if value.strip(EVENT_FLAGS):
+            raise _invalid(name, f"Invalid event class character. Use '{EVENT_FLAGS}'.")
+        return partial(client.services.notifier.set_event_flags, value)
+    no_integer = str(_invalid(name, "argument couldn't be parsed into an integer"))
+    number, (lo, hi) = parse_integer(value.encode("utf-8", "surrogateescape"), no_integer), SETTING_RANGES[name]
+    if not lo <= number <= hi:
+        raise _invalid(name, f"argument must be between {lo} and {hi} inclusive")
+    return partial(client.env.slow_log.set_on_all_nodes, name, number)
+
+
+def _parse_memory(value: str) -> int:
+    """Returns the bytes of a `maxmemory` such as `100mb`. Raises: `CommandError` if it is no number with a unit of
+    Redis.
+    """
+    match = re.fullmatch(r"([0-9]+)([a-z]*)", value.lower())
+    if match is None or match[2] not in _UNITS:
+        raise _invalid(MAXMEMORY, "argument must be a memory value")
+    return int(match[1]) * _UNITS[match[2]]
+
+
+def _parse_policy(value: str) -> str:
+    """Returns a `maxmemory-policy` in lower case. Raises: `CommandError` if Redis has no such policy."""
+    if value.lower() not in EVICTIONS:
+        raise _invalid(MAXMEMORY_POLICY, f"argument(s) must be one of the following: {', '.join(EVICTIONS)}")
+    return value.lower()
+
+
+def _invalid(name: str, reason: str) -> CommandError:
+    """Returns Redis' error for a CONFIG SET whose value for the setting `name` is refused for `reason`."""
+    return CommandError(f"ERR CONFIG SET failed (possibly related to argument '{name}') - {reason}")
+
+
+_FLAGS: Final = "noscript loading stale"
+
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand("config|get", -3, _FLAGS, serve=_config_get, needs=Needs.USER),
+    RedisCommand("config|set", -4, f"admin {_FLAGS}", check=_check_config_set, serve=_config_set, needs=Needs.SETTINGS),
+]
