@@ -61,3 +61,16 @@ def test_nobody_sees_a_secret_or_the_arguments_of_another_user() -> None:
     assert servers.auth.tokens["bob"] not in repr(seen).encode()
     assert [] == [arguments for arguments in logged(bob) if arguments[0] == b"GET"]
     assert [[b"GET", b"(redacted)"]] == [each for each in logged(admin) if each[0] in (b"GET", b"ECHO")]
+
+
+def test_config_set_changes_the_log_of_every_node() -> None:
+    """A shorter log drops its oldest entries at once, and a negative threshold switches it off."""
+    servers = RedisServers()
+    first, second = servers.connect(servers.nodes[1]), servers.connect(servers.nodes[2])
+    assert b"OK" == first.call("CONFIG SET slowlog-log-slower-than 0")
+    second.pipeline("ECHO 1", "ECHO 2", "ECHO 3")
+    assert b"OK" == first.call("CONFIG SET slowlog-log-slower-than -1 slowlog-max-len 2")
+    second.call("ECHO 4")
+    assert [[b"ECHO", b"2"], [b"ECHO", b"3"]] == logged(second)
+    assert [b"slowlog-log-slower-than", b"-1", b"slowlog-max-len", b"2"] == second.call("CONFIG GET slowlog*")
+    assert "between 0 and 10000" in first.call("CONFIG SET slowlog-max-len 10001")
