@@ -76,7 +76,7 @@ _HOMES = {
         ),
         *("NotLeader", "Overloaded", "PermissionDenied", "RaftCacheError", "StorageFull", "Unauthenticated"),
         *("NamespaceNotFound", "QuotaExceeded"),
-        *("Unavailable", "UnsupportedVersion", "ValueTooLarge"),
+        *("Unavailable", "UnsupportedVersion", "ValueTooLarge", "WrongType"),
     ),
 }
 """The lazily exported names, by the module that defines them."""

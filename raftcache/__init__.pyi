@@ -59,5 +59,6 @@ from raftcache.errors import Unauthenticated as Unauthenticated
 from raftcache.errors import Unavailable as Unavailable
 from raftcache.errors import UnsupportedVersion as UnsupportedVersion
 from raftcache.errors import ValueTooLarge as ValueTooLarge
+from raftcache.errors import WrongType as WrongType
 
 __version__: str

@@ -94,6 +94,12 @@ class CrossSlot(InvalidRequest):
     reason = "CROSS_SLOT"
 
 
+class WrongType(InvalidRequest):
+    """The operation needs a plain value, and its key holds a collection such as a Redis hash or list."""
+
+    reason = "WRONG_TYPE"
+
+
 class UnsupportedVersion(RaftCacheError):
     """A file, message or command comes from a release that this one cannot read. The message names both versions."""
 

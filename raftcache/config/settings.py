@@ -624,6 +624,13 @@ class LimitsSection:
         64 * MIB,
         description="The maximum bytes of keys and values in one page of a scan. A page has at least one record.",
     )
+    collection_page_bytes: int = _size(
+        900,
+        64,
+        16 * KIB,
+        description="The size at which a page of a Redis hash, set, list, sorted set or stream is split. Larger pages make "
+        "reading a whole collection faster, and changing one element slower. Stored pages of any size stay valid.",
+    )
     frame_bytes_max: int = _size(
         8 * MIB,
         128 * KIB,

@@ -47,6 +47,7 @@ from raftcache.shard.cache.eviction import Evictor
 from raftcache.shard.cache.expiry import KeyExpirer
 from raftcache.shard.cache.namespace_gc import NamespaceGc
 from raftcache.shard.cache.namespace_usage import node_usage
+from raftcache.shard.cache.page_gc import PageGc
 from raftcache.shard.env import Env
 from raftcache.shard.raft_groups.election_events import on_leader_change, on_role_change
 from raftcache.shard.raft_groups.leader_transfer import LeaderTransfers
@@ -122,6 +123,7 @@ class Engine:
         self.settings = env.settings
         self.network, self.wal = env.network, wal
         self._env = env
+        self.random = env.random
         self._clock, self._observer, self._fatal = env.clock, env.observer, env.fatal
         self.registry = ReplicaRegistry(entry, metadata, env)
         self.replicas = self.registry.replicas
@@ -161,6 +163,7 @@ class Engine:
         self.load_reporter = LoadReporter(
             env, self.registry, self.lifecycle, self.leader_transfers, self.log.latency, self.space_guard
         )
+        self.page_gc = PageGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.namespace_gc = NamespaceGc(self.registry, self.lifecycle, self.space_guard, self.internal_proposals)
         self.reconciler = Reconciler(
             env, self.registry, self.ready_queue, self.lifecycle, self.leader_transfers, self.replicated_metadata
@@ -571,6 +574,7 @@ class Engine:
         every(1, self.load_reporter.tick)
         every(1, self.controller.tick)
         every(1, self.namespace_gc.tick)
+        every(1, self.page_gc.tick)
         every(1, self.backups.tick)
         every(1, self.replicated_metadata.tick)
         every(1, lambda: self.metadata_cache.maybe_confirm(self.replicated_metadata))

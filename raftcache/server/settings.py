@@ -107,6 +107,7 @@ def kv_limits(config: Config) -> KvLimits:
         transaction_bytes_max=limits.transaction_bytes_max,
         scan_entries_max=limits.scan_entries_max,
         scan_bytes_max=limits.scan_bytes_max,
+        collection_page_bytes=limits.collection_page_bytes,
         session_window=limits.session_window,
         session_reply_bytes_max=limits.session_reply_bytes_max,
         session_reply_bytes_total_max=limits.session_reply_bytes_total_max,

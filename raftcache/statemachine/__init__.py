@@ -11,6 +11,7 @@ millisecond clock that advances only through the log; TTLs are measured in it.
 - `scan`: reads one page of a range scan.
 - `scrub`: checks the records of a running replica, a few at a time.
 - `verification`: checks all records of a closed checkpoint.
+- `collections`: the trees of hashes, sets, lists, sorted sets and streams, as a leader reads and changes them.
 - `operations`: one class for each read and write, including expiry and eviction.
 - `tables`: the replicated state: keys, leases, sessions, namespaces and the state hash.
 - `indexes`: in-memory structures that are derived from the records, such as the expiry index and the eviction policies.

@@ -41,11 +41,13 @@ from raftcache.errors import (
     SessionWindow,
     Unavailable,
     WrongShard,
+    WrongType,
 )
 from raftcache.ids import NO_USER, Index, Revision, ShardId, Slot, Term, UserId
 from raftcache.statemachine.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.memtable import Memtable
+from raftcache.statemachine.model.collection_records import wrong_type_error
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     FIRST_NAMED_NAMESPACE,
@@ -834,6 +836,8 @@ class StateMachine:
                 return absence
             if type(operation) is Get:
                 entry = self._keys.get(key, namespace)
+                if entry is not None and entry.root and not operation.any_type:
+                    return Failure(WrongType.reason, wrong_type_error(entry).message)
                 if self._keys.eviction_policies and entry is not None:
                     self._keys.count_use(entry, namespace, in_log=False)
                 return GetResult(self._keys.revision, entry)
@@ -975,7 +979,7 @@ class StateMachine:
             return absence
         state = WriteSet(self._keys, operation.namespace)
         result = operation.evaluate(state)
-        if refusal := self._keys.over_quota(state.writes, operation.namespace):
+        if refusal := self._keys.over_quota(state.writes, operation.namespace, state.collections):
             return refusal
         result.revision = state.revision_after
         state.commit()

@@ -18,6 +18,7 @@ from raftcache.errors import Corruption
 from raftcache.statemachine.indexes.fingerprints import KEYS_END
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
+    HAS_LIFETIME,
     TABLE_DATA,
     damaged_record_error,
     expiry_of,
@@ -76,7 +77,7 @@ class LiveStateCheck:
             if key < KEYS_END:
                 keys.append(key)
                 table.scrub_sum += hash_of(record)
-                if record[1]:
+                if record[1] & HAS_LIFETIME:
                     self._check_indexed(key, record)
         if end == begin:
             raise Corruption("a scan of the live state leads in a circle")

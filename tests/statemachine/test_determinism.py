@@ -36,8 +36,12 @@ PURE_MODULES = {
     "zlib",
 }
 """What the state machine may import: pure modules of the standard library, and one hash function."""
-ADVISORY = {"key_queues.py": {"call of hash()"}, "eviction_policy.py": {"import of math.log2"}}
-"""Allowed because eviction policies decide no state: they tell a leader which victims to propose."""
+ADVISORY = {
+    "key_queues.py": {"call of hash()"},
+    "eviction_policy.py": {"import of math.log2"},
+    "nodes.py": {"import of msgspec.msgpack"},
+}
+"""Allowed because these modules decide no state: they tell a leader which victims or which pages to propose."""
 PROJECT = ("raftcache.statemachine", "raftcache.ids", "raftcache.errors", "raftcache.feature_level")
 
 

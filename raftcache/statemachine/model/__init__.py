@@ -9,6 +9,8 @@
 - `records`: the `Records` interface, which a storage engine implements.
 - `layout`: the format and checksum of stored records.
 - `lease_records`: the format of the records of leases, locks and fences.
+- `collection_records`: the format of the records of hashes, lists and the other collections.
+- `splices`: how the log describes the change of one page of a collection.
 - `requester`: the user on whose behalf an operation uses a lease or a session.
 - `footprint`: how many bytes a key counts for in a quota.
 - `watch_position`: the token with which a client resumes a watch.

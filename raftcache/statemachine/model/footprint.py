@@ -7,7 +7,13 @@ format.
 
 from typing import Final
 
-from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, HAS_LIFETIME, RECORD_BYTES_MIN, SLIDING
+from raftcache.statemachine.model.layout import (
+    COLLECTION,
+    DATA_PREFIX_BYTES,
+    HASH_BYTES,
+    RECORD_BYTES_MIN,
+    value_offset,
+)
 
 PAGE_BYTES: Final = 4096
 PAGE_HEAD_BYTES: Final = 16
@@ -34,9 +40,27 @@ def footprint(key_bytes: int, value_bytes: int) -> int:
 
 def record_footprint(key_bytes: int, record: bytes) -> int:
     """Returns the bytes that a stored key counts for in a quota, given its key length and its encoded record."""
-    flags = record[1]
-    lifetime_bytes = (16 if flags & HAS_LIFETIME else 0) + (8 if flags & SLIDING else 0)
-    return footprint(key_bytes, len(record) - RECORD_BYTES_MIN - lifetime_bytes)
+    if not record[1]:
+        return footprint(key_bytes, len(record) - RECORD_BYTES_MIN)
+    at = value_offset(record)
+    if record[1] & COLLECTION:
+        return collection_footprint(key_bytes, record[at : at + 9])
+    return footprint(key_bytes, len(record) - at - HASH_BYTES)
+
+
+def collection_footprint(key_bytes: int, root: bytes) -> int:
+    """Returns the bytes that a key of this length counts for in a quota if it holds the collection with this encoded
+    root. That includes all pages of the collection.
+    """
+    return footprint(key_bytes, 0) + int.from_bytes(root[1:9], "big")
+
+
+def node_footprint(node_bytes: int) -> int:
+    """Returns the bytes that one encoded node of a collection's tree counts for in a quota.
+
+    Two nodes never count for less than the node into which they merge. So removing elements never needs quota.
+    """
+    return 120 + node_bytes + min(node_bytes, PAGE_BYTES) // 2
 
 
 def records_per_leaf(record_key_bytes: int, record_bytes: int) -> int:

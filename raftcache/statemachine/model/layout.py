@@ -25,7 +25,7 @@ from xxhash import xxh3_64, xxh3_64_digest
 
 from raftcache.errors import Corruption, UnsupportedVersion
 from raftcache.ids import Slot
-from raftcache.statemachine.model.results import KeyEntry
+from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.ttl import Lifetime
 
@@ -61,8 +61,11 @@ HAS_LIFETIME: Final = 0x01
 """The record flag which says that a lease id and an expiry follow the head."""
 SLIDING: Final = 0x02
 """The record flag which says that a sliding TTL follows the expiry. It is only valid together with `HAS_LIFETIME`."""
+COLLECTION: Final = 0x04
+"""The record flag which says that the value is the root of a collection (see `collection_records`)."""
 _LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
 _MOD_REVISION: Final = Struct(">10xQ")
+_HEAD_BYTES: Final[int] = RECORD_HEAD.size
 _EXPIRY_AT: Final = RECORD_HEAD.size + 8
 
 HASH_BYTES: Final = 8
@@ -174,15 +177,29 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
         )
     if version > RECORD_VERSION:
         raise newer_version_error(f"the record under {record_key[:80]!r}", found=version, known=RECORD_VERSION)
-    form = _LIFETIMES.get(flags)
-    if version != RECORD_VERSION or form is None or len(record) < RECORD_BYTES_MIN + form.size:
+    form = _LIFETIMES.get(flags & ~COLLECTION)
+    at = value_offset(record)
+    if version != RECORD_VERSION or (form is None and flags != COLLECTION) or len(record) < at + HASH_BYTES:
         raise damaged_record_error(
             record_key, record, f"has version {version} and flags {flags:#x}, which no release wrote"
         )
-    lifetime = form.unpack_from(record, RECORD_HEAD.size)
-    key, value = record_key[DATA_PREFIX_BYTES:], record[RECORD_HEAD.size + form.size : -HASH_BYTES]
-    sliding_ms = lifetime[2] if flags & SLIDING else 0
-    return KeyEntry(key, value, writes, create_revision, mod_revision, lifetime[0], lifetime[1], sliding_ms)
+    entry = KeyEntry(record_key[DATA_PREFIX_BYTES:], record[at:-HASH_BYTES], writes, create_revision, mod_revision)
+    if form is not None:
+        lifetime = form.unpack_from(record, RECORD_HEAD.size)
+        entry.lease, entry.expiry_ms = lifetime[0], lifetime[1]
+        if flags & SLIDING:
+            entry.sliding_ms = lifetime[2]
+    if flags & COLLECTION:
+        if not entry.value or not 0 < entry.value[0] < len(VALUE_TYPES):
+            raise damaged_record_error(record_key, record, "holds a collection of no known type")
+        entry.value_type, entry.root, entry.value = VALUE_TYPES[entry.value[0]], entry.value, b""
+    return entry
+
+
+def value_offset(record: bytes) -> int:
+    """Returns the offset at which the value begins in the stored record of a key."""
+    flags = record[1]
+    return _HEAD_BYTES + (16 if flags & HAS_LIFETIME else 0) + (8 if flags & SLIDING else 0)
 
 
 def verify_record(record_key: bytes, record: bytes) -> int:
@@ -213,12 +230,12 @@ def encode_lifetime(lifetime: Lifetime) -> tuple[int, bytes]:
 
 def expiry_of(record: bytes) -> int:
     """Returns the shard time in milliseconds at which the key of a verified record expires, or 0 if it has no TTL."""
-    return int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] else 0
+    return int.from_bytes(record[_EXPIRY_AT : _EXPIRY_AT + 8]) if record[1] & HAS_LIFETIME else 0
 
 
 def lease_of(record: bytes) -> int:
     """Returns the id of the lease that the key of a verified record is attached to, or 0 if it has none."""
-    return int.from_bytes(record[_EXPIRY_AT - 8 : _EXPIRY_AT]) if record[1] else 0
+    return int.from_bytes(record[_EXPIRY_AT - 8 : _EXPIRY_AT]) if record[1] & HAS_LIFETIME else 0
 
 
 def namespace_of(record_key: bytes) -> int:

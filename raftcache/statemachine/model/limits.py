@@ -85,6 +85,11 @@ class KvLimits:
     """
     scan_bytes_max: int = 4 << 20
     """The most bytes of keys and values in one page of a scan. The first entry of a page may exceed it."""
+    collection_page_bytes: int = 900
+    """The size at which a page of a hash, list or other collection is split.
+
+    With their keys, four such pages fill a page of LMDB.
+    """
     session_window: int = 1024
     """How many sequence numbers a session may have in flight, counted from its first unacknowledged one."""
     session_reply_bytes_max: int = 1 << 20
@@ -111,6 +116,7 @@ class KvLimits:
             "transaction_bytes_max": TRANSACTION_BYTES_CEILING,
             "scan_entries_max": 1 << 20,
             "scan_bytes_max": 64 << 20,
+            "collection_page_bytes": 64 << 10,
             "session_window": 1 << 16,
             "session_reply_bytes_max": SESSION_REPLY_BYTES_CEILING,
             "session_reply_bytes_total_max": 1 << 32,

@@ -17,6 +17,7 @@ from raftcache.ids import Revision
 from raftcache.statemachine.model.key_column import encode_column, read_column
 from raftcache.statemachine.model.layout import MalformedBytes, newer_version_error
 from raftcache.statemachine.model.results import (
+    VALUE_TYPES,
     Failure,
     GetResult,
     IncrementResult,
@@ -64,6 +65,8 @@ _FAILURE_FOLLOWS = 0x01
 _MORE = 0x01
 _DEFINITE = 0x01
 _LIFETIME = 0x02
+_TYPE_SHIFT = 4
+"""The flags of an encoded `KeyEntry` hold its `ValueType` from this bit on."""
 
 _FLAGS = {
     _WRITE: _SUCCEEDED | _DELETED | _PREVIOUS | _CURRENT,
@@ -202,11 +205,11 @@ def _encode(parts: list[bytes], result: Result, *, version: int) -> None:
 
 def _encode_entry(parts: list[bytes], entry: KeyEntry) -> None:
     """Appends the binary form of a key with its value, version, revisions and any TTL or lease to `parts`."""
-    flags = _LIFETIME if entry.lease or entry.expiry_ms else 0
+    flags = (_LIFETIME if entry.lease or entry.expiry_ms else 0) | entry.value_type << _TYPE_SHIFT
     parts.append(
         _ENTRY.pack(flags, len(entry.key), len(entry.value), entry.version, entry.create_revision, entry.mod_revision)
     )
-    if flags:
+    if flags & _LIFETIME:
         parts.append(_ENTRY_LIFETIME.pack(entry.lease, entry.expiry_ms, entry.sliding_ms, entry.ttl_ms))
     parts += (entry.key, entry.value)
 
@@ -304,6 +307,9 @@ def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:
     flags, key_bytes, value_bytes, version, create_revision, mod_revision = _ENTRY.unpack_from(data, at)
     at += _ENTRY.size
     lease = expiry_ms = sliding_ms = ttl_ms = 0
+    type_number, flags = flags >> _TYPE_SHIFT, flags & ((1 << _TYPE_SHIFT) - 1)
+    if type_number >= len(VALUE_TYPES):
+        raise MalformedBytes(f"entry before {at}: unknown type {type_number}")
     if flags:
         lease, expiry_ms, sliding_ms, ttl_ms = _ENTRY_LIFETIME.unpack_from(data, at)
         at += _ENTRY_LIFETIME.size
@@ -321,6 +327,7 @@ def _decode_entry(data: bytes, at: int) -> tuple[KeyEntry, int]:
         expiry_ms,
         sliding_ms,
         ttl_ms,
+        VALUE_TYPES[type_number],
     )
     return entry, end
 

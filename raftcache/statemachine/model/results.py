@@ -4,6 +4,7 @@ The `revision` of a result is the shard's revision after the command. All result
 """
 
 from dataclasses import dataclass, field, replace
+from enum import IntEnum
 from typing import Final, assert_never
 
 from raftcache.ids import Revision
@@ -12,9 +13,30 @@ RESULT_OVERHEAD_BYTES: Final = 200
 """The approximate memory of the Python objects of one result, or of one entry in it."""
 
 
+class ValueType(IntEnum):
+    """What a key holds: a plain value (a string, in Redis' words), or one of the collections of Redis.
+
+    The numbers are part of the formats of records and backups. The names, in lower case, are the replies of Redis' TYPE.
+    """
+
+    STRING = 0
+    HASH = 1
+    SET = 2
+    LIST = 3
+    ZSET = 4
+    STREAM = 5
+
+
+VALUE_TYPES: Final = list(ValueType)
+"""Each `ValueType` at the index of its number."""
+
+
 @dataclass(slots=True)
 class KeyEntry:
-    """A stored key with its value, version, revisions, lease and TTL. `value` is empty in a keys-only scan."""
+    """A stored key with its value, version, revisions, lease and TTL.
+
+    `value` is empty in a keys-only scan, and for a key that holds a collection.
+    """
 
     key: bytes
     value: bytes
@@ -28,6 +50,11 @@ class KeyEntry:
     """The duration to which a read resets the key's sliding TTL, or 0 if the TTL is fixed."""
     ttl_ms: int = 0
     """The milliseconds that were left until the expiry when the key was read. This field is not stored."""
+    value_type: ValueType = ValueType.STRING
+    root: bytes = b""
+    """The encoded root of the collection that the key holds, or empty for a plain value. It is left out of the results
+    that are sent to other nodes or cached in sessions.
+    """
 
     def without_value(self) -> "KeyEntry":
         """Returns a copy of this entry with an empty value."""

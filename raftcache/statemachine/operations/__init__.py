@@ -34,6 +34,7 @@ from raftcache.statemachine.model.ttl import TtlKind
 from raftcache.statemachine.operations.conditions import Comparison, Condition, ConditionKind
 from raftcache.statemachine.operations.internal.eviction import Evict
 from raftcache.statemachine.operations.internal.expiry import Expire, Renew
+from raftcache.statemachine.operations.internal.garbage import CollectGarbage
 from raftcache.statemachine.operations.internal.maintenance import MaintenanceOperation
 from raftcache.statemachine.operations.internal.namespaces import Purge, SetNamespaces
 from raftcache.statemachine.operations.internal.restore import Restore
@@ -44,6 +45,7 @@ from raftcache.statemachine.operations.keys.delete import Delete
 from raftcache.statemachine.operations.keys.get import Get
 from raftcache.statemachine.operations.keys.increment import Increment
 from raftcache.statemachine.operations.keys.put import Put, PutMany
+from raftcache.statemachine.operations.keys.put_collection import PutCollection
 from raftcache.statemachine.operations.keys.ttl import TimeToLive, Touch
 from raftcache.statemachine.operations.lease import (
     GetLease,
@@ -68,6 +70,7 @@ __all__ = [
     "Append",
     "CheckUnchanged",
     "CloseSession",
+    "CollectGarbage",
     "Command",
     "CompareAndSwap",
     "Comparison",
@@ -103,6 +106,7 @@ __all__ = [
     "PickKey",
     "Purge",
     "Put",
+    "PutCollection",
     "PutMany",
     "PutManyResult",
     "Renew",
@@ -162,5 +166,7 @@ register_operations(
         67: ListKeys,
         68: DeleteOnlyCommit,
         69: CheckUnchanged,
+        80: PutCollection,
+        81: CollectGarbage,
     }
 )

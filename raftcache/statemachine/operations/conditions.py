@@ -113,7 +113,8 @@ class Condition:
                 return compare(entry.create_revision if entry else 0, self.number)
             case ConditionKind.VALUE:
                 # As in etcd: an absent key has no value, and every comparison with it is false, NOT_EQUAL too.
-                return entry is not None and compare(entry.value, self.value)
+                # Nor has a collection.
+                return entry is not None and not entry.root and compare(entry.value, self.value)
             case ConditionKind.GUARD:
                 state.check_fence(self.key, self.value, self.number)
                 return True

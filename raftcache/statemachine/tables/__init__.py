@@ -3,6 +3,7 @@
 - `keys`: `KeyTable`, the only code that reads and writes the records of keys.
 - `write_set`: buffers the writes of one command, so that a refused command changes nothing.
 - `changes`: the list of changed keys that watches and other subscribers receive.
+- `pages`: writes and deletes the pages of collections.
 - `leases`: the rules of leases, locks and fences.
 - `sessions`: client sessions, which make retried writes take effect once.
 - `namespaces`: the namespaces of the shard, and its share of their quotas.

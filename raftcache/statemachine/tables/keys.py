@@ -3,7 +3,7 @@
 Rules of this file:
 - Every change of a record goes through `_replace`. It also updates everything that depends on the records: the state
   hash, the fingerprints, the usage of namespaces, the expiry index, the eviction policies, the slot indexes, the key
-  lists of leases, and the list of changes for subscribers.
+  lists of leases, the pages of collections, and the list of changes for subscribers.
 - An expired key is absent for every reader and writer, although its record stays until the leader has it removed.
 - A stored record is verified before it is overwritten. Its hash is subtracted from the state hash, and must be the one
   that was added.
@@ -24,8 +24,20 @@ from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.fingerprints import Fingerprints
 from raftcache.statemachine.indexes.memtable import Memtable
 from raftcache.statemachine.indexes.slot_index import IDLE_TICKS_MAX, SlotIndex
-from raftcache.statemachine.model.footprint import footprint, record_footprint
+from raftcache.statemachine.model.collection_records import (
+    GARBAGE,
+    PAGES,
+    PageRange,
+    encode_ranges,
+    id_of_root,
+    page_prefix,
+    page_record_key,
+    pages_ever_of,
+    root_head_of,
+)
+from raftcache.statemachine.model.footprint import collection_footprint, footprint, record_footprint
 from raftcache.statemachine.model.layout import (
+    COLLECTION,
     DEFAULT_NAMESPACE,
     DEFAULT_PREFIX,
     HAS_LIFETIME,
@@ -160,6 +172,8 @@ class KeyTable:
         """
         self._expired_leases: dict[int, None] = {}
         """The expired leases whose keys the current command has overwritten."""
+        self._written_collections: set[bytes] = set()
+        """The ids of the collections that the current command writes. They keep their pages if they change keys."""
         self.scrub_cursor = b""
         """The record key below which the running `LiveStateCheck` has read everything.
 
@@ -266,10 +280,13 @@ class KeyTable:
 
     # --- Quotas -------------------------------------------------------------------------------------------------------
 
-    def over_quota(self, writes: dict[bytes, bytes | None], namespace: int) -> Failure | None:
+    def over_quota(
+        self, writes: dict[bytes, bytes | None], namespace: int, collections: set[bytes] | None = None
+    ) -> Failure | None:
         """Returns a quota `Failure` if the namespace cannot take all `writes` together, and None if it can.
 
-        `writes` maps keys to their new values, where None deletes.
+        `writes` maps keys to their new values, where None deletes. The values of the keys in `collections` are the
+        roots of collections.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -281,7 +298,12 @@ class KeyTable:
             if old is None:
                 self.fingerprints.check_absent(prefix + key)
             before = 0 if old is None else record_footprint(len(key), old)
-            after = 0 if value is None else footprint(len(key), len(value))
+            if value is None:
+                after = 0
+            elif collections and key in collections:
+                after = collection_footprint(len(key), value)
+            else:
+                after = footprint(len(key), len(value))
             if after > max(before, self.namespaces.shares[namespace].namespace.bytes_max):
                 return self.namespaces.refuse(namespace, added_bytes=after, added_keys=0, now_ms=self.clock_ms)
             added_bytes += after - before
@@ -375,6 +397,7 @@ class KeyTable:
         together: bool = False,
         slots: list[Slot] | None = None,
         pause_at: int = NO_PAUSE,
+        collections: set[bytes] | None = None,
     ) -> int:
         """Writes `values` under `keys`, in order, and returns how many it wrote.
 
@@ -386,7 +409,8 @@ class KeyTable:
         written, has reached `pause_at`; or a key's old value belongs to an expired lease, which the caller must first
         end by running `pending_work`.
 
-        `slots` are the slots of the keys, if they are known. The shard must own them.
+        `slots` are the slots of the keys, if they are known. The shard must own them. The values of the keys in
+        `collections` are the roots of collections, which requires `together`.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -396,6 +420,9 @@ class KeyTable:
         record_keys = [prefix + key for key in keys]
         if slots is None:
             slots = slots_in(namespace, keys)
+        if collections:
+            roots = [values[at] for at, key in enumerate(keys) if key in collections]
+            self._written_collections = {id_of_root(root) for root in roots if root}
         if len(keys) > 1:
             self.records.prefetch(record_keys)
             self.hashes.prefetch(slots)
@@ -412,11 +439,12 @@ class KeyTable:
                     flags, after_head = encode_lifetime(lifetime)
                 if old is not None and old[1] and self._remove_if_expired(key, namespace, old):
                     old = None
+                own_flags = flags | COLLECTION if collections is not None and key in collections else flags
                 if old is None:
-                    head = _pack_head(RECORD_VERSION, flags, revision, revision, 1)
+                    head = _pack_head(RECORD_VERSION, own_flags, revision, revision, 1)
                 else:
                     created, writes = _unpack_past(old)
-                    head = _pack_next_head(RECORD_VERSION, flags, created, revision, writes + 1)
+                    head = _pack_next_head(RECORD_VERSION, own_flags, created, revision, writes + 1)
                 body = head + after_head + value if flags else head + value
                 if len(body) < LARGE_RECORD_BYTES:
                     record = body + _digest(record_key + body, len(record_key))
@@ -427,6 +455,8 @@ class KeyTable:
                 if self.work_bytes >= pause_at or self.pending_work is not None:
                     return position + 1
                 revision += 1
+        if collections:
+            self._written_collections = set()
         return len(keys)
 
     def _remove_if_expired(self, key: bytes, namespace: int, record: bytes) -> bool:
@@ -456,14 +486,23 @@ class KeyTable:
         self.revision = Revision(self.revision + 1)
 
     def put_record(
-        self, key: bytes, namespace: int, value: bytes, lifetime: Lifetime = FOREVER, version: int = 1
+        self,
+        key: bytes,
+        namespace: int,
+        value: bytes,
+        lifetime: Lifetime = FOREVER,
+        version: int = 1,
+        *,
+        is_root: bool = False,
     ) -> None:
-        """Writes one record at the current revision, without a quota check. Leases, locks and restores use it.
+        """Writes one record at the current revision, without a quota check. Leases, locks, the pages of collections and
+        restores use it. With `is_root`, the value is the root of a collection.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
         record_key = data_prefix(namespace) + key
         flags, after_head = encode_lifetime(lifetime)
+        flags |= COLLECTION if is_root else 0
         record = seal(
             record_key, _pack_head(RECORD_VERSION, flags, self.revision, self.revision, version) + after_head + value
         )
@@ -513,8 +552,9 @@ class KeyTable:
         assert old is not None, f"{key[:80]!r} gets a lifetime, and is not there"
         entry = decode_record(record_key, old)
         flags, after_head = encode_lifetime(lifetime)
+        flags |= old[1] & COLLECTION
         head = _pack_head(RECORD_VERSION, flags, entry.create_revision, entry.mod_revision, entry.version)
-        record = seal(record_key, head + after_head + entry.value)
+        record = seal(record_key, head + after_head + (entry.root or entry.value))
         self._replace(ChangeKind.TTL_CHANGED, namespace, key, record_key, slot_in(namespace, key), old, record)
 
     def _verified_record(self, record_key: bytes) -> bytes | None:
@@ -562,6 +602,8 @@ class KeyTable:
             used.record_bytes -= record_footprint(len(key), old)
             if old[1]:
                 old_expiry_ms, old_lease = expiry_of(old), lease_of(old)
+                if old[1] & COLLECTION:
+                    self._maybe_release_pages(slot, old, new)
         if new is None:
             self.fingerprints.remove(record_key)
             added = -1
@@ -596,8 +638,8 @@ class KeyTable:
                 policy.on_write(key)
         if old_lease != new_lease:
             self._move_leased_key((namespace, key), old=old_lease, new=new_lease)
-        # Subscribers do not get the key lists of leases: they are long, and change with each of their keys.
-        if self.changes is not None and namespace != MEMBERS:
+        # Subscribers get neither the key lists of leases nor the pages of collections: they change only with a key.
+        if self.changes is not None and namespace not in (MEMBERS, PAGES, GARBAGE):
             self.changes.add(kind, namespace, key, self.revision, old, new)
 
     def _reindex(self, namespace: int, key: bytes, *, old_ms: int, new_ms: int) -> None:
@@ -613,6 +655,25 @@ class KeyTable:
             added = 1 if new_ms else -1
             self.usage[namespace].expiring += added
             self.expiring += added
+
+    # --- Collections --------------------------------------------------------------------------------------------------
+
+    def _maybe_release_pages(self, slot: int, old: bytes, new: bytes | None) -> None:
+        """Marks all pages of the collection in the record `old` as garbage, unless that collection lives on in the record
+        `new` or under another key. It takes constant time, because the leader has the pages deleted later.
+        """
+        head = root_head_of(old)
+        collection_id = id_of_root(head)
+        if collection_id in self._written_collections or collection_id == id_of_root(root_head_of(new)):
+            return
+        if pages := pages_ever_of(head):
+            self.add_garbage(page_prefix(slot, collection_id), [(0, pages + 1)])
+
+    def add_garbage(self, prefix: bytes, ranges: list[PageRange]) -> None:
+        """Notes that some pages of the collection with this `page_prefix` are to be deleted. `ranges` are their
+        numbers, and must not be empty.
+        """
+        self.put_record(page_record_key(prefix, ranges[0][0]), GARBAGE, encode_ranges(ranges))
 
     # --- Leases -------------------------------------------------------------------------------------------------------
 

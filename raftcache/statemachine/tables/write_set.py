@@ -8,16 +8,21 @@ Rules of this file:
   refuse it alike.
 """
 
+from dataclasses import replace
+
 from raftcache.errors import BatchTooLarge
 from raftcache.ids import Revision
+from raftcache.statemachine.model.collection_records import PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.lease_records import LeasedKey
 from raftcache.statemachine.model.limits import COMMAND_VALUE_BYTES_CEILING
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import KeyEntry
 from raftcache.statemachine.model.slots import slot_in
+from raftcache.statemachine.model.splices import apply_splices
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, lifetime_after_use
 from raftcache.statemachine.tables import leases
 from raftcache.statemachine.tables.keys import KeyTable
+from raftcache.statemachine.tables.pages import PageUpdate, apply_page_updates
 
 
 class WriteSet:
@@ -33,6 +38,9 @@ class WriteSet:
         """The revision that the command's writes get, if there are any: the shard's revision plus 1."""
         self.writes: dict[bytes, bytes | None] = {}
         """The new value of each written key, in the order of the operations. None means that the key is deleted."""
+        self.collections: set[bytes] | None = None
+        """The keys in `writes` whose new values are the roots of collections, or None if there are none."""
+        self._page_updates: list[PageUpdate] = []
         self._lifetimes: dict[bytes, Lifetime] = {}
         """The new lifetime of each key that is written, or that only gets another TTL."""
         self._stored: dict[bytes, KeyEntry | None] = {}
@@ -69,7 +77,7 @@ class WriteSet:
             return entry
         if key not in self.writes:
             assert entry is not None, f"{key[:80]!r} got a lifetime, and is absent"
-            entry = KeyEntry(key, entry.value, entry.version, entry.create_revision, entry.mod_revision)
+            entry = replace(entry, ttl_ms=0)
         elif (value := self.writes[key]) is None:
             return None
         elif entry is None:
@@ -132,6 +140,30 @@ class WriteSet:
         self.writes[key] = value
         self._lifetimes[key] = lifetime
 
+    def put_collection(
+        self, key: bytes, root: bytes, lifetime: Lifetime, spliced: list[tuple[int, bytes]], freed: list[int]
+    ) -> None:
+        """Records for the commit that `key` holds the collection with the encoded `root`. The command must not read the
+        key afterwards.
+
+        `spliced` has the number of each page that changes with its encoded splices, and `freed` the ascending numbers of
+        the pages that are no longer used.
+
+        Raises: `BatchTooLarge` if the command has read and written too much; `InvalidRequest` if splices do not fit.
+        """
+        self.put(key, root, lifetime)
+        self.collections = self.collections or set()
+        self.collections.add(key)
+        if spliced or freed:
+            update = PageUpdate(page_prefix(slot_in(self._namespace, key), id_of_root(root)), [], freed)
+            for number, splices in spliced:
+                stored = self._keys.stored(page_record_key(update.prefix, number), PAGES)
+                old = b"" if stored is None else stored.value
+                new = apply_splices(old, splices)
+                self._count_value_bytes(old if len(old) > len(new) else new)
+                update.written.append((number, new))
+            self._page_updates.append(update)
+
     def set_lifetime(self, key: bytes, lifetime: Lifetime) -> None:
         """Records a new TTL or lease for an existing key, without changing its version or revisions.
 
@@ -164,7 +196,16 @@ class WriteSet:
                     self._keys.count_use(entry, self._namespace, in_log=True)
         if writes:
             each = [lifetimes[key] for key in writes]
-            self._keys.write(list(writes), list(writes.values()), self._namespace, together=True, lifetimes=each)
+            self._keys.write(
+                list(writes),
+                list(writes.values()),
+                self._namespace,
+                together=True,
+                lifetimes=each,
+                collections=self.collections,
+            )
+            if self._page_updates:
+                apply_page_updates(self._keys, self._page_updates)
         for key, lifetime in lifetimes.items():
             if key not in writes:
                 self._keys.set_lifetime(key, self._namespace, lifetime)

@@ -3,6 +3,7 @@
 - `maintenance`: the base class of commands in which the leader names keys to clean up.
 - `expiry`: removes expired keys, and renews sliding TTLs.
 - `eviction`: evicts keys from a namespace that exceeds its quota.
+- `garbage`: deletes the pages that no collection uses any more.
 - `namespaces`: sets the shard's namespaces and quotas, and removes the keys of dropped namespaces.
 - `restore`: loads keys from a backup.
 - `system`: opens and closes client sessions, and sets the slots that the shard owns.

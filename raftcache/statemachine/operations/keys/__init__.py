@@ -2,6 +2,7 @@
 
 - `get`: reads a key.
 - `put`: writes a key, or a batch of independent keys.
+- `put_collection`: stores a hash, a list or another collection as the leader has computed it.
 - `compare_and_swap`: writes a key if it has the expected value.
 - `delete`: deletes a key.
 - `increment`: adds to a counter.

@@ -5,6 +5,7 @@ from struct import Struct
 
 from raftcache.errors import ValueTooLarge
 from raftcache.ids import Slot
+from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import VALUE_BYTES_CEILING, KvLimits, check_value, describe_key
 from raftcache.statemachine.model.results import IncrementResult
@@ -58,6 +59,7 @@ class Append(TimedWrite):
         Raises: `ValueTooLarge` if the value would exceed `value_bytes_max`.
         """
         entry = state.get(self.key)
+        require_plain(entry)
         value = self.value if entry is None else entry.value + self.value
         if len(value) > self.value_bytes_max:
             raise ValueTooLarge(

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.ids import Slot
+from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import check_lease
 from raftcache.statemachine.model.limits import KvLimits, check_value
@@ -67,6 +68,7 @@ class CompareAndSwap(TimedWrite):
         Otherwise it returns a failed result with the key's current entry.
         """
         entry = state.get(self.key)
+        require_plain(entry)
         if (None if entry is None else entry.value) != self.expected:
             return WriteResult(state.revision, False, None, entry)
         state.require_lease(self.lease, self.requester)

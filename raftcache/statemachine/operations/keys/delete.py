@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 
 from raftcache.ids import Slot
+from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.results import WriteResult
@@ -59,6 +60,8 @@ class Delete(ConditionalWrite):
         If a condition does not hold, it returns a failed result with the key's current entry instead.
         """
         entry = state.get(self.key)
+        if self.return_previous:
+            require_plain(entry)
         if not all_hold(self.conditions, state):
             return WriteResult(state.revision, False, None, entry)
         if entry is None:

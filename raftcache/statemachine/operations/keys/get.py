@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 
+from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.results import GetResult
 from raftcache.statemachine.model.ttl import TtlKind, needs_renewal
@@ -12,7 +13,7 @@ from raftcache.statemachine.tables.write_set import WriteSet
 
 @dataclass(slots=True)
 class Get(KeyOperation):
-    """An operation that reads one key. Result: a `GetResult`."""
+    """An operation that reads one key. Result: a `GetResult`, or a `Failure` if the key holds a collection."""
 
     key: bytes
     namespace: int = DEFAULT_NAMESPACE
@@ -21,6 +22,8 @@ class Get(KeyOperation):
 
     A replica that may be staler passes the read to the leader.
     """
+    any_type: bool = False
+    """Whether a key that holds a collection is returned too. It is not encoded, and so holds only for a local read."""
 
     @staticmethod
     def writes() -> bool:
@@ -38,6 +41,7 @@ class Get(KeyOperation):
         If the key has a sliding TTL that is due for renewal, it also buffers the restarted TTL there.
         """
         entry = state.get(self.key)
+        require_plain(entry)
         if entry is not None and needs_renewal(entry):
             state.set_lifetime(self.key, state.lifetime(0, TtlKind.KEEP, entry))
             entry = state.get(self.key)

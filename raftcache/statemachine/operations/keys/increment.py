@@ -5,6 +5,7 @@ from struct import Struct
 
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
+from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_integer, describe_key
 from raftcache.statemachine.model.results import IncrementResult, KeyEntry, WriteResult
@@ -74,6 +75,7 @@ class Increment(TimedWrite):
         Raises: `InvalidRequest` if the value is no number, or the sum overflows 64 bits.
         """
         entry = state.get(self.key)
+        require_plain(entry)
         number = self.delta + (self.initial if entry is None else number_of(entry))
         if not INTEGER_MIN <= number <= INTEGER_MAX:
             raise InvalidRequest(

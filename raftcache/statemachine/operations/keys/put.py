@@ -7,6 +7,7 @@ from typing import Final
 
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
+from raftcache.statemachine.model.collection_records import require_plain
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, FIRST_NAMED_NAMESPACE, MalformedBytes
 from raftcache.statemachine.model.lease_records import check_lease
 from raftcache.statemachine.model.limits import (
@@ -121,6 +122,8 @@ class Put(ConditionalWrite):
         If a condition does not hold, it returns a failed result with the key's current entry instead.
         """
         entry = state.get(self.key)
+        if self.return_previous:
+            require_plain(entry)
         if not all_hold(self.conditions, state):
             return WriteResult(state.revision, False, None, entry)
         state.require_lease(self.lease, self.requester)

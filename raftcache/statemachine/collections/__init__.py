@@ -1,0 +1,14 @@
+"""The data structures of collections: hashes, sets, lists, sorted sets and streams.
+
+Only a shard's leader uses them. It decodes the pages that a command needs, changes them in memory, and proposes the
+changed bytes as a `PutCollection`. Replicas store those bytes without understanding them, so the rules by which trees
+split and merge are no part of the log's format. `docs/how-it-works/collections.md` explains the design.
+
+- `field_map`: an unordered map in one tree. It is a hash, a set, or the members of a sorted set.
+- `collection`: the trees of one key, and their encoding as a root and pages.
+- `tree`: a counted B+tree with copy-on-write, which finds items by key or by position.
+- `nodes`: the nodes of that tree, and their encoding.
+- `pager`: reads the pages of one collection, and numbers its new ones.
+
+Imports point down this list.
+"""

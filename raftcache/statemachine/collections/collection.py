@@ -1,0 +1,122 @@
+"""The value of a key that holds a hash, a set, a list, a sorted set or a stream, while a leader reads or changes it.
+
+Its root, which is stored with the key, is `ROOT_HEAD` followed by one MessagePack array:
+
+    [[event, ...], seed, state, [level, top node], ...]      one pair for each tree
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any
+
+from raftcache.statemachine.collections.nodes import decode_fields, encode_fields
+from raftcache.statemachine.collections.pager import Pager, PageSource
+from raftcache.statemachine.collections.tree import CountedTree, decode_tree, empty_tree
+from raftcache.statemachine.model.collection_records import ROOT_HEAD
+from raftcache.statemachine.model.results import VALUE_TYPES, ValueType
+
+
+@dataclass(slots=True)
+class EncodedCollection:
+    """A changed collection as the log carries it."""
+
+    root: bytes
+    spliced: list[tuple[int, bytes]]
+    """The number of each page that is new or has changed, with the encoded splices that make it from its old bytes."""
+    freed: list[int]
+    """The ascending numbers of the stored pages that the collection no longer uses."""
+    footprint: int
+    """The bytes that the collection counts for in a quota, without its key."""
+
+
+class Collection:
+    """A hash, set, list, sorted set or stream in memory: its type, its id and its trees, which read their pages on
+    demand. The classes for each type, such as `FieldMap`, give the items of the trees their meaning.
+    """
+
+    def __init__(self, value_type: ValueType, collection_id: bytes, pager: Pager, trees: list[CountedTree]) -> None:
+        self.value_type = value_type
+        self.id = collection_id
+        """The unique bytes under which the collection's pages are stored. They stay when its key is renamed."""
+        self.pager = pager
+        self.trees = trees
+        """The tree with one item for each element. A sorted set has a second one, in the order of the scores."""
+        self.seed = 0
+        """The seed of the hash function by which a `FieldMap` orders its fields. It is random, since clients choose those."""
+        self.state = b""
+        """Further data whose format the type defines, such as the last id of a stream."""
+        self.events: list[bytes] = []
+        """The names of the keyspace events, such as `hset`, of the changes since the collection was read, each once."""
+        self.stored_footprint = 0
+        """The bytes that the collection counted for in a quota when it was read, or 0 if it is new."""
+
+    def length(self) -> int:
+        """Returns the number of elements."""
+        return self.trees[0].count
+
+    def fork(self, source: PageSource) -> "Collection":
+        """Returns a collection with the same id and elements that can be changed without changing this one, in constant
+        time. It reads its pages from `source`. This collection must not be changed afterwards.
+        """
+        pager = self.pager.fork(source)
+        fork = Collection(self.value_type, self.id, pager, [tree.fork(pager) for tree in self.trees])
+        fork.seed, fork.state, fork.events = self.seed, self.state, self.events.copy()
+        fork.stored_footprint = self.stored_footprint
+        return fork
+
+    def copy_to(self, copy: "Collection") -> Iterator[None]:
+        """Adds all elements to `copy`, a new collection of the same type, and yields after each page."""
+        copy.seed, copy.state = self.seed, self.state
+        for at, tree in enumerate(self.trees):
+            target = copy.trees[at]
+            if (leaf := tree.only_leaf()) is not None:
+                target.set_only_leaf(leaf.keys.copy(), leaf.values.copy())
+                continue
+            for keys, values in tree.chunks(0, tree.count):
+                for position, key in enumerate(keys):
+                    target.insert_at(target.count, key, values[position])
+                yield
+            target.move_to_pages()
+
+    def encode(self) -> EncodedCollection:
+        """Returns the root and the changed pages, for the log. The collection and its forks must not be used afterwards."""
+        spliced: list[tuple[int, bytes]] = []
+        fields: list[Any] = [self.events, self.seed, self.state]
+        footprint = len(self.state)
+        for tree in self.trees:
+            top, tree_footprint = tree.encode(spliced)
+            fields.append(top)
+            footprint += tree_footprint
+        head = ROOT_HEAD.pack(self.value_type, footprint, self.id, self.pager.last_number)
+        return EncodedCollection(head + encode_fields(fields), spliced, sorted(self.pager.freed), footprint)
+
+
+def new_collection(value_type: ValueType, collection_id: bytes, source: PageSource, page_bytes: int) -> Collection:
+    """Returns an empty collection whose pages will have about `page_bytes` bytes. `collection_id` must be unique, and end
+    in four random bytes. `source` limits the cost of filling it.
+    """
+    pager = Pager(source, page_bytes, 0, [])
+    trees = [empty_tree(pager), empty_tree(pager)] if value_type is ValueType.ZSET else [empty_tree(pager)]
+    collection = Collection(value_type, collection_id, pager, trees)
+    collection.seed = int.from_bytes(collection_id[-4:], "big")
+    return collection
+
+
+def decode_collection(root: bytes, source: PageSource, page_bytes: int) -> Collection:
+    """Returns the collection with this encoded `root`, which reads its pages from `source`. The pages that it changes
+    will have about `page_bytes` bytes.
+    """
+    type_number, footprint, collection_id, last_number = ROOT_HEAD.unpack_from(root)
+    fields = decode_fields(root[ROOT_HEAD.size :])
+    pager = Pager(source, page_bytes, last_number, [])
+    collection = Collection(
+        VALUE_TYPES[type_number], collection_id, pager, [decode_tree(pager, top) for top in fields[3:]]
+    )
+    collection.seed, collection.state, collection.stored_footprint = fields[1], fields[2], footprint
+    return collection
+
+
+def events_of_root(root: bytes) -> list[bytes]:
+    """Returns the names of the keyspace events, such as `hset`, of the write that has stored this root of a collection."""
+    events: list[bytes] = decode_fields(root[ROOT_HEAD.size :])[0]
+    return events

@@ -1,0 +1,132 @@
+"""An unordered map of fields to values in one tree. It stores a hash, a set (whose values are empty), and the scores of
+the members of a sorted set.
+
+A map that needs no pages keeps its fields in the order of their insertion, as Redis does for a small hash. A larger one
+is sorted by a hash of each field, which stands in front of it. That hash is the cursor of HSCAN, so a cursor is valid on
+every node and after any change.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from xxhash import xxh3_64_digest
+
+from raftcache.statemachine.collections.collection import Collection
+from raftcache.statemachine.collections.nodes import ITEM_OVERHEAD_BYTES, Leaf
+from raftcache.statemachine.collections.tree import Chunk, Item
+
+_HASH_BYTES: Final = 6
+"""The length of the hash of a field. With 48 bits, a cursor fits into a number of JavaScript or Lua."""
+
+_CURSOR_END: Final = 1 << 48
+
+
+class FieldMap:
+    """The first tree of a collection, used as a map of fields to values. Both are byte strings.
+
+    Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
+    """
+
+    def __init__(self, collection: Collection) -> None:
+        self.collection = collection
+        self._tree = collection.trees[0]
+
+    def length(self) -> int:
+        """Returns the number of fields."""
+        return self._tree.count
+
+    def get(self, field: bytes) -> bytes | None:
+        """Returns the value of `field`, or None if the map does not have it."""
+        leaf = self._tree.only_leaf()
+        if leaf is None:
+            return self._tree.get(self._key_of(field))
+        return leaf.values[leaf.keys.index(field)] if field in leaf.keys else None
+
+    def put(self, field: bytes, value: bytes) -> bytes | None:
+        """Sets `field` to `value`, and returns its old value, or None if the field is new."""
+        tree, leaf = self._tree, self._tree.only_leaf()
+        if leaf is None:
+            old = tree.put(self._key_of(field), value)
+            self._maybe_drop_hashes()
+            return old
+        page_bytes = self.collection.pager.page_bytes
+        if field in leaf.keys:
+            at = leaf.keys.index(field)
+            old = leaf.values[at]
+            if leaf.size + len(value) - len(old) <= page_bytes:
+                return tree.set_at(at, value)
+        else:
+            old = None
+            if leaf.size + ITEM_OVERHEAD_BYTES + len(field) + len(value) <= page_bytes:
+                tree.insert_at(tree.count, field, value)
+                return None
+        self._add_hashes(leaf, field, value)
+        return old
+
+    def remove(self, field: bytes) -> bytes | None:
+        """Removes `field`, and returns its value, or None if the map does not have it."""
+        leaf = self._tree.only_leaf()
+        if leaf is not None:
+            return self._tree.remove_at(leaf.keys.index(field))[1] if field in leaf.keys else None
+        old = self._tree.remove(self._key_of(field))
+        self._maybe_drop_hashes()
+        return old
+
+    def item_at(self, rank: int) -> Item:
+        """Returns the field and the value at position `rank` of the map's own order, which must be below `length`."""
+        key, value = self._tree.item_at(rank)
+        return key if self._tree.only_leaf() is not None else key[_HASH_BYTES:], value
+
+    def chunks(self) -> Iterator[Chunk]:
+        """Yields all fields with their values, a page at a time, as two lists. The map must not change meanwhile."""
+        hashed = self._tree.only_leaf() is None
+        for keys, values in self._tree.chunks(0, self._tree.count):
+            yield _fields_of(keys) if hashed else keys, values
+
+    def scan(self, cursor: int, count: int, bytes_max: int) -> tuple[int, list[bytes], list[bytes]]:
+        """Returns the next cursor, and about `count` fields from `cursor` on with their values. It returns fewer once they
+        have `bytes_max` bytes.
+
+        A scan begins with the cursor 0, and has ended when it gets 0 back. It returns every field that the map has all the
+        time at least once. A map without pages is returned whole.
+        """
+        tree, leaf = self._tree, self._tree.only_leaf()
+        if leaf is not None:
+            return 0, leaf.keys.copy(), leaf.values.copy()
+        found: list[bytes] = []
+        found_values: list[bytes] = []
+        first = tree.rank(cursor.to_bytes(_HASH_BYTES, "big")) if cursor < _CURSOR_END else tree.count
+        for keys, values in tree.chunks(first, tree.count):
+            for at, key in enumerate(keys):
+                # Fields with the same hash must be returned together, because no cursor lies between them.
+                if found and (len(found) >= count or bytes_max <= 0) and not key.startswith(found[-1][:_HASH_BYTES]):
+                    return int.from_bytes(key[:_HASH_BYTES], "big"), _fields_of(found), found_values
+                found.append(key)
+                found_values.append(values[at])
+                bytes_max -= len(key) + len(values[at])
+        return 0, _fields_of(found), found_values
+
+    def _key_of(self, field: bytes) -> bytes:
+        """Returns the key of `field` in a tree that has pages: its hash, followed by the field itself."""
+        digest: bytes = xxh3_64_digest(field, self.collection.seed)
+        return digest[:_HASH_BYTES] + field
+
+    def _add_hashes(self, leaf: Leaf, field: bytes, value: bytes) -> None:
+        """Sets `field` to `value` in a map whose only `leaf` that makes too large, and sorts the fields by their hashes."""
+        self.collection.pager.source.count_added_bytes(leaf.size + len(field) + len(value))
+        items = {self._key_of(each): leaf.values[at] for at, each in enumerate(leaf.keys)}
+        items[self._key_of(field)] = value
+        keys = sorted(items)
+        self._tree.set_only_leaf(keys, [items[key] for key in keys])
+        self._tree.move_to_pages()
+
+    def _maybe_drop_hashes(self) -> None:
+        """Removes the hashes from the fields if the last change has left the tree, which had pages, without any."""
+        leaf = self._tree.only_leaf()
+        if leaf is not None:
+            self._tree.set_only_leaf(_fields_of(leaf.keys), leaf.values.copy())
+
+
+def _fields_of(keys: list[bytes]) -> list[bytes]:
+    """Returns the fields that these keys of a map's tree stand for, by cutting off their hashes."""
+    return [key[_HASH_BYTES:] for key in keys]

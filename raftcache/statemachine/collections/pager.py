@@ -1,0 +1,57 @@
+"""Gives the trees of one collection their pages: it reads stored ones, numbers new ones and lists freed ones."""
+
+
+class PageSource:
+    """Reads the stored pages of one version of a collection, and limits the cost of changing it.
+
+    Each method may raise a `RaftCacheError`. The collection may then be half changed, and must be discarded. It is a base
+    class and not a `Protocol`, because compiled code calls the methods of a class directly.
+    """
+
+    def read_page(self, number: int) -> bytes:
+        """Returns the stored page with this number."""
+        raise NotImplementedError
+
+    def count_kept_page(self, size: int) -> None:
+        """Counts a page of about `size` bytes that stays in memory, such as an inner node of a tree."""
+        raise NotImplementedError
+
+    def count_changed_page(self) -> None:
+        """Counts a page that will have to be written."""
+        raise NotImplementedError
+
+    def count_added_bytes(self, size: int) -> None:
+        """Counts `size` bytes that the change adds to the log, such as those of a new element."""
+        raise NotImplementedError
+
+
+class Pager:
+    """The state that the trees of one collection share while commands read and change it: where stored pages come from,
+    how large a page may be, and which page numbers are used and freed.
+    """
+
+    def __init__(self, source: PageSource, page_bytes: int, last_number: int, freed: list[int]) -> None:
+        self.source = source
+        self.page_bytes = page_bytes
+        """The approximate size in bytes beyond which a node of a tree is split."""
+        self.last_number = last_number
+        """The highest page number that the collection has ever used, or 0 if it never had a page."""
+        self.freed = freed
+        """The numbers of the stored pages that the trees no longer use."""
+        self.owner = object()
+        """The mark of the nodes that were copied or created through this pager. Only those may be changed in place."""
+
+    def fork(self, source: PageSource) -> "Pager":
+        """Returns a pager that continues from this one's state, reads from `source`, and may change no existing node."""
+        return Pager(source, self.page_bytes, self.last_number, self.freed.copy())
+
+    def new_number(self) -> int:
+        """Returns a page number that the collection has never used."""
+        self.last_number += 1
+        return self.last_number
+
+    def free(self, number: int) -> None:
+        """Notes that the page with this number is no longer used. 0 stands for a node that was never stored."""
+        if number:
+            self.source.count_added_bytes(8)
+            self.freed.append(number)

@@ -1,0 +1,502 @@
+"""A counted B+tree whose nodes are the pages of a collection.
+
+Its items are pairs of a key and a value, both byte strings. A branch knows how many items lie below each child, so an
+item is found by its key or by its *rank* (its position, from 0) in O(log n). A list uses only ranks, and has empty keys.
+
+Rules of this file:
+
+- Nodes are copied on write. A tree changes only the nodes that its `Pager` owns, so a fork of a tree can be changed and
+  dropped without a trace.
+- Only the pages that are needed are read. Branches and changed leaves then stay in memory; other leaves do not.
+- A node splits beyond `Pager.page_bytes`, and merges with a neighbour below a quarter of that. A larger item is alone in
+  its leaf. The top node is stored with the collection's key, so it is never large.
+- Removing a range frees the pages between its ends without reading their items.
+
+Invariants: no node but the top is empty; all leaves are equally deep; `Branch.counts` are exact at all times.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from typing import Any, Final
+
+from raftcache.statemachine.collections.nodes import (
+    ITEM_OVERHEAD_BYTES,
+    Branch,
+    Leaf,
+    TreeNode,
+    decode_fields,
+    encode_fields,
+    leaf_bytes,
+    node_of,
+)
+from raftcache.statemachine.collections.pager import Pager
+from raftcache.statemachine.model.footprint import node_footprint
+from raftcache.statemachine.model.splices import common_prefix_bytes, splices_between
+
+BOUND_BYTES_MAX: Final = 128
+"""The longest bound in a branch. Keys that agree in more bytes are told apart by reading the children, so that members of
+a megabyte cannot make branches that large.
+"""
+
+_SPLIT_CHILDREN_MIN: Final = 4
+"""A branch with fewer children is never split, so that the depth of a tree stays logarithmic with any bounds."""
+
+Item = tuple[bytes, bytes]
+"""The key and the value of one item of a tree."""
+
+Chunk = tuple[list[bytes], list[bytes]]
+"""The keys and the values of consecutive items of a tree, as two lists of equal length."""
+
+
+class _Place:
+    """The place of one item in a tree, or the place at which it would be inserted. It is valid until the tree changes."""
+
+    def __init__(self, path: list[int], leaf: Leaf, at: int) -> None:
+        self.path = path
+        """The position of the child to follow in each branch, from the top down."""
+        self.leaf = leaf
+        self.at = at
+        """The position in `leaf`."""
+
+    def has_key(self, key: bytes) -> bool:
+        """Returns whether there is an item at this place, and its key is `key`."""
+        return self.at < len(self.leaf.keys) and self.leaf.keys[self.at] == key
+
+
+class CountedTree:
+    """A sequence of items, each a key and a value, in which an item is found by its key or its position in O(log n).
+
+    The methods that take a key require the items to be sorted by unique keys. Every method may raise what the pager's
+    `PageSource` raises, after which the tree must be discarded.
+    """
+
+    def __init__(self, pager: Pager, top: TreeNode, count: int) -> None:
+        self._pager = pager
+        self._top = top
+        self.count = count
+        """The number of items."""
+        self._last_read: Leaf | None = None
+        """The leaf that was read last. Commands often look at an item before they change it."""
+
+    def fork(self, pager: Pager) -> "CountedTree":
+        """Returns a tree with the same items that can be changed through `pager` without changing this one."""
+        return CountedTree(pager, self._top, self.count)
+
+    def only_leaf(self) -> Leaf | None:
+        """Returns the leaf that holds all items if the tree has no pages, and otherwise None. Nobody may change it."""
+        return self._top if isinstance(self._top, Leaf) else None
+
+    # --- By key -------------------------------------------------------------------------------------------------------
+
+    def get(self, key: bytes) -> bytes | None:
+        """Returns the value of the item with this key, or None if there is none."""
+        place = self._find_key(key)
+        return place.leaf.values[place.at] if place.has_key(key) else None
+
+    def rank(self, key: bytes) -> int:
+        """Returns the number of items whose keys are less than `key`."""
+        place, node = self._find_key(key), self._top
+        rank = place.at
+        for at in place.path:
+            assert isinstance(node, Branch), "a path is longer than the tree is deep"
+            rank += sum(node.counts[:at])
+            node = node.children[at] or place.leaf
+        return rank
+
+    def put(self, key: bytes, value: bytes) -> bytes | None:
+        """Stores `value` under `key`, and returns the value that it replaces, or None if the key is new."""
+        place = self._find_key(key)
+        if place.has_key(key):
+            return self._overwrite(place, value)
+        self._insert(place, key, value)
+        return None
+
+    def remove(self, key: bytes) -> bytes | None:
+        """Removes the item with this key, and returns its value, or None if there is none."""
+        place = self._find_key(key)
+        return self._remove(place)[1] if place.has_key(key) else None
+
+    # --- By rank ------------------------------------------------------------------------------------------------------
+
+    def item_at(self, rank: int) -> Item:
+        """Returns the key and the value of the item at position `rank`, which must be in `[0, count)`."""
+        place = self._find_rank(rank)
+        return place.leaf.keys[place.at], place.leaf.values[place.at]
+
+    def insert_at(self, rank: int, key: bytes, value: bytes) -> None:
+        """Inserts an item so that it gets the position `rank`, which must be in `[0, count]`. In a sorted tree, use it
+        only to append while nothing has been removed.
+        """
+        self._insert(self._find_rank(rank), key, value)
+
+    def set_at(self, rank: int, value: bytes) -> bytes:
+        """Replaces the value of the item at position `rank`, which must be in `[0, count)`, and returns the old value."""
+        return self._overwrite(self._find_rank(rank), value)
+
+    def remove_at(self, rank: int) -> Item:
+        """Removes the item at position `rank`, which must be in `[0, count)`, and returns its key and value."""
+        return self._remove(self._find_rank(rank))
+
+    def remove_range(self, lo: int, hi: int) -> None:
+        """Removes the items at the positions `[lo, hi)`, which must lie in `[0, count]`. It reads at most a few leaves,
+        and about one branch for every 50 leaves that it frees.
+        """
+        if lo < hi:
+            self._top = self._owned(self._top)
+            self._remove_below(self._top, lo, hi)
+            self.count -= hi - lo
+            self._rebalance_top(0)
+
+    def chunks(self, lo: int, hi: int, *, reverse: bool = False) -> Iterator[Chunk]:
+        """Yields the items at the positions `[lo, hi)`, one leaf at a time, as new lists of keys and of values. With
+        `reverse` they come from the last to the first. The tree must not change meanwhile.
+        """
+        while lo < hi:
+            place = self._find_rank(hi - 1 if reverse else lo)
+            if reverse:
+                first, end = max(0, place.at + 1 - (hi - lo)), place.at + 1
+                hi -= end - first
+            else:
+                first, end = place.at, min(len(place.leaf.keys), place.at + hi - lo)
+                lo += end - first
+            keys, values = place.leaf.keys[first:end], place.leaf.values[first:end]
+            if reverse:
+                keys.reverse()
+                values.reverse()
+            yield keys, values
+
+    def set_only_leaf(self, keys: list[bytes], values: list[bytes]) -> None:
+        """Replaces all items of a tree that has no pages by the given ones. The tree gets no pages, whatever their size."""
+        assert isinstance(self._top, Leaf), "the pages of the tree would be lost"
+        self._top, self.count = Leaf(keys, values, leaf_bytes(keys, values), self._pager.owner), len(keys)
+
+    def move_to_pages(self) -> None:
+        """Moves the items of a tree that has no pages to as many pages as they need, and at least to one."""
+        if isinstance(self._top, Leaf):
+            self._add_level(0)
+            while self._top.size > self._pager.page_bytes and len(self._top.keys) >= _SPLIT_CHILDREN_MIN:
+                self._add_level(0)
+
+    # --- Finding ------------------------------------------------------------------------------------------------------
+
+    def _find_key(self, key: bytes) -> _Place:
+        """Returns the place of the item with this key, or the place at which that item belongs."""
+        node = self._top
+        path: list[int] = []
+        while isinstance(node, Branch):
+            at: int = bisect_right(node.keys, key) - 1
+            if len(node.keys[at]) == BOUND_BYTES_MAX and key.startswith(node.keys[at]):
+                at = self._child_by_first_keys(node, at, key)
+            path.append(at)
+            node = self._child(node, at)
+        assert isinstance(node, Leaf), type(node)
+        return _Place(path, node, bisect_left(node.keys, key))
+
+    def _child_by_first_keys(self, branch: Branch, last: int, key: bytes) -> int:
+        """Returns the position of the child of `branch` to which `key` belongs, if the bounds cannot tell because they
+        were cut off. `last` is the last child whose bound is the beginning of `key`.
+        """
+        first: int = bisect_left(branch.keys, branch.keys[last]) - 1
+        while first < last:
+            middle = (first + last + 1) >> 1
+            node = self._child(branch, middle)
+            while isinstance(node, Branch):
+                node = self._child(node, 0)
+            if node.keys[0] <= key:
+                first = middle
+            else:
+                last = middle - 1
+        return first
+
+    def _find_rank(self, rank: int) -> _Place:
+        """Returns the place of the item at position `rank`, or the place behind the last item if `rank` is `count`."""
+        assert 0 <= rank <= self.count, f"position {rank} of {self.count} items"
+        node, count = self._top, self.count
+        path: list[int] = []
+        while isinstance(node, Branch):
+            counts = node.counts
+            if 2 * rank < count:
+                at = 0
+                while rank >= counts[at]:
+                    rank -= counts[at]
+                    at += 1
+            else:
+                at = len(counts) - 1
+                rank -= count - counts[at]
+                while rank < 0:
+                    at -= 1
+                    rank += counts[at]
+            path.append(at)
+            node, count = self._child(node, at), counts[at]
+        assert isinstance(node, Leaf), type(node)
+        return _Place(path, node, rank)
+
+    def _child(self, branch: Branch, at: int) -> TreeNode:
+        """Returns the child of `branch` at position `at`, and reads its page unless it is in memory."""
+        child, number = branch.children[at], branch.pages[at]
+        if child is not None:
+            return child
+        if self._last_read is not None and self._last_read.number == number:
+            return self._last_read
+        page = self._pager.source.read_page(number)
+        child = node_of(branch.level - 1, decode_fields(page))
+        child.number, child.stored = number, page
+        if isinstance(child, Leaf):
+            self._last_read = child
+        else:
+            self._pager.source.count_kept_page(len(page))
+            branch.children[at] = child
+        return child
+
+    # --- Changing -----------------------------------------------------------------------------------------------------
+
+    def _insert(self, place: _Place, key: bytes, value: bytes) -> None:
+        """Inserts an item at `place`."""
+        size = ITEM_OVERHEAD_BYTES + len(key) + len(value)
+        self._pager.source.count_added_bytes(size)
+        branches, leaf = self._own_path(place, 1)
+        leaf.keys.insert(place.at, key)
+        leaf.values.insert(place.at, value)
+        leaf.size += size
+        if leaf.size > self._pager.page_bytes:
+            self._rebalance(branches, place.path, _edge_of(branches, place.path, place.at, len(leaf.keys)))
+
+    def _overwrite(self, place: _Place, value: bytes) -> bytes:
+        """Replaces the value of the item at `place`, and returns the old value."""
+        old = place.leaf.values[place.at]
+        if old != value:
+            self._pager.source.count_added_bytes(len(value))
+            branches, leaf = self._own_path(place, 0)
+            leaf.values[place.at] = value
+            leaf.size += len(value) - len(old)
+            if len(value) != len(old):
+                self._rebalance(branches, place.path, 0)
+        return old
+
+    def _remove(self, place: _Place) -> Item:
+        """Removes the item at `place`, and returns its key and value."""
+        branches, leaf = self._own_path(place, -1)
+        key, value = leaf.keys.pop(place.at), leaf.values.pop(place.at)
+        leaf.size -= ITEM_OVERHEAD_BYTES + len(key) + len(value)
+        # A leaf from which a queue is popped is not merged, because it will soon be empty.
+        if not leaf.keys or (
+            4 * leaf.size < self._pager.page_bytes and not _edge_of(branches, place.path, place.at, len(leaf.keys) + 1)
+        ):
+            self._rebalance(branches, place.path, 0)
+        return key, value
+
+    def _own_path(self, place: _Place, added: int) -> tuple[list[Branch], Leaf]:
+        """Makes the nodes from the top down to `place` changeable, adds `added` items to the counts on the way, and
+        returns the branches and the leaf.
+        """
+        node = self._top = self._owned(self._top)
+        branches: list[Branch] = []
+        for at in place.path:
+            assert isinstance(node, Branch), "a path is longer than the tree is deep"
+            branches.append(node)
+            node.counts[at] += added
+            child = node.children[at] = self._owned(node.children[at] or place.leaf)
+            node = child
+        assert isinstance(node, Leaf), type(node)
+        self.count += added
+        return branches, node
+
+    def _owned(self, node: TreeNode) -> TreeNode:
+        """Returns `node` if this tree may change it in place, and otherwise a copy that it may change."""
+        pager = self._pager
+        if node.owner is pager.owner:
+            return node
+        if node.number:
+            pager.source.count_changed_page()
+            pager.source.count_kept_page(node.size)
+        return node.copy(pager.owner)
+
+    def _owned_child(self, branch: Branch, at: int) -> TreeNode:
+        """Returns the child at position `at` of the changeable `branch`, after making it changeable too."""
+        child = branch.children[at] = self._owned(self._child(branch, at))
+        return child
+
+    def _remove_below(self, node: TreeNode, lo: int, hi: int) -> None:
+        """Removes the items at the positions `[lo, hi)` from the changeable `node` or from the nodes below it."""
+        if isinstance(node, Leaf):
+            node.remove(lo, hi)
+            return
+        assert isinstance(node, Branch), type(node)
+        begin, seam = 0, 0
+        emptied: list[int] = []
+        for at, count in enumerate(node.counts):
+            first, end = max(0, lo - begin), min(count, hi - begin)
+            if end - first == count:
+                self._free_below(node, at)
+                emptied.append(at)
+            elif first < end:
+                self._remove_below(self._owned_child(node, at), first, end)
+                node.counts[at] -= end - first
+            if begin < lo:
+                seam = at
+            begin += count
+        if emptied:
+            node.remove(emptied[0], emptied[-1] + 1)
+        for at in (seam + 1, seam):
+            if at < len(node.children) and (child := node.children[at]) is not None and child.owner is node.owner:
+                self._maybe_merge(node, at)
+
+    def _free_below(self, branch: Branch, at: int) -> None:
+        """Frees the page of the child of `branch` at position `at`, and all pages below it. It reads no leaf."""
+        child = self._child(branch, at) if branch.level > 1 else branch.children[at]
+        self._pager.free(branch.pages[at] if child is None else child.number)
+        if isinstance(child, Branch):
+            for below in range(len(child.keys)):
+                self._free_below(child, below)
+
+    # --- Splitting and merging ----------------------------------------------------------------------------------------
+
+    def _rebalance(self, branches: list[Branch], path: list[int], edge: int) -> None:
+        """Splits, merges or drops the nodes on a changeable path as their sizes require, from the leaf up. `edge` is -1
+        after an insertion at the tree's beginning, 1 after one at its end, and otherwise 0.
+        """
+        for depth in range(len(branches) - 1, -1, -1):
+            branch, at = branches[depth], path[depth]
+            children = len(branch.keys)
+            if not branch.counts[at]:
+                self._free_below(branch, at)
+                branch.remove(at, at + 1)
+            elif not self._maybe_split(branch, at, edge) and not edge:
+                self._maybe_merge(branch, at)
+            if depth and len(branch.keys) == children:
+                break
+        self._rebalance_top(edge)
+
+    def _rebalance_top(self, edge: int) -> None:
+        """Adds a level above a top node that is too large, and removes those levels that have only one small child."""
+        pager = self._pager
+        while self._top.size > pager.page_bytes and (
+            isinstance(self._top, Leaf) or len(self._top.keys) >= _SPLIT_CHILDREN_MIN
+        ):
+            self._add_level(edge)
+        top = self._top
+        while isinstance(top, Branch) and len(top.keys) == 1 and not self._is_large_leaf(top, 0):
+            top = self._child(top, 0).copy(pager.owner)
+            pager.free(top.number)
+            top.number, top.stored = 0, b""
+        self._top = top if top.keys else Leaf([], [], 0, pager.owner)
+
+    def _add_level(self, edge: int) -> None:
+        """Puts a new branch above the top node, and splits that node if it is too large. `edge` is -1 after an insertion
+        at the tree's beginning, 1 after one at its end, and otherwise 0.
+        """
+        top = self._owned(self._top)
+        above = self._top = Branch(top.level + 1 if isinstance(top, Branch) else 1, [[], [], [], []], [], top.owner)
+        above.insert(0, b"", top)
+        self._pager.source.count_changed_page()
+        self._maybe_split(above, 0, edge)
+
+    def _maybe_split(self, branch: Branch, at: int, edge: int) -> bool:
+        """Splits the changeable child of `branch` at position `at` until no part is too large, and returns whether it did.
+
+        After an insertion at an `edge` of the tree, it splits off only the outermost item or child. So the pages of a
+        queue are full.
+        """
+        left = branch.children[at]
+        assert left is not None, "a changed child is in memory"
+        length = len(left.keys)
+        if left.size <= self._pager.page_bytes or length < (2 if isinstance(left, Leaf) else _SPLIT_CHILDREN_MIN):
+            return False
+        right = left.cut(length // 2 if not edge else 1 if edge < 0 else length - 1)
+        self._pager.source.count_changed_page()
+        if right.size > left.size:
+            # The larger part keeps the page, because fewer of its bytes then change.
+            right.number, right.stored, left.number, left.stored = left.number, left.stored, 0, b""
+        bound = right.keys[0]
+        if isinstance(right, Branch):
+            right.keys[0] = b""
+            right.measure()
+        else:
+            bound = bound[: 1 + common_prefix_bytes(left.keys[-1][: BOUND_BYTES_MAX - 1], bound)]
+        branch.insert(at + 1, bound, right)
+        branch.counts[at] -= branch.counts[at + 1]
+        self._maybe_split(branch, at + 1, 0)
+        self._maybe_split(branch, at, 0)
+        return True
+
+    def _maybe_merge(self, branch: Branch, at: int) -> None:
+        """Merges the changeable child of `branch` at position `at` with a neighbour, if it is small and both fit a page."""
+        page_bytes, child = self._pager.page_bytes, self._child(branch, at)
+        if 4 * child.size >= page_bytes:
+            return
+        for other in (at - 1, at + 1):
+            if not 0 <= other < len(branch.keys) or self._is_large_leaf(branch, other):
+                continue
+            first = min(at, other)
+            bound = branch.keys[first + 1] if branch.level > 1 else b""
+            if child.size + len(bound) + self._child(branch, other).size > page_bytes:
+                continue
+            left, right = self._owned_child(branch, first), self._child(branch, first + 1)
+            if isinstance(left, Leaf) and isinstance(right, Leaf):
+                left.keys += right.keys
+                left.values += right.values
+                left.size += right.size
+            elif isinstance(left, Branch) and isinstance(right, Branch):
+                left.extend(bound, right)
+            self._pager.free(right.number)
+            branch.counts[first] += branch.counts[first + 1]
+            branch.remove(first + 1, first + 2)
+            return
+
+    def _is_large_leaf(self, branch: Branch, at: int) -> bool:
+        """Returns whether the child of `branch` at position `at` is a leaf that exceeds the size of a page, because its
+        only item does. It does not read a leaf that is much larger.
+        """
+        if branch.level > 1:
+            return False
+        if branch.children[at] is None and branch.footprints[at] > node_footprint(2 * self._pager.page_bytes):
+            return True
+        return self._child(branch, at).size > self._pager.page_bytes
+
+    # --- Encoding -----------------------------------------------------------------------------------------------------
+
+    def encode(self, spliced: list[tuple[int, bytes]]) -> tuple[list[Any], int]:
+        """Numbers and encodes the changed pages, and appends the number and the splices of each to `spliced`.
+
+        Returns the top node as an array that `decode_tree` reads, and the bytes that the tree counts for in a quota.
+        Neither this tree nor a fork of it may be used afterwards.
+        """
+        top = self._top
+        if isinstance(top, Branch):
+            return [top.level, top.fields()], self._encode_children(top, spliced) + node_footprint(top.size)
+        return [0, top.fields()], node_footprint(top.size)
+
+    def _encode_children(self, branch: Branch, spliced: list[tuple[int, bytes]]) -> int:
+        """Encodes the changed nodes below `branch` as `encode` does, and returns the quota bytes of all nodes below it."""
+        for at, child in enumerate(branch.children):
+            if child is not None and child.owner is not None:
+                below = self._encode_children(child, spliced) if isinstance(child, Branch) else 0
+                page: bytes = encode_fields(child.fields())
+                branch.pages[at] = child.number or self._pager.new_number()
+                branch.footprints[at] = below + node_footprint(child.size)
+                if page != child.stored:
+                    spliced.append((branch.pages[at], splices_between(child.stored, page)))
+        return sum(branch.footprints)
+
+
+def empty_tree(pager: Pager) -> CountedTree:
+    """Returns a tree without items, whose pages `pager` will number."""
+    return CountedTree(pager, Leaf([], [], 0, pager.owner), 0)
+
+
+def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
+    """Returns the tree whose top node `CountedTree.encode` has returned as the array `encoded`. `pager` reads its pages."""
+    top = node_of(encoded[0], encoded[1])
+    return CountedTree(pager, top, top.item_count())
+
+
+def _edge_of(branches: list[Branch], path: list[int], at: int, length: int) -> int:
+    """Returns -1 if an item is the first of its tree, 1 if it is the last, and otherwise 0. The item is at position `at`
+    among the `length` items of its leaf, to which `path` leads through `branches`.
+    """
+    if not at and not any(path):
+        return -1
+    for depth, branch in enumerate(branches):
+        if path[depth] != len(branch.keys) - 1:
+            return 0
+    return 1 if at == length - 1 else 0

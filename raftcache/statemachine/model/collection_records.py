@@ -1,0 +1,103 @@
+"""The records of collections: hashes, sets, lists, sorted sets and streams.
+
+A collection keeps its elements in trees (see `statemachine.collections`). The record of its key holds the *root*, and
+the other nodes of the trees are *pages*. A small collection has no pages.
+
+    namespace   key                               value
+    the user's  the key                           `ROOT_HEAD`, then the top node of each tree (flag `COLLECTION`)
+    PAGES       slot tag, collection id, number   one node of a tree
+    GARBAGE     slot tag, collection id, number   ranges of page numbers that are no longer used, and are to be deleted
+
+Pages and garbage are ordinary records in namespaces that clients cannot name, and they hash to the slot of their
+collection. So the state hash, checkpoints, snapshots and the scrub need no code for them.
+
+Rules of this file:
+
+- Every change of a collection rewrites its key's record. So that record's revision tells whether any page has changed,
+  and TTLs, watches and eviction see a collection as one key.
+- Neither the id of a collection nor the number of a page is ever used again.
+
+Invariant: every stored page is either reachable from a root or listed in a garbage record.
+"""
+
+from struct import Struct
+from typing import Final
+
+from raftcache.errors import WrongType
+from raftcache.statemachine.model.layout import COLLECTION, value_offset
+from raftcache.statemachine.model.lease_records import tag_of
+from raftcache.statemachine.model.limits import describe_key
+from raftcache.statemachine.model.results import KeyEntry
+
+PAGES: Final = 6
+GARBAGE: Final = 7
+
+ID_BYTES: Final = 16
+ROOT_HEAD: Final = Struct(">BQ16sQ")
+"""The head of a collection's root: its `ValueType`, the bytes that it counts for in a quota, its id, and the number of
+pages that it has ever had. Pages are numbered from 1.
+"""
+_ID_AT: Final = 9
+_NUMBER_BYTES: Final = 8
+_RANGE: Final = Struct(">QQ")
+
+PageRange = tuple[int, int]
+"""The page numbers `[lo, hi)` of one collection."""
+
+
+def page_prefix(slot: int, collection_id: bytes) -> bytes:
+    """Returns the bytes with which the keys of all pages of a collection in `slot` begin."""
+    return tag_of(slot) + collection_id
+
+
+def page_record_key(prefix: bytes, number: int) -> bytes:
+    """Returns the key of the page with this number, given the `page_prefix` of its collection."""
+    return prefix + number.to_bytes(_NUMBER_BYTES, "big")
+
+
+def split_page_key(key: bytes) -> tuple[bytes, int]:
+    """Returns the `page_prefix` and the page number of which the key of a page or of a garbage record consists."""
+    return key[:-_NUMBER_BYTES], int.from_bytes(key[-_NUMBER_BYTES:], "big")
+
+
+def id_of_root(root: bytes) -> bytes:
+    """Returns the id of the collection with this encoded root."""
+    return root[_ID_AT : _ID_AT + ID_BYTES]
+
+
+def root_head_of(record: bytes | None) -> bytes:
+    """Returns the `ROOT_HEAD` of the collection in a key's stored record, or b"" if the record holds none or is None."""
+    if record is None or not record[1] & COLLECTION:
+        return b""
+    at = value_offset(record)
+    return record[at : at + ROOT_HEAD.size]
+
+
+def pages_ever_of(root: bytes) -> int:
+    """Returns the highest page number that the collection with this encoded root has used, or 0 if it never had a page."""
+    number: int = ROOT_HEAD.unpack_from(root)[3]
+    return number
+
+
+def encode_ranges(ranges: list[PageRange]) -> bytes:
+    """Encodes ranges of page numbers as the value of a garbage record."""
+    return b"".join([_RANGE.pack(lo, hi) for lo, hi in ranges])
+
+
+def decode_ranges(value: bytes) -> list[PageRange]:
+    """Returns the ranges of page numbers in the value of a garbage record."""
+    return list(_RANGE.iter_unpack(value))
+
+
+def require_plain(entry: KeyEntry | None) -> None:
+    """Raises `WrongType` if `entry` is a key that holds a collection. None stands for an absent key, which passes."""
+    if entry is not None and entry.root:
+        raise wrong_type_error(entry)
+
+
+def wrong_type_error(entry: KeyEntry) -> WrongType:
+    """Returns the error for an operation that needs the plain value of the key `entry`, which holds a collection."""
+    return WrongType(
+        f"the key {describe_key(entry.key)} holds a Redis {entry.value_type.name.lower()}, and no plain value: use a Redis "
+        "client for its elements. Nothing was changed"
+    )

@@ -1,0 +1,74 @@
+"""Splices describe how a page of a collection has changed, so that the log need not carry the whole page.
+
+A *splice* replaces a range of the old bytes. It is encoded as its offset, the number of bytes that it removes and the
+number that it inserts (u32 each), followed by the inserted bytes. The splices of one page ascend and do not overlap.
+"""
+
+from struct import Struct
+from typing import Final
+
+from raftcache.errors import InvalidRequest
+
+_SPLICE: Final = Struct(">III")
+_SPLICE_BYTES: Final = 12
+
+_HEAD_BYTES: Final = 3
+"""The first bytes of a page hold the number of its elements. They change with every insertion, wherever it is, and
+therefore get a splice of their own.
+"""
+
+
+def splices_between(old: bytes, new: bytes) -> bytes:
+    """Returns the encoded splices that turn `old` into `new`. They are short if the two differ in one place."""
+    shorter = min(len(old), len(new))
+    if shorter <= _HEAD_BYTES + 2 * _SPLICE_BYTES:
+        return _SPLICE.pack(0, len(old), len(new)) + new
+    head = b"" if new.startswith(old[:_HEAD_BYTES]) else _SPLICE.pack(0, _HEAD_BYTES, _HEAD_BYTES) + new[:_HEAD_BYTES]
+    start = _HEAD_BYTES + common_prefix_bytes(old[_HEAD_BYTES:], new[_HEAD_BYTES:])
+    kept = _common_suffix_bytes(old, new, shorter - start)
+    inserted = new[start : len(new) - kept]
+    return head + _SPLICE.pack(start, len(old) - kept - start, len(inserted)) + inserted
+
+
+def apply_splices(old: bytes, splices: bytes) -> bytes:
+    """Returns the bytes that the encoded `splices` make of `old`.
+
+    Raises: `InvalidRequest` if they are malformed, or do not fit `old`.
+    """
+    parts: list[bytes] = []
+    copied = at = 0
+    while at + _SPLICE_BYTES <= len(splices):
+        offset, removed, inserted = _SPLICE.unpack_from(splices, at)
+        if offset < copied or offset + removed > len(old):
+            break
+        at += _SPLICE_BYTES + inserted
+        parts += (old[copied:offset], splices[at - inserted : at])
+        copied = offset + removed
+    if at != len(splices):
+        raise InvalidRequest("the change of a collection does not fit its stored page; nothing was changed")
+    parts.append(old[copied:])
+    return b"".join(parts)
+
+
+def common_prefix_bytes(one: bytes, other: bytes) -> int:
+    """Returns the length of the longest byte string with which both `one` and `other` begin."""
+    lo, hi = 0, min(len(one), len(other))
+    while lo < hi:
+        middle = (lo + hi + 1) >> 1
+        if one[lo:middle] == other[lo:middle]:
+            lo = middle
+        else:
+            hi = middle - 1
+    return lo
+
+
+def _common_suffix_bytes(one: bytes, other: bytes, most: int) -> int:
+    """Returns the length of the longest byte string, of at most `most` bytes, with which both `one` and `other` end."""
+    lo, hi = 0, most
+    while lo < hi:
+        middle = (lo + hi + 1) >> 1
+        if one[len(one) - middle : len(one) - lo] == other[len(other) - middle : len(other) - lo]:
+            lo = middle
+        else:
+            hi = middle - 1
+    return lo

@@ -1,0 +1,128 @@
+"""Writes and deletes the pages of collections. `model/collection_records.py` describes their records.
+
+Rules of this file:
+
+- The content of a page is opaque here. The leader computes it, and the log carries the bytes that differ.
+- Deleting is bounded. What one command cannot delete becomes a garbage record, and later commands continue.
+- Pages take no revision of their own.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.statemachine.model.collection_records import (
+    GARBAGE,
+    PAGES,
+    PageRange,
+    decode_ranges,
+    encode_ranges,
+    page_record_key,
+    split_page_key,
+)
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix
+from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
+from raftcache.statemachine.tables.changes import ChangeKind
+from raftcache.statemachine.tables.keys import KeyTable
+
+DELETED_AT_ONCE_MAX: Final = 256
+"""The most unused pages that a client's write deletes itself, which takes about a millisecond."""
+
+GARBAGE_RANGES_MAX: Final = 256
+"""The most ranges of page numbers in one garbage record, which is rewritten whenever some of its pages are deleted."""
+
+
+@dataclass(slots=True)
+class PageUpdate:
+    """What one command does to the pages of one collection."""
+
+    prefix: bytes
+    """The bytes with which the keys of the collection's pages begin."""
+    written: list[tuple[int, bytes]]
+    """The number and the whole new content of each page that is written."""
+    freed: list[int]
+    """The ascending numbers of the pages that the collection no longer uses."""
+
+
+class PageDeleter:
+    """Deletes pages of collections for one command, up to `pages_max` pages and `MAINTENANCE_RECORD_BYTES_MAX` bytes."""
+
+    def __init__(self, table: KeyTable, pages_max: int) -> None:
+        self._table = table
+        self._pages_left = pages_max
+        self._bytes_left: int = MAINTENANCE_RECORD_BYTES_MAX
+
+    def is_exhausted(self) -> bool:
+        """Returns whether the command has deleted as many pages or bytes as it may."""
+        return self._pages_left <= 0 or self._bytes_left <= 0
+
+    def free(self, prefix: bytes, numbers: list[int]) -> None:
+        """Deletes the pages with these ascending `numbers` of the collection whose page keys begin with `prefix`. Those
+        beyond the command's limit are marked as garbage instead.
+        """
+        ranges: list[PageRange] = []
+        for number in numbers:
+            if not self.is_exhausted():
+                self._delete(page_record_key(prefix, number))
+            elif ranges and ranges[-1][1] == number:
+                ranges[-1] = (ranges[-1][0], number + 1)
+            else:
+                ranges.append((number, number + 1))
+        for at in range(0, len(ranges), GARBAGE_RANGES_MAX):
+            self._table.add_garbage(prefix, ranges[at : at + GARBAGE_RANGES_MAX])
+
+    def collect(self, garbage_key: bytes) -> None:
+        """Deletes pages that the garbage record under `garbage_key` lists, as many as the command may. It then removes
+        that record, or leaves the remaining pages in it. It does nothing if there is no such record.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        table = self._table
+        garbage = table.stored(garbage_key, GARBAGE)
+        if garbage is None:
+            return
+        prefix = split_page_key(garbage_key)[0]
+        left: list[PageRange] = []
+        for lo, hi in decode_ranges(garbage.value):
+            reached = lo if self.is_exhausted() else self._delete_range(prefix, lo, hi)
+            if reached < hi:
+                left.append((reached, hi))
+        if left:
+            table.put_record(garbage_key, GARBAGE, encode_ranges(left))
+        else:
+            table.discard(garbage_key, GARBAGE, ChangeKind.DELETED)
+
+    def _delete_range(self, prefix: bytes, lo: int, hi: int) -> int:
+        """Deletes the stored pages with numbers in `[lo, hi)` in order, as many as the command may, and returns the
+        number below which none is left.
+        """
+        table, most = self._table, self._pages_left
+        first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]
+        found = table.records.keys(first, end, most)
+        # A damaged store that hid a page would make this replica differ from the others.
+        table.fingerprints.check_range(first, found[-1] + b"\0" if len(found) == most else end, found)
+        self._pages_left -= not found
+        for record_key in found:
+            self._delete(record_key[DATA_PREFIX_BYTES:])
+            if self.is_exhausted():
+                return split_page_key(record_key)[1] + 1
+        return hi
+
+    def _delete(self, key: bytes) -> None:
+        """Deletes the page under `key` if it is stored, and counts it against the command's limits."""
+        self._pages_left -= 1
+        page = self._table.stored(key, PAGES)
+        if page is not None:
+            self._bytes_left -= len(page.value)
+            self._table.discard(key, PAGES, ChangeKind.DELETED)
+
+
+def apply_page_updates(table: KeyTable, updates: list[PageUpdate]) -> None:
+    """Stores the pages that one command writes, and deletes those that it frees or marks them as garbage.
+
+    Raises: `Corruption`, `UnsupportedVersion`.
+    """
+    deleter = PageDeleter(table, DELETED_AT_ONCE_MAX)
+    for update in updates:
+        for number, page in update.written:
+            table.put_record(page_record_key(update.prefix, number), PAGES, page)
+        deleter.free(update.prefix, update.freed)

@@ -1,0 +1,1 @@
+"""Tests of the trees and types of collections, without a state machine."""
