@@ -9,9 +9,11 @@ learns of the result, the caller must do one of these:
 - Have a read index from before the first read, and find that `LeaderReader.is_snapshot` holds.
 """
 
-from raftcache.errors import Corruption, Unavailable, UnsupportedVersion
+from raftcache.errors import Corruption, InvalidRequest, Unavailable, UnsupportedVersion
 from raftcache.ids import ShardId, Slot
 from raftcache.node.engine import Engine
+from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES
+from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.result_codec import error_of
 from raftcache.statemachine.operations import Failure, Get, GetResult, KeyEntry
 from raftcache.storage.state.engine import StateLost
@@ -52,6 +54,10 @@ class LeaderReader:
         """How often the state machine had paused within its partly applied entry at the last read; 0 between entries.
         A change means that more of that entry was applied.
         """
+        self._unchanged: KeyEntry | None = None
+        """The collection that was last found to be unchanged, unless the state has moved on since."""
+        self.random = engine.random
+        """The node's generator of random numbers."""
 
     def check_leader(self) -> None:
         """Raises `Unavailable` unless the replica still runs here, and leads in the same term with the same state."""
@@ -74,19 +80,61 @@ class LeaderReader:
         self.check_leader()
         machine = self._machine
         try:
-            result = machine.read(Get(key, namespace), slot, self._shard_time_ms)
+            result = machine.read(Get(key, namespace, any_type=True), slot, self._shard_time_ms)
         except (Corruption, StateLost, UnsupportedVersion) as error:
-            self._engine.lifecycle.on_error(self._replica, error)
-            raise Unavailable(f"the state of shard {self._replica.shard} cannot be read on this node") from error
+            raise self._stop_replica(error) from error
         if isinstance(result, Failure):
             raise error_of(result.reason, result.message, definite=True)
         assert isinstance(result, GetResult), f"a get returned {type(result).__name__}"
-        moved = self._index >= 0 and (self._index != machine.applied_index or self._pauses != machine.pauses)
-        if moved or machine.hid_early:
+        if self._has_moved() or machine.hid_early:
             self.is_snapshot = False
-        self._index, self._pauses = machine.applied_index, machine.pauses
         machine.namespaces.count_get(namespace, hit=result.entry is not None)
         return result.entry
+
+    def page(self, owner: KeyEntry, namespace: int, page_key: bytes) -> bytes | None:
+        """Returns the page under `page_key` of the collection that `get` has returned as `owner` from `namespace`.
+        Returns None if that key has been written or removed since, so that its pages may be those of another version.
+
+        Raises: `Unavailable` if the replica no longer leads or its state is damaged; `InvalidRequest` if the page is lost.
+        """
+        self.check_leader()
+        table = self._machine.table
+        try:
+            if self._has_moved():
+                self.is_snapshot = False
+            if not self.is_snapshot and self._unchanged is not owner:
+                current = table.stored(owner.key, namespace)
+                if current is None or current.mod_revision != owner.mod_revision:
+                    return None
+                self._unchanged = owner
+            page = table.stored(page_key, PAGES)
+        except (Corruption, StateLost, UnsupportedVersion) as error:
+            raise self._stop_replica(error) from error
+        if page is None:
+            raise InvalidRequest(
+                f"a part of the collection {describe_key(owner.key)} was lost when its shard was recovered: delete the key"
+            )
+        return page.value
+
+    def new_collection_id(self) -> bytes:
+        """Returns an id that no other collection of the cluster has had. Later ids sort higher, so that new pages are
+        stored next to each other.
+        """
+        return self.revision.to_bytes(8, "big") + self.random.randbytes(ID_BYTES - 8)
+
+    def _has_moved(self) -> bool:
+        """Returns whether the state machine has applied anything since the last read, and notes where it is now."""
+        machine = self._machine
+        if self._index == machine.applied_index and self._pauses == machine.pauses:
+            return False
+        moved = self._index >= 0
+        self._index, self._pauses, self._unchanged = machine.applied_index, machine.pauses, None
+        return moved
+
+    def _stop_replica(self, error: Exception) -> Unavailable:
+        """Reports that the replica's state cannot be read because of `error`, and returns the error for the caller."""
+        self._engine.lifecycle.on_error(self._replica, error)
+        return Unavailable(f"the state of shard {self._replica.shard} cannot be read on this node")
 
     def default_ttl_ms(self, namespace: int) -> int:
         """Returns the TTL that `namespace` gives to keys that are written without one, or 0 if it gives none."""

@@ -18,6 +18,7 @@ from raftcache.gateway.redis.commands import (
     strings,
     transactions,
 )
+from raftcache.gateway.redis.commands.collections import hashes
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog
 from raftcache.gateway.redis.commands.server.info import InfoCommand
@@ -75,6 +76,7 @@ class RedisServer:
             *bitmaps.COMMANDS,
             *hyperloglog.COMMANDS,
             *keys.COMMANDS,
+            *hashes.COMMANDS,
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,

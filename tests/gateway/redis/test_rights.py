@@ -65,6 +65,12 @@ MATRIX: list[tuple[set[str], str]] = [
         "PEXPIREAT K 4000000000000 XX",
     ),
     (
+        READERS,
+        "HGET K f; HMGET K f; HEXISTS K f; HSTRLEN K f; HLEN K; HGETALL K; HKEYS K; HVALS K; HRANDFIELD K; HSCAN K 0",
+    ),
+    (WRITERS, "HMSET K f 1"),
+    (READERS & WRITERS, "HSET K f 1; HSETNX K f 1; HDEL K f; HINCRBY K f 1; HINCRBYFLOAT K f 1"),
+    (
         READERS | {"neighbour"},
         "SCAN 0; KEYS *; RANDOMKEY; DBSIZE; CLUSTER COUNTKEYSINSLOT 1; CLUSTER GETKEYSINSLOT 1 1",
     ),

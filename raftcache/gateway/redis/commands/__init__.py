@@ -8,6 +8,7 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `bitmaps`: SETBIT, BITCOUNT, BITFIELD and the other commands on the bits of a value.
 - `hyperloglog`: PFADD, PFCOUNT and PFMERGE.
 - `keys`: DEL, EXISTS, EXPIRE, RENAME and the other commands on keys.
+- `collections`: the commands on hashes, sets, lists, sorted sets and streams.
 - `scan`: SCAN, KEYS and RANDOMKEY.
 - `databases`: SELECT, FLUSHDB, FLUSHALL and DBSIZE.
 - `transactions`: MULTI, EXEC and WATCH.

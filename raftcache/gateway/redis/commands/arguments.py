@@ -1,7 +1,9 @@
-"""Parses the arguments that both a command's general implementation and its native operation read. All errors are
+"""Parses the arguments that several commands read, or both a command and its native operation. All errors are
 `CommandError`s with Redis' own texts.
 """
 
+import re
+from decimal import Decimal
 from typing import Final
 
 from raftcache.gateway.redis.execution.command_table import parse_integer
@@ -13,6 +15,8 @@ UNITS_MS: Final = {b"EX": 1000, b"PX": 1, b"EXAT": 1000, b"PXAT": 1}
 """The milliseconds per unit of each expiry option of SET and GETEX."""
 SET_FLAGS: Final = (b"NX", b"XX", b"GET", b"KEEPTTL")
 GETEX_FLAGS: Final = (b"PERSIST",)
+
+_FLOAT: Final = re.compile(rb"(?i)[+-]?(?:(?:\d{1,2000}(?:\.\d{0,2000})?|\.\d{1,2000})(?:e[+-]?\d{1,3})?|inf|infinity)")
 
 
 class SetOptions:
@@ -96,6 +100,32 @@ def increment_delta(arguments: list[bytes]) -> int:
     if delta == INTEGER_MIN:
         raise CommandError("ERR decrement would overflow")
     return -delta
+
+
+def parse_decimal(value: bytes, error: str = "ERR value is not a valid float") -> Decimal:
+    """Parses a stored value or an argument of INCRBYFLOAT or HINCRBYFLOAT as a number. Raises: `CommandError` with the
+    text `error` if it is not a valid float.
+    """
+    if not _FLOAT.fullmatch(value):
+        raise CommandError(error)
+    return Decimal(value.decode())
+
+
+def add_decimals(number: Decimal, delta: Decimal) -> bytes:
+    """Returns the sum of two numbers as INCRBYFLOAT stores it: without an exponent, and with at most 17 decimals.
+    Raises: `CommandError` if one of them is infinite.
+    """
+    if not (number.is_finite() and delta.is_finite()):
+        raise CommandError("ERR increment would produce NaN or Infinity")
+    return format(number + delta, "z.17f").rstrip("0").rstrip(".").encode()
+
+
+def parse_cursor(argument: bytes) -> int:
+    """Parses the cursor of SCAN, HSCAN, SSCAN or ZSCAN as an unsigned 64-bit number. Raises: `CommandError`."""
+    # Redis reads it with `strtoul`. Clients that keep a cursor in a signed integer send negative ones.
+    if not re.fullmatch(rb"([+-]?\d{1,20})?", argument) or abs(int(argument or b"0")) >> 64:
+        raise CommandError("ERR invalid cursor")
+    return int(argument or b"0") % (1 << 64)
 
 
 def _exclusive_option(word: bytes, *, before: bytes) -> bytes:

@@ -14,11 +14,24 @@ from raftcache.gateway.redis.execution.command_table import (
     TWO_KEYS,
     RedisCommand,
     SplitRule,
+    Steps,
+    in_steps,
     parse_integer,
 )
-from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, SlotView, ViewEntry, expiry_in
+from raftcache.gateway.redis.execution.slot_view import NO_EXPIRY, KeyExpiry, SlotView, ViewEntry, expiry_in
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal, text
+from raftcache.statemachine.model.footprint import footprint
 from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.results import ValueType
+
+_ENCODINGS: Final[dict[ValueType, bytes]] = {
+    ValueType.STRING: b"raw",
+    ValueType.HASH: b"hashtable",
+    ValueType.SET: b"hashtable",
+    ValueType.LIST: b"quicklist",
+    ValueType.ZSET: b"skiplist",
+    ValueType.STREAM: b"stream",
+}
 
 
 def _delete(view: SlotView, arguments: list[bytes]) -> object:
@@ -37,8 +50,9 @@ def _sum_replies(replies: list[bytes]) -> bytes:
 
 
 def _type(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs TYPE. Returns `string`, the only type that raftcache has, or `none` if the key is absent."""
-    return "none" if view.look_up(arguments[1]) is None else "string"
+    """Runs TYPE. Returns the name of the key's type, such as `string` or `hash`, or `none` if the key is absent."""
+    item = view.look_up(arguments[1])
+    return "none" if item is None else item.value_type.name.lower()
 
 
 def _expire(view: SlotView, arguments: list[bytes]) -> object:
@@ -117,7 +131,10 @@ def _rename(view: SlotView, arguments: list[bytes]) -> object:
     if item is None:
         raise CommandError("ERR no such key")
     if arguments[1] != arguments[2]:
-        _put_copy(view, arguments[2], item)
+        if item.collection is None:
+            view.put(arguments[2], item.value, _remaining_expiry(item))
+        else:
+            view.save(arguments[2], item.collection, b"rename_to", _remaining_expiry(item))
         view.delete(arguments[1])
     return "OK"
 
@@ -140,7 +157,7 @@ def _check_copy(arguments: list[bytes], limits: KvLimits) -> None:
             raise refusal("ERR Copying to another database is not supported")
 
 
-def _copy(view: SlotView, arguments: list[bytes]) -> object:
+def _copy(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs COPY, which copies a key's value and TTL to another key of the same slot. Returns 1, or 0 if the source is
     absent or the destination exists without REPLACE.
     """
@@ -152,29 +169,38 @@ def _copy(view: SlotView, arguments: list[bytes]) -> object:
     item = view.look_up(arguments[1])
     if item is None or (not options and view.get(arguments[2]) is not None):
         return 0
-    _put_copy(view, arguments[2], item)
+    if item.collection is None:
+        view.put(arguments[2], item.value, _remaining_expiry(item))
+        return 1
+    copy = view.new_collection(item.value_type)
+    yield from item.collection.copy_to(copy)
+    view.save(arguments[2], copy, b"copy_to", _remaining_expiry(item))
     return 1
 
 
-def _put_copy(view: SlotView, key: bytes, item: ViewEntry) -> None:
-    """Writes the value and the remaining TTL of `item` to `key`, as the destination of a RENAME or COPY."""
-    view.put(key, item.value, expiry_in(item.expiry.left_ms) if item.expiry.left_ms else NO_EXPIRY)
+def _remaining_expiry(item: ViewEntry) -> KeyExpiry:
+    """Returns the expiry with which the destination of a RENAME or COPY lives as long as its source `item` would."""
+    return expiry_in(item.expiry.left_ms) if item.expiry.left_ms else NO_EXPIRY
 
 
 def _memory_usage(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs MEMORY USAGE. Returns the bytes of the key and its value, without any overhead, or nil if the key is
-    absent.
+    """Runs MEMORY USAGE. Returns the bytes that the key counts for in its database's quota, which estimate its space on
+    disk, or nil if the key is absent. For a collection, changes that are not committed yet are left out.
     """
     for at in range(3, len(arguments), 2):
         if keyword(arguments[at]) != b"SAMPLES" or at + 1 == len(arguments) or parse_integer(arguments[at + 1]) < 0:
             raise CommandError(SYNTAX_ERROR)
-    value = view.value(arguments[2])
-    return None if value is None else len(arguments[2]) + len(value)
+    item = view.get(arguments[2])
+    if item is None:
+        return None
+    pages_bytes = 0 if item.collection is None else item.collection.stored_footprint
+    return footprint(len(arguments[2]), len(item.value)) + pages_bytes
 
 
 def _object_encoding(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs OBJECT ENCODING. Returns `raw` for every key that exists, and nil for an absent one."""
-    return None if view.look_up(arguments[2]) is None else b"raw"
+    """Runs OBJECT ENCODING. Returns the name of Redis' general encoding for the key's type, or nil if the key is absent."""
+    item = view.look_up(arguments[2])
+    return None if item is None else _ENCODINGS[item.value_type]
 
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
@@ -232,7 +258,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("persist", 2, "write fast", ONE_KEY, _persist),
     RedisCommand("rename", 3, "write", TWO_KEYS, _rename, access="rw w"),
     RedisCommand("renamenx", 3, "write fast", TWO_KEYS, _renamenx),
-    RedisCommand("copy", -3, "write denyoom", TWO_KEYS, _copy, check=_check_copy, access="r rw"),
+    RedisCommand("copy", -3, "write denyoom", TWO_KEYS, in_steps(_copy), check=_check_copy, access="r rw"),
     RedisCommand("memory|usage", -3, "readonly", (2, 2, 1), _memory_usage),
     RedisCommand("object|encoding", 3, "readonly", (2, 2, 1), _object_encoding),
 ]

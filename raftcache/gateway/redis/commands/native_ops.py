@@ -121,6 +121,7 @@ def _ttl_reply(result: Result, unit: int) -> int:
 
 
 GET: Final[NativeOp] = NativeOp(lambda arguments: Get(arguments[1]), _value_reply)
+MGET: Final[NativeOp] = NativeOp(GET.operation, lambda operation, result: [_value_reply(operation, result)])
 SET: Final[NativeOp] = NativeOp(_set_operation, _set_reply)
 SETNX: Final[NativeOp] = NativeOp(_set_operation, _success_reply)
 GETDEL: Final[NativeOp] = NativeOp(lambda arguments: Delete(arguments[1], return_previous=True), _value_reply)

@@ -30,6 +30,7 @@ from raftcache.gateway.redis.execution.command_table import (
     DeferredReply,
     Needs,
     RedisCommand,
+    SteppedReply,
     parse_integer,
 )
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, KeyRights, decode_key_rights
@@ -52,11 +53,17 @@ from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
 from raftcache.gateway.redis.state.script_cache import ScriptCache, sha1_hex
 from raftcache.node.relay import Relay
 from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.results import ValueType
 
 RIGHTS_CACHED_MAX: Final = 256
 """The most decoded `KeyRights` that a leader caches. Beyond that, all are forgotten."""
 CACHED_RIGHTS_BYTES_MAX: Final = 16 << 10
 """Encoded `KeyRights` that are longer are decoded for each script, and not cached."""
+
+CALL_STEPS_MAX: Final = 10_000
+"""The most steps of one command that a script calls, because that command cannot pause. A step reads one page of a
+collection or handles a few elements, so this takes about a tenth of a second.
+"""
 
 _EVALS: Final[list[bytes]] = [b"EVAL", b"EVAL_RO"]
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
@@ -102,7 +109,7 @@ class _ScriptBridge:
         if self._refusal is not None:
             return []
         try:
-            return [self._view.meter.encode(self._call(request[2:]), int(request[1]), kept=False)]
+            return [self._view.meter.encode(self._call(request[2:], int(request[1])), int(request[1]), kept=False)]
         except RaftCacheError as refused:
             self._refusal = refused
             return []
@@ -114,17 +121,21 @@ class _ScriptBridge:
         Raises: `RaftCacheError` if raftcache refuses a command.
         """
         for place, arguments in enumerate(transcript.calls):
-            if self._view.meter.encode(self._call(arguments), 2, kept=False) != transcript.predictions[place]:
+            if self._view.meter.encode(self._call(arguments, 2), 2, kept=False) != transcript.predictions[place]:
                 return False
         return True
 
-    def _call(self, arguments: list[bytes]) -> object:
-        """Runs one `redis.call` of the script, and returns its reply or its `CommandError`."""
+    def _call(self, arguments: list[bytes], protocol: int) -> object:
+        """Runs one `redis.call` of the script, and returns its reply or its `CommandError`. `protocol` is the RESP version
+        in which the script gets its replies.
+        """
+        self._view.protocol = protocol
         try:
             self._check(arguments)
+            reply = self._table.run(self._view, arguments)
+            return _run_without_pause(reply, arguments[0]) if isinstance(reply, SteppedReply) else reply
         except CommandError as error:
             return error
-        return self._table.run(self._view, arguments)
 
     def _check(self, arguments: list[bytes]) -> None:
         """Checks that the script may call this command on these keys.
@@ -167,6 +178,21 @@ class _ScriptBridge:
             raise CommandError(
                 f"ERR The user executing the script can't {what}: user {rights.user} may not {forbidden}"
             )
+
+
+def _run_without_pause(reply: SteppedReply, name: bytes) -> object:
+    """Runs the steps of the long command `name` that a script has called, and returns its reply.
+
+    Raises: the command's `CommandError`; `InvalidRequest` if it takes more than `CALL_STEPS_MAX` steps.
+    """
+    try:
+        for _ in range(CALL_STEPS_MAX):
+            next(reply.steps)
+    except StopIteration as end:
+        return end.value
+    raise refusal(
+        f"ERR '{text(name).lower()}' handles too many elements for one call in a script: handle them in parts"
+    )
 
 
 class ScriptCommands:
@@ -316,7 +342,7 @@ class ScriptCommands:
         for key in keys:
             if key not in group.keys:
                 item = view.peek(key, VALUE_BYTES_MAX)
-                if item is not None and len(item.value) > VALUE_BYTES_MAX:
+                if item is not None and (item.value_type is not ValueType.STRING or len(item.value) > VALUE_BYTES_MAX):
                     self._speculator.back_off(view.call.user, code)
                     return False
                 group.add_key(key, None if item is None else item.value, 0 if item is None else item.expiry.left_ms)

@@ -4,12 +4,17 @@ Caveat: INCRBYFLOAT adds decimal numbers, whereas Redis adds the platform's `lon
 Redis' rounding noise.
 """
 
-import re
-from decimal import Decimal
 from typing import Final
 
 from raftcache.gateway.redis.commands import native_ops
-from raftcache.gateway.redis.commands.arguments import GETEX_FLAGS, SetOptions, increment_delta, parse_set
+from raftcache.gateway.redis.commands.arguments import (
+    GETEX_FLAGS,
+    SetOptions,
+    add_decimals,
+    increment_delta,
+    parse_decimal,
+    parse_set,
+)
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import (
     ALL_KEYS,
@@ -25,7 +30,6 @@ from raftcache.gateway.redis.protocol.replies import OK, CommandError, array, ke
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_value
 
 _READING_OPTIONS: Final = frozenset([b"GET", b"NX", b"XX"])
-_FLOAT: Final = re.compile(rb"(?i)[+-]?(?:(?:\d{1,2000}(?:\.\d{0,2000})?|\.\d{1,2000})(?:e[+-]?\d{1,3})?|inf|infinity)")
 
 
 def _get(view: SlotView, arguments: list[bytes]) -> object:
@@ -40,8 +44,8 @@ def _set(view: SlotView, arguments: list[bytes]) -> object:
     key = arguments[1]
     value, options = parse_set(arguments)
     expiry = options.expiry(arguments[0], view.now_ms)
-    previous = view.value(key, counted=options.get) if options.get or options.condition else None
-    if options.condition == (b"XX" if previous is None else b"NX"):
+    previous = view.value(key, counted=True) if options.get else None
+    if options.condition and options.condition == (b"XX" if view.get(key) is None else b"NX"):
         return previous if options.get else None
     view.put(key, value, expiry)
     return previous if options.get else "OK"
@@ -77,8 +81,16 @@ def _getex(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _mget(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs MGET on keys of one slot. Returns their values in order, with nil for each absent key."""
-    return [view.value(key, counted=True) for key in arguments[1:]]
+    """Runs MGET on keys of one slot. Returns their values in order, with nil for each key that is absent or holds a
+    collection.
+    """
+    items = [view.look_up(key) for key in arguments[1:]]
+    return [None if item is None or item.collection is not None else item.value for item in items]
+
+
+def _join_values(replies: list[bytes]) -> bytes:
+    """Merges the encoded replies of an MGET for each single key into the reply of one MGET for all."""
+    return array([reply[len(b"*1\r\n") :] for reply in replies])
 
 
 def _mset(view: SlotView, arguments: list[bytes]) -> object:
@@ -113,19 +125,9 @@ def _incrbyfloat(view: SlotView, arguments: list[bytes]) -> object:
     the increment is not a finite number.
     """
     value = view.value(arguments[1])
-    number, delta = _parse_decimal(b"0" if value is None else value), _parse_decimal(arguments[2])
-    if not (number.is_finite() and delta.is_finite()):
-        raise CommandError("ERR increment would produce NaN or Infinity")
-    total = format(number + delta, "z.17f").rstrip("0").rstrip(".").encode()
+    total = add_decimals(parse_decimal(b"0" if value is None else value), parse_decimal(arguments[2]))
     view.put(arguments[1], total)
     return total
-
-
-def _parse_decimal(value: bytes) -> Decimal:
-    """Parses a value or an argument of INCRBYFLOAT as a number. Raises: `CommandError` if it is not a valid float."""
-    if not _FLOAT.fullmatch(value):
-        raise CommandError("ERR value is not a valid float")
-    return Decimal(value.decode())
 
 
 def _append(view: SlotView, arguments: list[bytes]) -> object:
@@ -214,7 +216,9 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("setnx", 3, "write denyoom fast", ONE_KEY, _setnx, check=_check_value, native_op=native_ops.SETNX),
     RedisCommand("getdel", 2, "write fast", ONE_KEY, _getdel, native_op=native_ops.GETDEL),
     RedisCommand("getex", -2, "write fast", ONE_KEY, _getex),
-    RedisCommand("mget", -2, "readonly fast", ALL_KEYS, _mget, split=SplitRule(b"GET", array)),
+    RedisCommand(
+        "mget", -2, "readonly fast", ALL_KEYS, _mget, native_op=native_ops.MGET, split=SplitRule(b"MGET", _join_values)
+    ),
     RedisCommand(
         "mset", -3, "write denyoom", PAIRS, _mset, check=_check_pairs, split=SplitRule(b"SET", lambda _: OK), access="w"
     ),

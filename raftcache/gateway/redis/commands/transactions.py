@@ -40,6 +40,7 @@ from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, array_i
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
+    NULL_ARRAY,
     CommandError,
     EncodedReply,
     array,
@@ -154,7 +155,7 @@ class _RunningExec:
         if multi_slot.failure is not None and self._atomic:
             self._finish(multi_slot.failure)
         elif replies[: len(versions)] != versions:
-            self._finish(_watch_aborted_reply(self._client))
+            self._finish(NULL_ARRAY)
         else:
             self._client.env.pacer.start(self._store_replies(positions, replies[len(versions) :]))
 
@@ -200,11 +201,6 @@ def _free_commands(client: RedisClient, queued: list[CommandCall]) -> None:
         client.env.pacer.start(clear_in_steps(queued))
 
 
-def _watch_aborted_reply(client: RedisClient) -> object:
-    """Returns the reply of an EXEC that was aborted because a watched key has changed: a null array."""
-    return None if client.protocol == 3 else EncodedReply(b"*-1\r\n")
-
-
 def _multi(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs MULTI, after which the client's commands are queued until EXEC. Raises: `CommandError` if it is nested."""
     if client.transaction.open:
@@ -243,7 +239,7 @@ def _exec_or_abort(client: RedisClient, transaction: MultiState) -> object:
     if isinstance(failure, (InvalidRequest, PermissionDenied)):
         raise execabort_error(failure, "a refused WATCH: ")
     if failure is not None:
-        return _watch_aborted_reply(client)
+        return NULL_ARRAY
     if transaction.watched and transaction.namespace != client.namespace:
         raise CommandError(_OTHER_DATABASE)
     try:

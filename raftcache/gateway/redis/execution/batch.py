@@ -38,7 +38,7 @@ BATCH_BYTES: Final = 1 << 20
 `limits.transaction_bytes_max`.
 """
 BATCH_KEYS: Final = 1024
-"""A batch starts no further call once it has read and changed this many keys, because every replica applies its commit
+"""A batch starts no further call once it has read and changed this many keys and pages, because every replica applies its commit
 in one step.
 """
 BATCH_NS: Final[int] = 50 * NS_PER_MS
@@ -52,15 +52,15 @@ class CallBatch:
     on a shared view, and take effect by one commit. A call that cannot write is a batch by itself.
     """
 
-    def __init__(self, first: LeaderCall, queue: deque[RunningCall]) -> None:
-        """Creates an empty batch, which takes its calls from `queue` when it begins. `first` is any call with the same
-        shard, slot and namespace.
-        """
+    def __init__(self, first: LeaderCall, queue: deque[RunningCall], *, holds_slot: bool = True) -> None:
+        """Creates an empty batch, which takes its calls from `queue` when it begins. `first` is the oldest of them."""
         self.shard = first.shard
         self.slot = first.slot
         self.namespace = first.namespace
         self.writes = first.stamp is not None
         """Whether the Redis commands in this batch may write."""
+        self.holds_slot = holds_slot
+        """Whether `queue` is the slot's queue, whose calls wait for this batch. A call that only reads first runs beside it."""
         self.queue = queue
         """The calls that wait for a later batch of the slot, oldest first."""
         self.unfinished: deque[RunningCall] = deque()
@@ -83,6 +83,7 @@ class CallBatch:
         self.is_refusing = False
         """Whether the batch's last operation commits the refusal of its only call."""
         self._held_bytes = 0
+        self._changed_pages = 0
         self._ends_ns = 0
 
     def take_calls(self) -> None:
@@ -96,7 +97,7 @@ class CallBatch:
     def begin(self, reader: LeaderReader, now_ns: int) -> BatchView:
         """Starts a run of the batch's calls on the keys that `reader` reads, and returns its empty view."""
         view = self.view = BatchView(reader, [run.call for run in self.unfinished])
-        self._held_bytes, self._ends_ns = 0, now_ns + BATCH_NS
+        self._held_bytes, self._changed_pages, self._ends_ns = 0, 0, now_ns + BATCH_NS
         return view
 
     def is_full(self, view: BatchView, now_ns: int) -> bool:
@@ -105,7 +106,7 @@ class CallBatch:
         """
         return bool(self.finished) and (
             self._held_bytes >= BATCH_BYTES
-            or len(view.stored) + len(view.changed) >= BATCH_KEYS
+            or len(view.stored) + len(view.changed) + self._changed_pages >= BATCH_KEYS
             or now_ns >= self._ends_ns
         )
 
@@ -114,6 +115,7 @@ class CallBatch:
         run = self.unfinished.popleft()
         self.finished.append(run)
         self._held_bytes += run.meter.held_bytes
+        self._changed_pages += run.meter.changed_pages
 
     def postpone_unfinished(self) -> None:
         """Returns the unfinished calls to the head of the queue, in order. One that has begun will begin again."""
@@ -124,6 +126,8 @@ class CallBatch:
 
     def discard_run(self) -> None:
         """Discards the view and the responses, so that all calls of the batch run again."""
+        if self.unfinished:
+            self.unfinished[0].reset()
         for run in reversed(self.finished):
             run.reset()
             self.unfinished.appendleft(run)
@@ -157,9 +161,8 @@ class CallBatch:
             for run in self.finished:
                 assert run.call.stamp is not None, "a command writes, and its flags do not say so"
                 replies.append((run.call.stamp, run.response))
-        for change in changes:
-            if change.grows():
-                return OptimisticCommit(self.slot, seen, changes, replies, self.namespace)
+        if changes and self.view is not None and self.view.grows:
+            return OptimisticCommit(self.slot, seen, changes, replies, self.namespace)
         return DeleteOnlyCommit(self.slot, seen, changes, replies, self.namespace)
 
     def refusal_commit(self, refusal: InvalidRequest) -> OptimisticCommit:

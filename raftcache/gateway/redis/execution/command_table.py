@@ -4,16 +4,17 @@ A command on keys has a function `run`. It is the command's only implementation,
 scripts. Any other command has a function `serve`, which runs on the node to which the client is connected. Both get the
 arguments with the command's name first, and return a reply (see `replies`).
 
-A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `serve` that
-takes longer returns `Pacer.deferred_reply`. The module `limits` bounds all other costs.
+A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `run` that takes
+longer is a generator, wrapped by `in_steps`. A `serve` that takes longer returns `Pacer.deferred_reply`. The module `limits` bounds all other costs.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Generic, TypeVar
 
+from raftcache.gateway.redis.execution.limits import CALL_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, keyword, refusal, text
 from raftcache.ids import Slot
@@ -23,6 +24,9 @@ from raftcache.statemachine.operations import KeyOperation, Result
 
 AnyClient = TypeVar("AnyClient")
 """The client that a command's `serve` and `rewrite` get. It is `RedisClient`, which this layer must not import."""
+
+Steps = Generator[None, None, object]
+"""A generator that does long work, yields wherever the work may pause, and returns its result."""
 
 NO_KEYS: Final = (0, 0, 0)
 """The key positions of a command without keys. Like the constants below it is `(first, last, step)`, as in COMMAND
@@ -123,6 +127,21 @@ class DeferredReply:
     start: Callable[[Callable[[object], None]], None]
 
 
+@dataclass(slots=True)
+class SteppedReply:
+    """What a Redis command on keys returns if its work may take long. The caller runs the generator `steps`, which yields
+    at least every 100 microseconds, and returns the reply or raises its `CommandError`. No other command of the batch
+    runs meanwhile.
+    """
+
+    steps: Steps
+
+
+def in_steps(run: Callable[[SlotView, list[bytes]], Steps]) -> Callable[[SlotView, list[bytes]], object]:
+    """Turns a generator function that implements a Redis command into a function that `RedisCommand` takes as `run`."""
+    return lambda view, arguments: SteppedReply(run(view, arguments))
+
+
 class RedisCommand(Generic[AnyClient]):
     """The definition of one Redis command: how to validate it, find its keys and run it.
 
@@ -147,6 +166,7 @@ class RedisCommand(Generic[AnyClient]):
         serve: Callable[[AnyClient, list[bytes]], object] | None = None,
         in_multi: str = "after",
         paced: bool = False,
+        bulk: bool = False,
         needs: Needs | None = None,
         access: str = "",
         reads_if: Callable[[list[bytes]], bool] | None = None,
@@ -197,6 +217,10 @@ class RedisCommand(Generic[AnyClient]):
         """Whether the command is checked and run a few arguments at a time, so that it may have more than
         `STEP_ARGUMENTS_MAX`.
         """
+        self.arguments_max: int = CALL_ARGUMENTS_MAX if bulk else STEP_ARGUMENTS_MAX
+        """The most arguments of a command that is not `paced`. One that is declared as `bulk`, such as SADD, may have more
+        than others, because it has few keys and runs in steps.
+        """
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
 
     def keys(self, arguments: list[bytes]) -> list[bytes]:
@@ -218,8 +242,8 @@ class RedisCommand(Generic[AnyClient]):
 
         Raises: `CommandError`, `InvalidRequest`.
         """
-        if len(arguments) > STEP_ARGUMENTS_MAX:
-            raise refusal(f"ERR '{self.name}' may have at most {STEP_ARGUMENTS_MAX} arguments: split it")
+        if len(arguments) > self.arguments_max:
+            raise refusal(f"ERR '{self.name}' may have at most {self.arguments_max} arguments: split it")
         keys = self.keys(arguments)
         for key in keys:
             check_key(key, limits)

@@ -8,13 +8,15 @@ run atomically, under optimistic concurrency control.
 Rules of this file:
 - A slot has one writing batch at a time in each namespace, so its calls never conflict with each other. The calls that
   arrive meanwhile are the next batch. Safety rests on the commit alone.
+- A call that only reads runs beside these batches. After a conflict it joins the slot's queue, so that a long read of a
+  collection ends although others keep changing it.
 - Native writes cause conflicts. After a conflict, the batch takes a `Latch` that delays them while it runs again.
 - If a commit of several calls is refused, for a quota or by a session, they run again one by one. So each gets the
   outcome that it would have got alone.
 - A command may return a `DeferredReply`, as a script does.
 - A `RaftCacheError` from a command, raised or deferred, fails its call at once, and no other. Only Redis' own errors
   become replies.
-- A batch pauses between two commands when the time budget of the event-loop iteration is spent. The `CostMeter` of each
+- A batch pauses between two commands, or between the steps of a long one, when the time budget of the event-loop iteration is spent. The `CostMeter` of each
   call limits that call's memory and total work.
 - Errors go back to the node that sent the call, which decides whether to retry.
 """
@@ -29,7 +31,8 @@ from raftcache.errors import DeadlineExpired, InvalidRequest, NotLeader, Overloa
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
-from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply
+from raftcache.gateway.redis.execution.collection_pages import STALE_COLLECTION
+from raftcache.gateway.redis.execution.command_table import CommandTable, DeferredReply, SteppedReply, Steps
 from raftcache.gateway.redis.execution.leader_call import (
     CONTENDED,
     decode_leader_call,
@@ -37,6 +40,7 @@ from raftcache.gateway.redis.execution.leader_call import (
 from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
+from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.relay import Relay, RelayCallback
 from raftcache.shard.request import Latch, Reply, Request
@@ -85,7 +89,7 @@ class LeaderExecutor:
         self._schedule = schedule
         self._on_bug = on_bug
         self._queues: dict[tuple[int, int, int], deque[RunningCall]] = {}
-        """The calls that may write and wait for a batch, by shard, slot and namespace. A queue exists, perhaps empty,
+        """The calls that wait for a batch, by shard, slot and namespace. A queue exists, perhaps empty,
         for as long as it has a batch in progress.
         """
         self._due: list[CallBatch] = []
@@ -104,10 +108,13 @@ class LeaderExecutor:
         call = decode_leader_call(message, gateway.clock.monotonic_ns())
         run = RunningCall(gateway, call, done)
         if call.stamp is None:
-            batch = CallBatch(call, deque())
-            batch.unfinished.append(run)
-            self._make_due(batch)
-            return
+            self._make_due(CallBatch(call, deque([run]), holds_slot=False))
+        else:
+            self._enqueue(run)
+
+    def _enqueue(self, run: RunningCall) -> None:
+        """Adds a call to the queue of its slot, and starts a batch if the slot has none."""
+        call = run.call
         queue = self._queues.get((call.shard, call.slot, call.namespace))
         if queue is None:
             queue = self._queues[call.shard, call.slot, call.namespace] = deque()
@@ -187,14 +194,14 @@ class LeaderExecutor:
         Raises: `RaftCacheError` if this node does not lead the shard, or the commit exceeds a limit.
         """
         view = batch.view
+        if view is None and not batch.unfinished:
+            batch.take_calls()
         if not (batch.writes or batch.has_read_index):
             arguments = batch.unfinished[0].call.commands[0]
             keys = self._table.find(arguments).keys(arguments)
             self._request(batch, CheckUnchanged([], batch.namespace, keys[0] if keys else b""))
             return
         if view is None:
-            if not batch.unfinished:
-                batch.take_calls()
             now_ns = self._gateway.clock.monotonic_ns()
             view = batch.begin(LeaderReader(self._relay.require_engine(), batch.shard, now_ns), now_ns)
         while batch.unfinished:
@@ -205,6 +212,9 @@ class LeaderExecutor:
             except Mispredicted:
                 run.reset()
             except RaftCacheError as refusal:
+                if refusal.metadata == STALE_COLLECTION and run.view is not None:
+                    self._on_conflict(batch, run.view.stored_keys())
+                    return
                 if run.alone:
                     raise
                 batch.unfinished.popleft().respond(refusal)
@@ -242,12 +252,19 @@ class LeaderExecutor:
             batch.postpone_unfinished()
             return True
         while run.has_next_command():
-            view.position = len(run.replies)
-            reply = self._table.run(view, call.commands[view.position])
-            if isinstance(reply, DeferredReply):
-                reply.start(partial(self._on_deferred_reply, batch, run))
+            if run.steps is None:
+                view.position, view.protocol = len(run.replies), call.protocol
+                reply = self._table.run(view, call.commands[view.position])
+                if isinstance(reply, DeferredReply):
+                    reply.start(partial(self._on_deferred_reply, batch, run))
+                    return False
+                if isinstance(reply, SteppedReply):
+                    run.steps = reply.steps
+                else:
+                    run.add_reply(reply)
+            if run.steps is not None and not self._run_steps(run, run.steps):
+                self._make_due(batch)
                 return False
-            run.add_reply(reply)
             if run.has_next_command() and self._budget.spent():
                 self._make_due(batch)
                 return False
@@ -257,6 +274,25 @@ class LeaderExecutor:
         run.end(view)
         batch.finish_call()
         self._turn_bytes += len(run.response)
+        return True
+
+    def _run_steps(self, run: RunningCall, steps: Steps) -> bool:
+        """Continues the generator `steps` of a long command of `run` until it ends or the time budget is spent. Returns
+        whether it has ended, and its reply was added to `run`.
+        """
+        reply: object
+        try:
+            next(steps)
+            while not self._budget.spent():
+                next(steps)
+        except StopIteration as end:
+            reply = end.value
+        except CommandError as error:
+            reply = error
+        else:
+            return False
+        run.steps = None
+        run.add_reply(reply)
         return True
 
     def _on_deferred_reply(self, batch: CallBatch, run: RunningCall, reply: object) -> None:
@@ -299,16 +335,28 @@ class LeaderExecutor:
             self._succeed(batch)
             return False
         assert view is not None, "a commit without conditions has had a conflict"
-        batch.discard_run()
         if not (was_fresh or batch.is_committing):
             # The comparison has brought a read index, so the next run needs no further one.
+            batch.discard_run()
             return True
+        self._on_conflict(batch, set(view.stored))
+        return False
+
+    def _on_conflict(self, batch: CallBatch, keys: set[bytes]) -> None:
+        """Arranges for the calls of `batch` to run again, because another write has changed one of the `keys` that they
+        have read. A call that has run beside the slot's queue joins it. Any other batch first takes a latch.
+
+        Raises: `Overloaded` if the batch has had too many conflicts.
+        """
+        batch.discard_run()
+        if not batch.holds_slot:
+            self._enqueue(batch.unfinished.popleft())
+            return
         batch.conflicts += 1
         if batch.conflicts == CONFLICTS_MAX:
             raise Overloaded("other clients keep changing the keys that the command reads", metadata=CONTENDED)
-        batch.latch = Latch(set(view.stored), self._gateway.clock.monotonic_ns() + LATCH_NS)
+        batch.latch = Latch(keys, self._gateway.clock.monotonic_ns() + LATCH_NS)
         self._request(batch, batch.commit_of([], [], stamped=False))
-        return False
 
     def _succeed(self, batch: CallBatch) -> None:
         """Sends the responses of the finished calls of `batch`, which are now valid, and ends the batch."""
@@ -346,5 +394,5 @@ class LeaderExecutor:
             batch.latch.deadline_ns = 0
         if batch.queue:
             self._make_due(CallBatch(batch.queue[0].call, batch.queue))
-        elif batch.writes:
+        elif batch.holds_slot:
             del self._queues[batch.shard, batch.slot, batch.namespace]

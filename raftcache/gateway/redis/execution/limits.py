@@ -20,6 +20,14 @@ CALL_KEYS_MAX: Final = 5_000
 """The maximum number of distinct keys that one leader call may read, and that it may change. Every replica applies the
 call's commit in one step.
 """
+CALL_PAGES_MAX: Final = 12_000
+"""The maximum number of pages of collections that one leader call may change. It is enough to add 5,000 members to a
+sorted set of any size, and each replica applies it in about a tenth of a second.
+"""
+
+PAGE_READ_COST_BYTES: Final = 2048
+"""What reading one page of a collection counts for against `COPIED_BYTES_MAX`, in addition to its length."""
+
 CALL_ARGUMENTS_MAX: Final = 50_000
 """The maximum number of arguments of all commands of one leader call, because a call is encoded and decoded in one
 step. That takes about a microsecond per argument.
@@ -52,6 +60,8 @@ class CostMeter:
         self._written_bytes = 0
         self._reply_bytes = 0
         self._copied_bytes = 0
+        self.changed_pages = 0
+        """The number of pages of collections that the commands have changed."""
         self.held_bytes = request_bytes
         """The bytes that this meter has added to `Gateway.in_flight`."""
         gateway.in_flight.bytes += request_bytes
@@ -83,6 +93,25 @@ class CostMeter:
         """
         self._count_copy(size)
 
+    def release_read(self, size: int) -> None:
+        """Stops counting `size` bytes that `count_read` has counted, because they are no longer kept."""
+        self._read_bytes -= size
+
+    def count_page_read(self, size: int) -> None:
+        """Counts the work of reading a collection's page of `size` bytes, which is not kept. Raises: `BatchTooLarge` if the
+        commands have done too much work.
+        """
+        self._count_copy(PAGE_READ_COST_BYTES + size)
+
+    def count_changed_page(self) -> None:
+        """Counts a page of a collection that the commands change. Raises: `BatchTooLarge` beyond `CALL_PAGES_MAX`."""
+        self.changed_pages += 1
+        if self.changed_pages > CALL_PAGES_MAX:
+            raise BatchTooLarge(
+                f"a command, script or transaction may change at most {CALL_PAGES_MAX} pages of collections: add or remove "
+                "fewer elements at a time. Nothing was changed"
+            )
+
     def encode(self, reply: object, protocol: int, *, kept: bool) -> bytes:
         """Counts the size of a reply, and returns the reply encoded in RESP version `protocol`.
 
@@ -100,7 +129,7 @@ class CostMeter:
 
     def restart(self) -> None:
         """Resets the counts because the commands will run again."""
-        self._read_bytes = self._written_bytes = self._reply_bytes = self._copied_bytes = 0
+        self._read_bytes = self._written_bytes = self._reply_bytes = self._copied_bytes = self.changed_pages = 0
         self._set_held_bytes(self._request_bytes)
 
     def close(self) -> None:
@@ -116,7 +145,7 @@ class CostMeter:
         self._copied_bytes += size
         if self._copied_bytes > COPIED_BYTES_MAX:
             raise BatchTooLarge(
-                f"the commands on one slot process more than {COPIED_BYTES_MAX} bytes of values: send fewer at a time"
+                f"the commands on one slot process more than {COPIED_BYTES_MAX} bytes of values: send fewer at a time, or read a large collection in parts"
             )
 
     def _reserve_memory(self) -> None:

@@ -4,7 +4,7 @@ Work whose amount a client chooses is written as a generator that yields after e
 the turn's time budget lasts, and continues in later turns.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from functools import partial
 from io import BytesIO
 from typing import Any, Final
@@ -13,11 +13,9 @@ from raftcache.clock import Clock
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.redis.execution.command_table import DeferredReply
+from raftcache.gateway.redis.execution.command_table import Steps as Steps
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply
 from raftcache.time_budget import SharedBudget
-
-Steps = Generator[None, None, object]
-"""A generator that does long work, yields wherever the work may pause, and returns its result."""
 
 AT_ONCE_MAX: Final = 256
 """The number of arguments or replies that may be processed in one step. That takes at most about a millisecond."""

@@ -6,6 +6,7 @@ from typing import Final
 
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.gateway import Gateway
+from raftcache.gateway.redis.execution.command_table import Steps
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult, encode_leader_result
 from raftcache.gateway.redis.execution.limits import CostMeter, commands_memory
 from raftcache.gateway.redis.execution.slot_view import BatchView, SlotView
@@ -23,12 +24,16 @@ class RunningCall:
     def __init__(self, gateway: Gateway, call: LeaderCall, done: RelayCallback) -> None:
         self.call = call
         self.meter = CostMeter(gateway, commands_memory(call.commands) + len(call.rights) + CALL_OVERHEAD_BYTES)
-        self.alone = call.is_retry
-        """Whether the call must be the only one of its batch: it is a retry, or was in a batch that was refused."""
+        self.alone = call.is_retry or call.stamp is None
+        """Whether the call must be the only one of its batch: it is a retry, cannot write, or was in a batch that was
+        refused.
+        """
         self.view: SlotView | None = None
         """The view on which the commands are running, or None before and after a run."""
         self.replies: list[bytes] = []
         """The encoded replies of the commands that have run on `view`."""
+        self.steps: Steps | None = None
+        """The generator of a long command that has paused, or None."""
         self.failure: RaftCacheError | None = None
         """The error with which a command that finished asynchronously has ended the call, or None."""
         self.response = b""
@@ -79,7 +84,7 @@ class RunningCall:
 
     def reset(self) -> None:
         """Discards the last run and frees its memory, so that the commands can run again."""
-        self.view, self.replies, self.failure, self.response = None, [], None, b""
+        self.view, self.replies, self.steps, self.failure, self.response = None, [], None, None, b""
         self.meter.restart()
 
     def respond(self, outcome: bytes | RaftCacheError) -> None:

@@ -11,21 +11,25 @@ Rules of this file:
 - A key becomes a condition of the commit only if a command has looked at its stored state.
 - The call's `CostMeter` counts every read and write, also of a key that an earlier call has read. It raises a
   `RaftCacheError` beyond a limit.
+- A call works on its own fork of each collection, which shares the unchanged nodes of its trees with the batch.
 - Time stands still for the whole batch, as in a Redis script.
 """
 
 from dataclasses import dataclass
 from typing import Final
 
+from raftcache.gateway.redis.execution.collection_pages import CollectionPages
 from raftcache.gateway.redis.execution.leader_call import LeaderCall
 from raftcache.gateway.redis.execution.limits import CostMeter, check_call_size
 from raftcache.gateway.redis.execution.lookahead import Lookahead
+from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
 from raftcache.ids import Slot
 from raftcache.node.leader_reader import LeaderReader
+from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
 from raftcache.statemachine.model.limits import KvLimits, check_value
-from raftcache.statemachine.model.results import RESULT_OVERHEAD_BYTES
+from raftcache.statemachine.model.results import RESULT_OVERHEAD_BYTES, ValueType
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
-from raftcache.statemachine.operations import Delete, KeyEntry, KeyOperation, Put, Touch
+from raftcache.statemachine.operations import Delete, KeyEntry, KeyOperation, Put, PutCollection, Touch
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 
@@ -71,10 +75,14 @@ def expiry_at(time_ms: int, *, now_ms: int) -> KeyExpiry:
 
 @dataclass(slots=True)
 class ViewEntry:
-    """The value and expiry of an existing key, as Redis commands see it. It is never modified."""
+    """The value and expiry of an existing key, as Redis commands see it. Its fields are never assigned again."""
 
     value: bytes
+    """The key's plain value (a string, in Redis' words). It is empty if the key holds a collection."""
     expiry: KeyExpiry
+    value_type: ValueType = ValueType.STRING
+    collection: Collection | None = None
+    """The hash, list or other collection that the key holds. `SlotView.peek` may leave it out."""
 
 
 def _item_of(entry: KeyEntry | None) -> ViewEntry | None:
@@ -84,7 +92,7 @@ def _item_of(entry: KeyEntry | None) -> ViewEntry | None:
     if entry is None:
         return None
     left_ms = entry.sliding_ms if entry.sliding_ms and needs_renewal(entry) else entry.ttl_ms
-    return ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms))
+    return ViewEntry(entry.value, KeyExpiry(TtlKind.KEEP, 0, left_ms), entry.value_type)
 
 
 class BatchView:
@@ -108,6 +116,8 @@ class BatchView:
         """The new state of each key that a call has changed; None stands for a deleted key."""
         self.written: set[bytes] = set()
         """The changed keys that got a new value, and not just a new TTL."""
+        self.grows = False
+        """Whether the operations that `changes` has returned may add data. If not, a full disk accepts them."""
 
     def seen(self) -> list[tuple[bytes, bytes]]:
         """Returns each key that was read from the shard with its version tag. The replies and changes of the calls are
@@ -117,15 +127,23 @@ class BatchView:
 
     def changes(self) -> list[KeyOperation]:
         """Returns the net effect of the calls, as at most one operation for each key. It includes the renewal of the
-        sliding TTLs of the keys that they have only read.
+        sliding TTLs of the keys that they have only read. Call it once, after the last call has ended.
         """
         namespace = self.namespace
         changes: list[KeyOperation] = []
         for key, item in self.changed.items():
             if item is None:
                 changes.append(Delete(key, namespace=namespace))
+            elif key in self.written and item.collection is not None:
+                encoded, expiry = item.collection.encode(), item.expiry
+                self.grows = self.grows or encoded.footprint > item.collection.stored_footprint
+                changes.append(
+                    PutCollection(
+                        key, encoded.root, encoded.spliced, encoded.freed, expiry.ttl_ms, expiry.kind, namespace
+                    )
+                )
             elif key in self.written:
-                expiry = item.expiry
+                expiry, self.grows = item.expiry, True
                 changes.append(Put(key, item.value, ttl_ms=expiry.ttl_ms, ttl_kind=expiry.kind, namespace=namespace))
             else:
                 changes.append(Touch(key, item.expiry.ttl_ms, item.expiry.kind, namespace=namespace))
@@ -149,6 +167,11 @@ class SlotView:
         self.call = call
         self.position = 0
         """The position in `call` of the command that is running."""
+        self.protocol = call.protocol
+        """The RESP version in which the reply of the running command will be encoded. For a command that a script calls,
+        that is the script's version and not the client's.
+        """
+        self.random = batch.reader.random
         self.lookahead = batch.lookahead
         self.slot = batch.slot
         self.now_ms = batch.reader.time_of_day_ms
@@ -192,8 +215,33 @@ class SlotView:
         check_call_size(keys=len(self._before) + 1)
         item = self._batch.changed[key] if key in self._batch.changed else _item_of(self._stored_entry(key))
         self.meter.count_read(RESULT_OVERHEAD_BYTES + (0 if item is None else len(item.value)))
+        if item is not None and item.value_type is not ValueType.STRING:
+            item = ViewEntry(b"", item.expiry, item.value_type, self._own_collection(key, item.collection))
         self._before[key] = item
         return item
+
+    def _own_collection(self, key: bytes, changed: Collection | None) -> Collection:
+        """Returns the collection under `key` in a form that these commands may change. `changed` is that collection as an
+        earlier call of the batch has left it, or None if it is as the shard stores it.
+        """
+        if changed is not None:
+            earlier = changed.pager.source
+            assert isinstance(earlier, CollectionPages), type(earlier)
+            return changed.fork(self._pages_of(earlier.stored))
+        stored = self._stored_entry(key)
+        assert stored is not None, "a collection is neither stored nor changed"
+        self.meter.count_read(len(stored.root))
+        return decode_collection(stored.root, self._pages_of(stored), self.limits.collection_page_bytes)
+
+    def _pages_of(self, stored: KeyEntry | None) -> CollectionPages:
+        """Returns the source from which these commands read the pages of the collection that the shard stores as
+        `stored`, which is None for a new collection.
+        """
+        return CollectionPages(self._batch.reader, self.call, self.meter, stored)
+
+    def stored_keys(self) -> set[bytes]:
+        """Returns the keys that these commands or the earlier ones of their batch have read from the shard."""
+        return {*self._batch.stored, *self._stored}
 
     def _stored_entry(self, key: bytes) -> KeyEntry | None:
         """Returns the key as the shard stores it, or None if it is absent. The commit then requires it to be
@@ -239,9 +287,51 @@ class SlotView:
     def value(self, key: bytes, *, counted: bool = False) -> bytes | None:
         """Returns the value of `key`, or None if the key is absent. With `counted`, the lookup counts as a keyspace hit
         or miss in INFO.
+
+        Raises: `CommandError` (WRONGTYPE) if the key holds a collection.
         """
         item = self.look_up(key) if counted else self.get(key)
-        return None if item is None else item.value
+        if item is None:
+            return None
+        if item.collection is not None:
+            raise CommandError(WRONGTYPE)
+        return item.value
+
+    def collection(self, key: bytes, value_type: ValueType, *, counted: bool = False) -> Collection:
+        """Returns the collection that `key` holds, or a new empty one if the key is absent. With `counted`, the lookup
+        counts as a keyspace hit or miss in INFO.
+
+        A command may change it, and must then call `save` before it ends. It must raise no `CommandError` in between.
+
+        Raises: `CommandError` (WRONGTYPE) if the key holds anything but a collection of `value_type`.
+        """
+        item = self.look_up(key) if counted else self.get(key)
+        if item is None:
+            return self.new_collection(value_type)
+        if item.collection is None or item.value_type is not value_type:
+            raise CommandError(WRONGTYPE)
+        return item.collection
+
+    def new_collection(self, value_type: ValueType) -> Collection:
+        """Returns an empty collection of `value_type` that belongs to no key until it is passed to `save`."""
+        collection_id = self._batch.reader.new_collection_id()
+        return new_collection(value_type, collection_id, self._pages_of(None), self.limits.collection_page_bytes)
+
+    def save(self, key: bytes, collection: Collection, event: bytes, expiry: KeyExpiry | None = None) -> None:
+        """Makes `key` hold `collection`, or deletes the key if that is empty and no stream. `event` is the name of the
+        keyspace event, such as `hset`. No other key may hold the collection when the command ends.
+
+        Without `expiry`, the key keeps its TTL if it holds this collection already, and otherwise gets the default.
+        """
+        item = self.get(key)
+        if not collection.length() and collection.value_type is not ValueType.STREAM:
+            self.delete(key)
+            return
+        if expiry is None:
+            expiry = item.expiry if item is not None and item.collection is collection else DEFAULT_EXPIRY
+        if event not in collection.events:
+            collection.events.append(event)
+        self._write(key, ViewEntry(b"", self._resolved(expiry), collection.value_type, collection))
 
     def put(self, key: bytes, value: bytes, expiry: KeyExpiry | None = None) -> None:
         """Sets the key's value in this view. Without `expiry`, the key keeps its TTL.
@@ -252,18 +342,28 @@ class SlotView:
         if expiry is None:
             item = self.get(key)
             expiry = DEFAULT_EXPIRY if item is None else item.expiry
+        self._write(key, ViewEntry(value, self._resolved(expiry)))
+
+    def _resolved(self, expiry: KeyExpiry) -> KeyExpiry:
+        """Returns `expiry`, with the time that is left filled in if it stands for the namespace's default TTL."""
         if expiry is DEFAULT_EXPIRY and (ttl_ms := self._batch.reader.default_ttl_ms(self._batch.namespace)):
-            expiry = KeyExpiry(TtlKind.FIXED, 0, ttl_ms)
-        self.meter.count_write(len(value), replaced=self._written.get(key, 0))
-        self._written[key] = len(value)
-        self._changed[key] = None if expiry.left_ms < 0 else ViewEntry(value, expiry)
+            return KeyExpiry(TtlKind.FIXED, 0, ttl_ms)
+        return expiry
+
+    def _write(self, key: bytes, item: ViewEntry) -> None:
+        """Gives `key` the new value and expiry of `item` in this view. An expiry in the past deletes the key."""
+        self.meter.count_write(len(item.value), replaced=self._written.get(key, 0))
+        self._written[key] = len(item.value)
+        self._changed[key] = None if item.expiry.left_ms < 0 else item
         check_call_size(keys=len(self._changed))
 
     def set_expiry(self, key: bytes, expiry: KeyExpiry) -> None:
         """Changes the key's expiry in this view, if the key exists. An expiry in the past deletes the key."""
         item = self.get(key)
         if item is not None:
-            self._changed[key] = None if expiry.left_ms < 0 else ViewEntry(item.value, expiry)
+            self._changed[key] = (
+                None if expiry.left_ms < 0 else ViewEntry(item.value, expiry, item.value_type, item.collection)
+            )
 
     def delete(self, key: bytes) -> bool:
         """Deletes the key in this view, and returns whether it existed."""

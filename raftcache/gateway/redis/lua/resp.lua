@@ -14,8 +14,18 @@ function resp.decode(data, at)
   if kind == "_" then return nil, at end
   local number = tonumber(line)
   if kind == ":" then return number, at end
+  if kind == "," then return { double = number }, at end
   if number < 0 then return false, at end
   if kind == "$" then return sub(data, at, at + number - 1), at + number + 2 end
+  if kind == "%" or kind == "~" then
+    local keyed = {}
+    for _ = 1, number do
+      local key
+      key, at = resp.decode(data, at)
+      if kind == "~" then keyed[key] = true else keyed[key], at = resp.decode(data, at) end
+    end
+    return kind == "~" and { set = keyed } or { map = keyed }, at
+  end
   assert(kind == "*", "no command of a script has such a reply")
   local array = {}
   for i = 1, number do

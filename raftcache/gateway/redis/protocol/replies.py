@@ -2,6 +2,7 @@
 
 None  nil          bytes  bulk string      list  array      `CommandError`  error
 int   integer      str    simple string    dict  map        `EncodedReply`  anything else
+float double       `NULL_ARRAY`  nil in place of an array
 """
 
 from typing import Final
@@ -24,6 +25,11 @@ SHARDED_HINT: Final = (
 )
 """The end of the errors that only a sharded database has."""
 CROSSSLOT: Final = f"CROSSSLOT Keys in request don't hash to the same slot. {SHARDED_HINT}"
+
+WRONGTYPE: Final = "WRONGTYPE Operation against a key holding the wrong kind of value"
+
+NULL_ARRAY: Final = object()
+"""The reply of a command that has found nothing and otherwise returns an array. RESP2 has a nil of its own for that."""
 
 _VERBATIM: Final = {"redis": "verbatim"}
 """The metadata that marks an error whose message is the whole text of the reply, including the error code."""
@@ -76,6 +82,10 @@ def encode(value: object, protocol: int) -> bytes:
         return value.data
     if isinstance(value, list):
         return array([encode(each, protocol) for each in value])
+    if isinstance(value, float):
+        return b",%b\r\n" % format_double(value) if protocol == 3 else encode(format_double(value), 2)
+    if value is NULL_ARRAY:
+        return b"_\r\n" if protocol == 3 else b"*-1\r\n"
     if isinstance(value, dict):
         parts = [encode(each, protocol) for pair in value.items() for each in pair]
         return b"%" + b"%d\r\n" % len(value) + b"".join(parts) if protocol == 3 else array(parts)
@@ -83,6 +93,11 @@ def encode(value: object, protocol: int) -> bytes:
         return b"-" + _line(error_text(value))
     assert isinstance(value, CommandError), f"{type(value).__name__} is not a reply"
     return b"-" + _line(str(value))
+
+
+def format_double(number: float) -> bytes:
+    """Returns a floating-point number as Redis 7.0 prints a score: with up to 17 significant digits, or as `inf`."""
+    return b"%.17g" % number
 
 
 def encoded_bytes(value: object) -> int:
@@ -95,7 +110,7 @@ def encoded_bytes(value: object) -> int:
         return sum([encoded_bytes(each) for each in value]) + _HEAD_BYTES
     if isinstance(value, dict):
         return sum([encoded_bytes(each) for pair in value.items() for each in pair]) + _HEAD_BYTES
-    return len(str(value)) + _HEAD_BYTES
+    return (24 if isinstance(value, float) else len(str(value))) + _HEAD_BYTES
 
 
 def array(replies: list[bytes]) -> bytes:

@@ -24,8 +24,10 @@ from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.subscriptions import PLAIN, PubSub
 from raftcache.shard.watch.hub import WatchHub
 from raftcache.shard.watch.watcher import Watcher, WatchEvents, WatchFilter
+from raftcache.statemachine.collections.collection import events_of_root
+from raftcache.statemachine.model.collection_records import root_head_of
 from raftcache.statemachine.model.slots import serial_of
-from raftcache.statemachine.tables.changes import ChangeKind
+from raftcache.statemachine.tables.changes import Change, ChangeKind
 
 CHECK_SECONDS: Final = 0.1
 """The interval at which the watcher is checked and reopened. It is one Raft tick, because an earlier retry would not
@@ -42,6 +44,19 @@ _EVENTS: Final[dict[ChangeKind, tuple[str, bytes]]] = {
     ChangeKind.EXPIRED: ("x", b"expired"),
     ChangeKind.EVICTED: ("e", b"evicted"),
 }
+_TYPE_FLAGS: Final = "$hslzt"
+"""The flag of `notify-keyspace-events` that selects the events of each `ValueType`, at the index of its number."""
+
+
+def _events_of(change: Change) -> list[tuple[str, bytes]]:
+    """Returns the keyspace events of one change of a key, each as the flag that selects it and its name. A write of a
+    collection has one for each kind of command that has taken part in it.
+    """
+    entry = change.after() if root_head_of(change.new) else None
+    if entry is None:
+        return [_EVENTS[change.kind]]
+    flag = _TYPE_FLAGS[entry.value_type]
+    return [("g" if name.endswith(b"_to") else flag, name) for name in events_of_root(entry.root)]
 
 
 class KeyspaceNotifier:
@@ -168,10 +183,12 @@ class KeyspaceNotifier:
         size = 0
         for change in events.changes:
             database = databases.get(change.namespace)
-            flag, event = _EVENTS[change.kind]
-            if database is not None and (flag in flags or "A" in flags):
-                found.append((database, change.key, event))
-                size += EVENT_BYTES + len(change.key)
+            if database is None:
+                continue
+            for flag, event in _events_of(change):
+                if flag in flags or "A" in flags:
+                    found.append((database, change.key, event))
+                    size += EVENT_BYTES + len(change.key)
         if found:
             self._queued_bytes += size
             self._pubsub.enqueue(self._deliver(found, flags), size, partial(self._on_delivered, size))

@@ -66,7 +66,7 @@ def test_a_transaction_that_copies_too_much_is_refused_for_good() -> None:
     wire.call([b"GETSET", b"bitmap", bytes(1 << 20)])
     servers.nodes.hold_calls = lambda call: b"SETRANGE" in call.payload and bool(calls.append(call))
     reply = wire.pipeline("MULTI", *["SETRANGE bitmap 0 x"] * 1100, "EXEC")[-1]
-    assert (True, 1) == (reply.startswith("ERR the commands on one slot copy more"), len(calls))
+    assert (True, 1) == (reply.startswith("ERR the commands on one slot process more"), len(calls))
     assert b"\0" == wire.call("GETRANGE bitmap 0 0")
 
 

@@ -25,7 +25,7 @@ def wire(servers: RedisServers) -> Wire:
     ("source", "said"),
     [
         ("redis.pcall('incr', 'k:fence')", "CROSSSLOT The script uses 'k:fence'"),
-        ("redis.pcall('hset', 'k', 'f', 'v')", "raftcache has no 'hset'"),
+        ("redis.pcall('dump', 'k')", "raftcache has no 'dump'"),
         ("redis.pcall('object', 'freq', 'k')", "'object freq'"),
         ("redis.pcall('keys', '*')", "does not allow 'keys'"),
         ("redis.pcall('select', 1)", "does not allow 'select'"),

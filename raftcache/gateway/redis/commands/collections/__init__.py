@@ -1,0 +1,11 @@
+"""The Redis commands on collections, one module per type. `statemachine.collections` stores them.
+
+A command gets its collection from `SlotView.collection`, which returns an empty one for an absent key. It checks all its
+arguments and the types of all its keys before the first change, and calls `SlotView.save` only if it has changed
+something. A command whose work grows with its collection or its arguments is a generator (see `in_steps`).
+
+- `hashes`: HSET, HGET, HGETALL and the other commands on hashes.
+- `unordered`: what hashes, sets and sorted sets share: their SCAN commands and random choice.
+- `replies`: builds long replies a page at a time.
+- `arguments`: checks and parses the arguments that several types share.
+"""

@@ -1,0 +1,53 @@
+"""Builds the long replies of commands on collections a page at a time, so that encoding them never stalls the event loop."""
+
+from io import BytesIO
+from typing import Any, Final
+
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encoded_bytes
+
+ARRAY: Final = b"*"
+MAP: Final = b"%"
+SET: Final = b"~"
+"""The first byte of a set in RESP3. Like a map, it is an array in RESP2."""
+
+
+class ReplyBuilder:
+    """Collects the elements of the array, map or set that a Redis command returns, and encodes each at once.
+
+    Its memory counts against the limits of the commands on `view`: its methods raise `BatchTooLarge` or `Overloaded`.
+    """
+
+    def __init__(self, view: SlotView, kind: bytes = ARRAY) -> None:
+        """Starts an empty reply. `kind` is `ARRAY`, `MAP` or `SET`. A map takes its keys and values in turn."""
+        self.count = 0
+        """The number of elements that were added."""
+        self._view = view
+        self._kind = kind if view.protocol == 3 else ARRAY
+        self._data = BytesIO()
+
+    def add(self, elements: list[Any]) -> None:
+        """Appends `elements`, each of which may be any reply, such as a byte string, a float or a list."""
+        protocol = self._view.protocol
+        self._view.meter.count_read(size := encoded_bytes(elements))
+        data = b"".join([encode(element, protocol) for element in elements])
+        self._view.meter.release_read(size - len(data))
+        self._data.write(data)
+        self.count += len(elements)
+
+    def add_pairs(self, firsts: list[Any], seconds: list[Any]) -> None:
+        """Appends each element of `firsts` with the one at the same position of `seconds`, such as members with their
+        scores. In an array of RESP3 each pair is an array of its own, and otherwise the two simply follow each other.
+        """
+        if self._view.protocol == 3 and self._kind == ARRAY:
+            self.add([[first, seconds[at]] for at, first in enumerate(firsts)])
+        else:
+            both = firsts + seconds
+            both[0::2], both[1::2] = firsts, seconds
+            self.add(both)
+
+    def finish(self) -> EncodedReply:
+        """Returns the reply with all elements. Nothing may be added afterwards."""
+        body = self._data.getvalue()
+        self._view.meter.release_read(len(body))
+        return EncodedReply(b"%b%d\r\n" % (self._kind, self.count // 2 if self._kind == MAP else self.count) + body)

@@ -1,0 +1,122 @@
+"""What the commands on hashes, sets and sorted sets share, because all three keep their elements in a `FieldMap`: scanning
+with a cursor, and choosing elements at random.
+"""
+
+from collections.abc import Callable, Generator, Iterator
+from random import Random
+from typing import Any, Final
+
+from raftcache.gateway.redis.commands.arguments import parse_cursor
+from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
+from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
+from raftcache.gateway.redis.execution.command_table import Steps, parse_integer
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.protocol.patterns import GlobPattern
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
+from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.tree import Chunk
+from raftcache.statemachine.model.limits import INTEGER_MAX
+from raftcache.statemachine.model.results import ValueType
+
+SCAN_COUNT_MAX: Final = 1000
+"""The most elements that a SCAN command on a collection reads in one step, which takes about a millisecond."""
+
+SCAN_BYTES_MAX: Final = 4 << 20
+"""A SCAN command on a collection returns early once it has read this many bytes of elements, whatever its COUNT is."""
+
+MATCHED_BYTES_MAX: Final = 1 << 24
+"""The most work of matching one element against a pattern: its length times `GlobPattern.match_cost`. That takes at most
+about a tenth of a second.
+"""
+
+ValueFormat = Callable[[bytes], Any]
+"""A function that turns the stored value of a field into its form in a reply, such as a score into its text."""
+
+
+def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, show: ValueFormat | None) -> Steps:
+    """Runs HSCAN, SSCAN or ZSCAN on a collection of `value_type`. Returns the next cursor, and the fields that match. Each
+    is followed by `show` of its value, unless `show` is None.
+    """
+    cursor = parse_cursor(arguments[2])
+    fields = FieldMap(view.collection(arguments[1], value_type, counted=True))
+    if not fields.length():
+        return [b"0", []]
+    count, pattern = _scan_options(arguments[3:])
+    reply, bytes_left = ReplyBuilder(view), SCAN_BYTES_MAX
+    while True:
+        cursor, names, values = fields.scan(cursor, min(count, SCAN_COUNT_MAX), bytes_left)
+        for at, name in enumerate(names):
+            bytes_left -= len(name) + len(values[at])
+            if pattern is None or _matches(pattern, name):
+                reply.add([name] if show is None else [name, show(values[at])])
+            if len(name) > 256 or at % 32 == 31:
+                yield
+        count -= len(names)
+        if not cursor or count <= 0 or bytes_left <= 0:
+            return [b"%d" % cursor, reply.finish()]
+
+
+def _scan_options(words: list[bytes]) -> tuple[int, GlobPattern | None]:
+    """Parses the options COUNT and MATCH of HSCAN, SSCAN or ZSCAN. The pattern is None if everything matches."""
+    count, glob = 10, b"*"
+    for at in range(0, len(words), 2):
+        if at + 1 == len(words) or keyword(words[at]) not in (b"COUNT", b"MATCH"):
+            raise CommandError(SYNTAX_ERROR)
+        if keyword(words[at]) == b"MATCH":
+            glob = words[at + 1]
+        elif (count := parse_integer(words[at + 1])) < 1:
+            raise CommandError(SYNTAX_ERROR)
+    return count, None if glob == b"*" else GlobPattern(glob)
+
+
+def _matches(pattern: GlobPattern, name: bytes) -> bool:
+    """Returns whether `pattern` matches `name`. Raises: `InvalidRequest` if finding that out could take too long."""
+    if len(name) * pattern.match_cost > MATCHED_BYTES_MAX:
+        raise refusal(f"ERR the pattern is too long to be matched against an element of {len(name)} bytes")
+    return pattern.matches(name)
+
+
+def parse_random_count(argument: bytes, *, with_values: bool = False) -> int:
+    """Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER. `with_values` says that each element of the reply will be
+    followed by its value. Raises: `CommandError` if it is no integer or out of range.
+    """
+    count = parse_integer(argument)
+    if count < -INTEGER_MAX:
+        raise CommandError(f"ERR value is out of range, value must between {-INTEGER_MAX} and {INTEGER_MAX}")
+    if with_values and abs(count) > INTEGER_MAX // 2:
+        raise CommandError("ERR value is out of range")
+    return count
+
+
+def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chunk]:
+    """Yields randomly chosen fields with their values, a few at a time, as two lists. The map must not change meanwhile.
+
+    For a positive `count` these are that many distinct fields, or all. For a negative one they are `-count` fields, among
+    which any may repeat.
+    """
+    length = fields.length()
+    if count >= length:
+        yield from fields.chunks()
+    elif length:
+        ranks = _distinct_ranks(view.random, length) if count > 0 else _any_ranks(view.random, length)
+        for done in range(0, abs(count), ELEMENTS_PER_STEP):
+            # This bounds the work, and the memory of the ranks that were drawn.
+            view.meter.count_page_read(0)
+            items = [fields.item_at(next(ranks)) for _ in range(min(ELEMENTS_PER_STEP, abs(count) - done))]
+            yield [name for name, _ in items], [value for _, value in items]
+
+
+def _any_ranks(random: Random, length: int) -> Generator[int, None, None]:
+    """Yields independent random numbers in `[0, length)` for ever."""
+    while True:
+        yield random.randrange(length)
+
+
+def _distinct_ranks(random: Random, length: int) -> Generator[int, None, None]:
+    """Yields the numbers in `[0, length)` in a random order. Its memory grows only with the numbers that were taken."""
+    # The Fisher-Yates shuffle, which stores only the positions that no longer hold their own number.
+    moved: dict[int, int] = {}
+    for at in range(length):
+        chosen = random.randrange(at, length)
+        yield moved.get(chosen, chosen)
+        moved[chosen] = moved.pop(at, at)

@@ -1,0 +1,65 @@
+"""Reads the pages of collections for the Redis commands of one leader call, and counts what they cost.
+
+The leader's state may advance while commands run. A page is therefore returned only if its collection is still the version
+that the commands began with, so that they never see a mix of two versions.
+"""
+
+from typing import Final
+
+from raftcache.errors import Overloaded
+from raftcache.gateway.redis.execution.leader_call import LeaderCall
+from raftcache.gateway.redis.execution.limits import CostMeter
+from raftcache.node.leader_reader import LeaderReader
+from raftcache.statemachine.collections.pager import PageSource
+from raftcache.statemachine.model.collection_records import id_of_root, page_prefix, page_record_key
+from raftcache.statemachine.operations import KeyEntry
+
+STALE_COLLECTION: Final = {"redis": "stale collection"}
+"""The metadata of the error which says that another write has changed a collection while commands were reading it. The
+executor then runs them again.
+"""
+
+
+class CollectionPages(PageSource):
+    """The stored pages of one version of a collection, as one list of Redis commands (a `LeaderCall`) reads them from the
+    leader's state machine. It counts the cost of reading and changing them in `meter`.
+    """
+
+    def __init__(self, reader: LeaderReader, call: LeaderCall, meter: CostMeter, stored: KeyEntry | None) -> None:
+        """Prepares to read the pages of the collection that `reader` has returned as `stored`. For a new collection, which
+        has no stored pages, that is None.
+        """
+        self.stored = stored
+        self._reader = reader
+        self._call = call
+        self._meter = meter
+        self._prefix = b""
+
+    def read_page(self, number: int) -> bytes:
+        """Returns the stored page with this number.
+
+        Raises: `Overloaded` with the metadata `STALE_COLLECTION` if the collection has changed; another `RaftCacheError`
+        beyond a limit, or if this node no longer leads.
+        """
+        stored = self.stored
+        assert stored is not None, f"a new collection has no page {number}"
+        self._prefix = self._prefix or page_prefix(self._call.slot, id_of_root(stored.root))
+        page = self._reader.page(stored, self._call.namespace, page_record_key(self._prefix, number))
+        if page is None:
+            raise Overloaded(
+                "another client has changed the collection that the command reads", metadata=STALE_COLLECTION
+            )
+        self._meter.count_page_read(len(page))
+        return page
+
+    def count_kept_page(self, size: int) -> None:
+        """Counts a page of about `size` bytes that stays in memory. Raises: `BatchTooLarge`, `Overloaded`."""
+        self._meter.count_read(size)
+
+    def count_changed_page(self) -> None:
+        """Counts a page that will have to be written. Raises: `BatchTooLarge`."""
+        self._meter.count_changed_page()
+
+    def count_added_bytes(self, size: int) -> None:
+        """Counts `size` bytes that the change adds to the log. Raises: `BatchTooLarge`, `Overloaded`."""
+        self._meter.count_write(size, replaced=0)

@@ -1,0 +1,1 @@
+"""Tests of the Redis commands on hashes, sets, lists, sorted sets and streams."""
