@@ -164,7 +164,7 @@ def node_status(
         started_ms=started_ms,
         election_timeout_ms=env.settings.election_timeout_ticks * env.settings.tick_ns // MS,
         free_bytes=engine.space_guard.free_bytes(),
-        memory_short=5 * (env.memory_free() - reserve) < env.settings.memory_bytes_max - reserve,
+        memory_short=5 * (env.memory_free() - reserve) < env.settings.process_memory_bytes - reserve,
         cpu_percent=engine.load_reporter.cpu_percent,
         write_refusal=engine.space_guard.write_refusal,
         disk_full=bool(engine.space_guard.disk_low),

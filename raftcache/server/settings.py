@@ -71,7 +71,7 @@ def engine_settings(config: Config) -> EngineSettings:
         batches_in_flight_max=raft.batches_in_flight_max,
         in_flight_requests_max=limits.in_flight_requests_max,
         in_flight_bytes_max=limits.in_flight_bytes_max,
-        memory_bytes_max=limits.memory_bytes_max,
+        process_memory_bytes=limits.memory_bytes_max,
         memory_reserve_bytes=memory_reserve(limits.memory_bytes_max),
         backlog_bytes_max=limits.in_flight_bytes_max // 2,
         frame_bytes_max=limits.frame_bytes_max,

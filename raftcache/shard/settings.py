@@ -110,7 +110,7 @@ class EngineSettings:
     """With less free disk space than this, the node refuses writes and transfers its leaderships away. It still votes.
     See `space_guard`.
     """
-    memory_bytes_max: int = 4 << 30
+    process_memory_bytes: int = 4 << 30
     """The memory that the process may use, including `memory_reserve_bytes`."""
     memory_reserve_bytes: int = 256 << 20
     """With less free memory than this, the node refuses writes and transfers its leaderships away. It still votes. See
