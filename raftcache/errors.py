@@ -71,7 +71,7 @@ class InvalidRequest(RaftCacheError):
 
 
 class KeyTooLong(InvalidRequest):
-    """The key is longer than `limits.key_bytes_max`."""
+    """The key to write is longer than `limits.key_bytes_max`."""
 
     reason = "KEY_TOO_LONG"
 

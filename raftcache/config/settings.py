@@ -18,8 +18,8 @@ from raftcache.config.quantities import GIB, KIB, MIB, TIB
 
 # --- Ceilings: constants of the format, equal in every node of this release ---------------------------------------
 
-KEY_BYTES_CEILING = 506
-"""The highest allowed `limits.key_bytes_max`: LMDB's limit of 511 bytes, less the prefix of a stored key."""
+KEY_BYTES_CEILING = 64 * KIB
+"""The highest allowed `limits.key_bytes_max`, which is the longest key that the state machine stores."""
 
 VALUE_BYTES_CEILING = 16 * MIB
 """The highest allowed `limits.value_bytes_max`. A value must fit into one frame and one log entry; larger data belongs
@@ -563,11 +563,10 @@ class LimitsSection:
     """The settings that limit requests and the node's load. A request beyond a limit gets an error that names it."""
 
     key_bytes_max: int = _size(
-        400,
+        KEY_BYTES_CEILING,
         1,
         KEY_BYTES_CEILING,
-        description="The maximum length of a key. LMDB's own limit is 511 bytes, of which the record format takes "
-        "some; 400 leaves a margin for later formats.",
+        description="The maximum length of a key that is written. A longer key can still be read and deleted.",
     )
     value_bytes_max: int = _size(
         1 * MIB,

@@ -60,10 +60,11 @@ def draw_key(shards: list[ShardId], pick: PickKey, random: Random) -> Rounds:
     while picks:
         shard = random.choices(list(picks), [each.count for each in picks.values()])[0]
         # If the picked key has expired, take the next live one, and wrap around after the last.
-        for start_key in (picks.pop(shard).next_key, pick.lo):
+        for start_key in (picks.pop(shard).next_key, b""):
             more = True
             while more:
-                replies = yield {shard: Scan(start_key, pick.hi, limit=1, keys_only=True, namespace=pick.namespace)}
+                scan = Scan(pick.lo, pick.hi, limit=1, keys_only=True, namespace=pick.namespace, start=start_key)
+                replies = yield {shard: scan}
                 page = page_of(replies[shard])
                 if page.entries:
                     return page.entries[0].key

@@ -58,6 +58,7 @@ from raftcache.statemachine.model.layout import (
     table_end,
 )
 from raftcache.statemachine.model.limits import (
+    ASKED_KEY_BYTES_MAX,
     CEILINGS,
     KEY_BYTES_CEILING,
     KvLimits,
@@ -830,7 +831,7 @@ class StateMachine:
                     return _misrouted_failure(key, slot)
                 if not self._keys.owned[slot]:
                     return self._wrong_shard(slot)
-            if not 0 < len(key) <= KEY_BYTES_CEILING or SYSTEM_NAMESPACE < namespace < FIRST_NAMED_NAMESPACE:
+            if len(key) > ASKED_KEY_BYTES_MAX or SYSTEM_NAMESPACE < namespace < FIRST_NAMED_NAMESPACE:
                 return self._failed_check(operation)
             if absence := self._keys.namespaces.failure_if_missing(namespace):
                 return absence
@@ -858,7 +859,7 @@ class StateMachine:
         if slot != SHARD_WIDE and not (0 <= slot < SLOT_COUNT and self._keys.owned[slot]):
             return self._wrong_shard(slot)
         if (
-            max(len(operation.lo), len(operation.hi or b"")) > KEY_BYTES_CEILING
+            max(len(operation.lo), len(operation.hi or b"")) > KEY_BYTES_CEILING + 1
             or SYSTEM_NAMESPACE < operation.namespace < FIRST_NAMED_NAMESPACE
         ):
             return self._failed_check(operation)

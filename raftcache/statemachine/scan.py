@@ -1,7 +1,8 @@
 """Reads one page of a range scan over a shard's keys.
 
 Every record is verified, even if only keys or their count are requested, and the fingerprints confirm that no key is
-missing. A page has at least one entry, or has skipped expired keys, so paging always makes progress.
+missing. A page has at least one entry, or has skipped keys, so paging always makes progress. It skips expired keys, and
+long keys that lie outside the range although they begin like one of its bounds.
 """
 
 from raftcache.statemachine.model.layout import (
@@ -11,14 +12,15 @@ from raftcache.statemachine.model.layout import (
     decode_record,
 )
 from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_range
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.statemachine.tables.keys import RECORD_WORK_BYTES, KeyTable
 
-EXPIRED_KEYS_MAX = 2048
-"""A page of a scan ends after skipping this many expired keys, which takes a few milliseconds.
+SKIPPED_KEYS_MAX = 2048
+"""A page of a scan ends after skipping this many keys, which takes a few milliseconds.
 
-A million may await removal.
+A million expired keys may await removal.
 """
 SKIPPED_BYTES_MAX = 8 << 20
 """A page of a scan ends after verifying this many bytes of records without returning their values, as for expired keys
@@ -34,27 +36,32 @@ def scan(keys: KeyTable, operation: Scan, limits: KvLimits) -> ScanResult:
     """
     prefix = data_prefix(operation.namespace)
     skips_foreign = keys.has_foreign_keys and operation.namespace != SYSTEM_NAMESPACE
+    lo, hi = operation.lo, operation.hi
+    stored_lo, stored_hi = stored_range(lo, hi)
+    has_long_bound = max(len(lo), len(hi or b"")) > PLAIN_KEY_BYTES_MAX
     # The end of the namespace is the next one's prefix.
-    end = data_prefix(operation.namespace + 1) if operation.hi is None else prefix + operation.hi
+    end = data_prefix(operation.namespace + 1) if stored_hi is None else prefix + stored_hi
     entries_max = max(1, min(operation.limit, limits.scan_entries_max))
     bytes_max = min(operation.bytes_max, limits.scan_bytes_max)
     entries: list[KeyEntry] = []
     visited: list[bytes] = []
-    count = size = expired = skipped_bytes = 0
-    begin = prefix + operation.lo
+    count = size = skipped = skipped_bytes = 0
+    begin = prefix + max(stored_lo, operation.start)
     for record_key, record in keys.records.scan(begin, end):
         key = record_key[DATA_PREFIX_BYTES:]
         entry = None
         if count < entries_max and (not skips_foreign or keys.owned[slot_in(operation.namespace, key)]):
-            entry = keys.if_alive(decode_record(record_key, record))
+            stored = decode_record(record_key, record)
+            if not has_long_bound or (lo <= stored.key and (hi is None or stored.key < hi)):
+                entry = keys.if_alive(stored)
             keys.work_bytes += RECORD_WORK_BYTES + len(record)
             if entry is None or operation.keys_only or operation.count_only:
                 skipped_bytes += len(record)
             if entry is None:
-                expired += 1
+                skipped += 1
             elif not operation.count_only:
-                size += len(key) if operation.keys_only else len(key) + len(entry.value)
-        skipped_enough = expired > EXPIRED_KEYS_MAX or (len(visited) > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
+                size += len(entry.key) if operation.keys_only else len(entry.key) + len(entry.value)
+        skipped_enough = skipped > SKIPPED_KEYS_MAX or (len(visited) > 0 and skipped_bytes > SKIPPED_BYTES_MAX)
         if count >= entries_max or (count and size > bytes_max) or skipped_enough:
             keys.fingerprints.check_range(begin, record_key, visited)
             return ScanResult(keys.revision, entries, count, True, key)

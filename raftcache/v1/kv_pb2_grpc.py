@@ -222,6 +222,7 @@ class KvServiceServicer(object):
 
     def Scan(self, request, context):
         """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read.
+        Keys that agree in their first 448 bytes come in no useful order among themselves.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

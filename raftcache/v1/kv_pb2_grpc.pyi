@@ -73,7 +73,9 @@ class KvServiceStub:
     TimeToLive: _grpc.UnaryUnaryMultiCallable[_kv_pb2.TimeToLiveRequest, _kv_pb2.TimeToLiveResponse]
     """Returns a key's remaining TTL."""
     Scan: _grpc.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]
-    """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read."""
+    """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read.
+    Keys that agree in their first 448 bytes come in no useful order among themselves.
+    """
     DeleteRange: _grpc.UnaryUnaryMultiCallable[_kv_pb2.DeleteRangeRequest, _kv_pb2.DeleteRangeResponse]
     """Deletes the next part of a range of keys. Repeat it until the range is done. The user must have the rights to read
     and to write the whole range.
@@ -136,7 +138,9 @@ class KvServiceAsyncStub(KvServiceStub):
     TimeToLive: _aio.UnaryUnaryMultiCallable[_kv_pb2.TimeToLiveRequest, _kv_pb2.TimeToLiveResponse]  # type: ignore[assignment]
     """Returns a key's remaining TTL."""
     Scan: _aio.UnaryUnaryMultiCallable[_kv_pb2.ScanRequest, _kv_pb2.ScanResponse]  # type: ignore[assignment]
-    """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read."""
+    """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read.
+    Keys that agree in their first 448 bytes come in no useful order among themselves.
+    """
     DeleteRange: _aio.UnaryUnaryMultiCallable[_kv_pb2.DeleteRangeRequest, _kv_pb2.DeleteRangeResponse]  # type: ignore[assignment]
     """Deletes the next part of a range of keys. Repeat it until the range is done. The user must have the rights to read
     and to write the whole range.
@@ -250,7 +254,9 @@ class KvServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.ScanRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.ScanResponse, _abc.Awaitable[_kv_pb2.ScanResponse]]:
-        """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read."""
+        """Reads one page of a range of keys, in key order. It leaves out the keys that the user may not read.
+        Keys that agree in their first 448 bytes come in no useful order among themselves.
+        """
 
     @_abc_1.abstractmethod
     def DeleteRange(

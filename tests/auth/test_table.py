@@ -104,7 +104,7 @@ def test_odd_names_are_refused(name: str) -> None:
         (lambda table: table.with_role("r", Role((KeyGrant(Access.READ, "a*b"),))), "not the name"),
         (lambda table: table.with_role("r", Role((KeyGrant(Access.READ, ""),))), "not the name"),
         (lambda table: table.with_role("r", Role(channels=(ChannelGrant(Access.ADMIN),))), "not administered"),
-        (lambda table: table.with_role("r", prefix_role(bytes(507))), "506 bytes"),
+        (lambda table: table.with_role("r", prefix_role(bytes(449))), "448 bytes"),
         (lambda table: table.with_new_user("bob", roles=("missing",)), "no role 'missing'"),
         (lambda table: table.with_new_user("ada"), "exists already"),
         (lambda table: table.with_new_user("bob", certificate_name="ada.example"), "as user ada"),

@@ -102,7 +102,7 @@ async def test_transactions_take_one_branch(rc: Any, name: str) -> None:
 async def test_bad_requests_are_told_apart(rc: Any) -> None:
     """Each bad request raises its own error class, names the limit, and has no effect."""
     with pytest.raises(KeyTooLong) as raised:
-        await rc.put("k" * 5000, b"v")
+        await rc.put("k" * 70_000, b"v")
     assert raised.value.metadata["limit"]
     with pytest.raises(ValueTooLarge):
         await rc.put("k", bytes(2 << 20))

@@ -118,7 +118,7 @@ def test_unknown_names_in_environment_and_flags_say_where_they_stand() -> None:
         ("limits.value_bytes_max", "1GiB", '"1GiB" is out of range; the range is 1B to 16MiB'),
         ("limits.value_bytes_max", True, "true is not a number"),
         ("limits.value_bytes_max", 1.5, "1.5 is not a number"),
-        ("limits.key_bytes_max", 0, "0 is out of range; the range is 1B to 506B"),
+        ("limits.key_bytes_max", 0, "0 is out of range; the range is 1B to 64KiB"),
         ("raft.tick_ms", "1h", '"1h" is out of range; the range is 5ms to 1s'),
         ("raft.heartbeat_ticks", "2.5", '"2.5" is not a whole number'),
         ("telemetry.trace_sample_ratio", "2", '"2" is out of range; the range is 0 to 1'),

@@ -71,6 +71,7 @@ SIZES = Sizes(
     script_arguments=SCRIPT_ARGUMENTS,
     call_keys=SCALED["CALL_KEYS_MAX"],
     call_arguments=SCALED["CALL_ARGUMENTS_MAX"],
+    long_key_bytes=(64 << 10) // SCALE,
     name_bytes=48,
     value_bytes=(1 << 20) // SCALE,
     call_bytes=(4 << 20) // SCALE,

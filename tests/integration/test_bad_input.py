@@ -49,11 +49,11 @@ def put(key: bytes, value: bytes = b"v") -> kv_pb2.Operation:
 BAD = {
     "key too long": (
         "Put",
-        kv_pb2.PutRequest(key=b"k" * 401),
+        kv_pb2.PutRequest(key=b"k" * 65_537),
         "KEY_TOO_LONG",
-        ("401 bytes", "limits.key_bytes_max allows 400", "shorten"),
+        ("65537 bytes", "limits.key_bytes_max allows 65536", "shorten"),
     ),
-    "key of a read too long": ("Get", kv_pb2.GetRequest(key=b"k" * 401), "KEY_TOO_LONG", ("limits.key_bytes_max",)),
+    "key of a read too long": ("Get", kv_pb2.GetRequest(key=bytes(MIB + 1)), "KEY_TOO_LONG", ("cannot exist",)),
     "empty key": ("Put", kv_pb2.PutRequest(value=b"v"), "INVALID_REQUEST", ("the key is empty", "at least one byte")),
     "value too large": (
         "Put",
@@ -145,7 +145,7 @@ def test_limit_travels_as_facts_for_programs(kv: kv_pb2_grpc.KvServiceStub, name
 
 def test_largest_key_and_value_are_taken(kv: kv_pb2_grpc.KvServiceStub) -> None:
     """A key and a value exactly at the limit are accepted, and so is an empty value."""
-    key, value = b"k" * 400, bytes(MIB)
+    key, value = b"k" * 65_536, bytes(MIB)
     assert kv.Put(kv_pb2.PutRequest(key=key, value=value), timeout=60).succeeded
     assert value == kv.Get(kv_pb2.GetRequest(key=key), timeout=60).entry.value
     assert kv.Put(kv_pb2.PutRequest(key=b"empty"), timeout=60).succeeded
@@ -222,7 +222,7 @@ def test_bad_batch_on_a_stream_fails_alone(kv: kv_pb2_grpc.KvServiceStub) -> Non
     requests = [
         kv_pb2.PipelineRequest(request_id=1, operations=[put(b"stream")]),
         kv_pb2.PipelineRequest(request_id=2, operations=[get(b"stream")] * 1001),
-        kv_pb2.PipelineRequest(request_id=3, operations=[put(b"stream/4"), put(b"x" * 401)]),
+        kv_pb2.PipelineRequest(request_id=3, operations=[put(b"stream/4"), put(b"x" * 65_537)]),
     ]
     responses = {response.request_id: response for response in kv.Pipeline(iter(requests), timeout=60)}
     assert responses[1].results[0].put.succeeded

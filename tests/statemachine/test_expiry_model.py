@@ -32,7 +32,7 @@ from raftcache.statemachine.operations import (
     TtlKind,
     WriteResult,
 )
-from raftcache.statemachine.scan import EXPIRED_KEYS_MAX
+from raftcache.statemachine.scan import SKIPPED_KEYS_MAX
 from tests.framework.statemachine.shard import TERM, Shard, slot_for
 
 DAY_AHEAD_MS = 1_800_000_000_000
@@ -207,8 +207,8 @@ def test_expiry_index_misses_no_write_while_it_is_rebuilt() -> None:
 
 
 def test_page_ends_after_many_expired_keys() -> None:
-    """A scan ends its page after `EXPIRED_KEYS_MAX` expired keys, so that it does not block the event loop."""
-    shard, keys = Shard(), [b"%05d" % number for number in range(EXPIRED_KEYS_MAX + 5)]
+    """A scan ends its page after `SKIPPED_KEYS_MAX` expired keys, so that it does not block the event loop."""
+    shard, keys = Shard(), [b"%05d" % number for number in range(SKIPPED_KEYS_MAX + 5)]
     shard.run(PutMany(keys, keys, 1))
     shard.run(Put(b"z", b""), at_ms=1)
     page = shard.scan(Scan(b""))

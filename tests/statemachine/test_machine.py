@@ -272,12 +272,12 @@ def test_a_transaction_with_too_large_results_is_refused(shard: Shard, monkeypat
     ("operation", "reason"),
     [
         (Put(b"", b"v"), "INVALID_REQUEST"),
-        (Put(b"k" * 507, b"v"), "KEY_TOO_LONG"),
+        (Put(b"k" * 65_537, b"v"), "KEY_TOO_LONG"),
         (Put(b"k", b"v" * (kv_limits.VALUE_BYTES_CEILING + 1)), "VALUE_TOO_LARGE"),
         (Put(b"k", b"v", ttl_ms=2**64 - 1), "INVALID_REQUEST"),
         (Put(b"k", b"v", lease=1), "CROSS_SLOT"),
         (Put(b"k", b"v", namespace=2), "INVALID_REQUEST"),
-        (Delete(b""), "INVALID_REQUEST"),
+        (Delete(bytes(2 << 20)), "KEY_TOO_LONG"),
         (Put(b"k", b"v", (Condition(b"other", ConditionKind.EXISTS),)), "INVALID_REQUEST"),
         (Transaction((), (Put(b"foo", b""), Put(b"bar", b""))), "CROSS_SLOT"),
         (Transaction(), "INVALID_REQUEST"),
@@ -295,7 +295,7 @@ def test_bad_commands_in_the_log_are_failures(shard: Shard, operation: Operation
 def test_apply_holds_to_ceilings_and_not_to_settings() -> None:
     """`apply` ignores a node's configured limits, so that nodes with different settings reach the same state."""
     shard = Shard(limits=KvLimits(key_bytes_max=1, value_bytes_max=1))
-    assert done(1) == shard.one(Put(b"k" * 506, b"v" * 1000))
+    assert done(1) == shard.one(Put(b"k" * 65_536, b"v" * 1000))
 
 
 def test_a_slot_that_is_not_the_keys_is_refused(shard: Shard) -> None:
@@ -461,12 +461,12 @@ def test_the_bytes_of_a_page_are_those_of_its_keys_too(shard: Shard) -> None:
 
 def test_bounds_that_no_key_can_have_are_refused(shard: Shard) -> None:
     """A scan from beyond the longest record key must not reach the records."""
-    for scan in (Scan(b"k" * 507), Scan(b"", b"k" * 507)):
+    for scan in (Scan(b"k" * 65_538), Scan(b"", b"k" * 65_538)):
         result = shard.machine.read(scan, Slot(-1))
         assert isinstance(result, Failure)
         assert "KEY_TOO_LONG" == result.reason
-    for key in (b"", b"k" * 507):
-        assert isinstance(shard.machine.read(Get(key), slot_of(key)), Failure)
+    key = bytes(2 << 20)
+    assert isinstance(shard.machine.read(Get(key), slot_of(key)), Failure)
 
 
 # --- Log position, time, state -------------------------------------------------------------------------------------

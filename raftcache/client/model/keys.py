@@ -7,12 +7,14 @@ readers assume. `bytearray` and `memoryview` are accepted for both.
 from raftcache.errors import InvalidRequest
 
 NAME_BYTES_MAX = 200
-"""The maximum length of a cache key or tag that `cached` embeds in a key: half of the default limit for keys."""
+"""The maximum length of a cache key or tag that `cached` embeds in a key. Short keys are cheaper to store."""
 
 
-def encode_key(key: str | bytes) -> bytes:
-    """Returns a key as bytes; a `str` is encoded as UTF-8. Raises: `TypeError` for other types; `InvalidRequest` for
-    the empty key.
+def encode_key(key: str | bytes, *, may_be_empty: bool = False) -> bytes:
+    """Returns a key as bytes; a `str` is encoded as UTF-8. A key that is only looked up `may_be_empty`, and is then
+    absent.
+
+    Raises: `TypeError` for other types; `InvalidRequest` for the empty key.
     """
     if type(key) is str:
         key = key.encode()
@@ -23,7 +25,7 @@ def encode_key(key: str | bytes) -> bytes:
             key = bytes(key)
         else:
             raise TypeError(f"a key must be str or bytes, not {type(key).__name__}")
-    if not key:
+    if not key and not may_be_empty:
         raise InvalidRequest("the key is empty; it must have at least one byte", metadata={"field": "key"})
     return key
 

@@ -126,7 +126,7 @@ def get(key: str | bytes, *, max_age: Duration | None = None) -> Operation[Entry
     With `max_age`, the nearest replica serves the read if it is at most that many seconds behind. Otherwise the leader
     does.
     """
-    data = encode_key(key)
+    data = encode_key(key, may_be_empty=True)
     message = kv_pb2.GetRequest(key=data)
     if max_age is not None:
         message.max_age_ms = min(to_milliseconds("max_age", max_age), AGE_UNKNOWN_MS - 1)
@@ -214,7 +214,7 @@ def delete(
 
     Raises: `ConditionFailed` with the stored entry; `AmbiguousResult`.
     """
-    data = encode_key(key)
+    data = encode_key(key, may_be_empty=True)
     message = kv_pb2.DeleteRequest(key=data)
     if return_previous:
         message.return_previous = True
@@ -410,7 +410,7 @@ def touch(key: str | bytes, ttl: Ttl, *, sliding: bool = False) -> Operation[boo
 
     The key's version and revision do not change. Raises: `AmbiguousResult`.
     """
-    data = encode_key(key)
+    data = encode_key(key, may_be_empty=True)
     message = kv_pb2.TouchRequest(key=data)
     fill_expiry(message, ttl, sliding=sliding)
     return Operation(TOUCH, message, (data,), len(data))
@@ -430,7 +430,7 @@ def ttl(key: str | bytes) -> Operation[float | None]:
     """Returns the seconds until a key expires: `math.inf` if it has no TTL, and None if it does not exist. This does
     not renew a sliding TTL.
     """
-    data = encode_key(key)
+    data = encode_key(key, may_be_empty=True)
     return Operation(TTL, kv_pb2.TimeToLiveRequest(key=data), (data,), len(data))
 
 

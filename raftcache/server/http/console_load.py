@@ -22,6 +22,7 @@ from raftcache.node.node import Node
 from raftcache.server.http.console_api import Document
 from raftcache.shard.routing.hot_keys import KeySampler, NamespacedKey
 from raftcache.shard.rpc.declaration import Rpc
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.telemetry.metrics import Metrics
 
@@ -177,7 +178,7 @@ def with_key_names(document: Document, is_visible: Callable[[str, bytes], bool])
     if "hot_keys" not in document:
         return document
     hot_keys = [
-        each | {"key": printable(each["key"]) if is_visible(each["namespace"] or "", each["key"]) else None}
+        each | {"key": _key_name(each["key"]) if is_visible(each["namespace"] or "", each["key"]) else None}
         for each in document["hot_keys"]
     ]
     return document | {"hot_keys": hot_keys}
@@ -193,6 +194,11 @@ def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:
         known = ([value for value in window if value is not None] for window in windows)
         cluster[name] = [round(sum(values), 1) if name == _RATE else max(values, default=None) for values in known]
     return cluster
+
+
+def _key_name(key: bytes) -> str:
+    """Returns the stored key of a hot key as text. Of a long key only the beginning is known, followed by an ellipsis."""
+    return printable(key[:PLAIN_KEY_BYTES_MAX]) + ("…" if len(key) > PLAIN_KEY_BYTES_MAX else "")
 
 
 def printable(key: bytes) -> str:

@@ -27,12 +27,14 @@ from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     TABLE_DATA,
     data_prefix,
+    decode_record,
     expiry_of,
     namespace_of,
     slot_of_record,
     table_end,
 )
 from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     Append,
@@ -60,6 +62,7 @@ from raftcache.statemachine.operations import (
     TtlKind,
 )
 from raftcache.statemachine.operations.internal.system import SystemOperation
+from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.meta import AppliedState
 from raftcache.storage.lmdb.records import LmdbRecords
 
@@ -101,7 +104,8 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
     if partial is not None:
         if not state.has_metadata and not machine.time_of_day_ms:
             # Without the wall-clock time, nobody can tell when a key with a TTL expires.
-            partial.lose([key for key, value in records.scan(TABLE_DATA, table_end(TABLE_DATA)) if expiry_of(value)])
+            stored = records.scan(TABLE_DATA, table_end(TABLE_DATA))
+            partial.lose([_whole_key(key, record) for key, record in stored if expiry_of(record)])
             machine.flush()
         state.loss.keys = sorted(partial.lost)
         replace(AppliedState.load(records), applied_index=index).store(records)
@@ -159,7 +163,7 @@ class _PartialReplay:
         command may have written, and adds them to `lost`.
         """
         operation, stamp = command.operation, command.stamp
-        written = _written_keys(operation)
+        written = _written_keys(operation, self._machine.table)
         if isinstance(operation, Evict) and not operation.keys:
             self._exhausted.add(operation.namespace)
         if not (self._state.has_metadata and self._is_certain(operation, written) and self._is_trusted(stamp)):
@@ -196,9 +200,9 @@ class _PartialReplay:
         """Returns whether the state has the true value of the stored `key`, or its true absence."""
         if key in self._rewritten:
             return True
-        if key in self.lost or key in self._state.leased_keys:
-            return False
         name = key[DATA_PREFIX_BYTES:]
+        if key in self.lost or key[:DATA_PREFIX_BYTES] + stored_key(name) in self._state.leased_keys:
+            return False
         return slot_of_record(key) not in self._incomplete_slots or bool(
             self._machine.table.stored(name, namespace_of(key))
         )
@@ -225,13 +229,23 @@ class _PartialReplay:
         return results
 
 
-def _written_keys(operation: Operation) -> list[bytes]:
+def _whole_key(record_key: bytes, record: bytes) -> bytes:
+    """Returns `record_key` with the whole key of its record in place of the stored key, which differs if it is long."""
+    return record_key[:DATA_PREFIX_BYTES] + decode_record(record_key, record).key
+
+
+def _written_keys(operation: Operation, table: KeyTable) -> list[bytes]:
     """Returns the stored keys that `operation` may change, except for leases, leased keys and keys that have
-    expired.
+    expired. A long key is returned whole; `table` has it if the operation names only its folded form.
     """
     if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge)):
         return []
     prefix = data_prefix(getattr(operation, "namespace"))  # noqa: B009 - only the subclasses declare it
+    if isinstance(operation, Evict):
+        long_keys = [key for key in operation.keys if len(key) > PLAIN_KEY_BYTES_MAX]
+        found = [table.stored_under(key, operation.namespace) for key in long_keys]
+        plain = [key for key in operation.keys if len(key) <= PLAIN_KEY_BYTES_MAX]
+        return [prefix + key for key in plain + [entry.key for entry in found if entry is not None]]
     if isinstance(operation, Restore):
         return [prefix + saved.key for saved in operation.keys]
     writes = [access for access in operation.accesses() if access.writes and not access.is_lock]

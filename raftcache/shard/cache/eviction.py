@@ -38,7 +38,7 @@ SLACK_BYTES: Final = 4 << 20
 one round of eviction, unless clients fill whole entries.
 """
 VICTIMS_MAX: Final = 2048
-"""The most victims in one `Evict`. With the longest keys, that is less than a megabyte."""
+"""The most victims in one `Evict`. With the longest stored keys, that is a megabyte."""
 VICTIMS_BYTES_MAX: Final = 4 << 20
 """The most record bytes that one `Evict` removes. Each victim's record is read and verified."""
 VICTIMS_MIN: Final = 32

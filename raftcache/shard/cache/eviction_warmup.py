@@ -30,7 +30,7 @@ from raftcache.shard.rpc.endpoint import OnResponse
 from raftcache.shard.rpc.messages import EVICTION_ORDER, EvictionOrderRequest
 from raftcache.shard.settings import MS
 from raftcache.statemachine.indexes.eviction_policy import EvictionPolicy, S3FifoPolicy
-from raftcache.statemachine.model.layout import data_prefix, decode_record
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
 from raftcache.statemachine.tables.keys import KeyTable
 from raftcache.statemachine.tables.namespaces import Eviction
 
@@ -66,7 +66,7 @@ class WarmupTask:
     copying: bool = False
     """Whether the first source has already sent a page of keys."""
     next_key: bytes = b""
-    """The key at which the scan of the stored records continues."""
+    """The stored key at which the scan of the stored records continues."""
 
 
 class EvictionWarmup:
@@ -228,9 +228,9 @@ def _add_received(task: WarmupTask) -> None:
     policy, size = task.policy, 0
     while task.received and size < STEP_BYTES:
         key, score = task.received.popleft()
-        entry = task.table.stored(key, task.namespace)
+        entry = task.table.stored_under(key, task.namespace)
         if entry is not None and not entry.lease:
-            size += len(entry.value)
+            size += len(entry.key) + len(entry.value)
             policy.add_copied(key, score)
 
 
@@ -242,11 +242,11 @@ def _add_stored(task: WarmupTask) -> None:
     if policy.queues.count < task.table.namespaces.usage(namespace).keys:
         records = task.table.records.scan(data_prefix(namespace) + task.next_key, data_prefix(namespace + 1))
         for count, (record_key, record) in enumerate(records):
-            entry = decode_record(record_key, record)
+            key, entry = record_key[DATA_PREFIX_BYTES:], decode_record(record_key, record)
             if count == STEP_KEYS or size >= STEP_BYTES:
-                task.next_key = entry.key
+                task.next_key = key
                 return
             size += len(record)
             if not entry.lease:
-                policy.add_found(entry.key, max(0, task.revision - entry.mod_revision))
+                policy.add_found(key, max(0, task.revision - entry.mod_revision))
     policy.complete = True

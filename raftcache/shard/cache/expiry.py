@@ -25,6 +25,7 @@ from raftcache.shard.routing.internal_proposals import InternalProposals
 from raftcache.shard.settings import MS
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.lease_records import LEASES
+from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.operations import DEFAULT_NAMESPACE, Expire, Renew, Result
 
 KEYS_PER_ENTRY: Final = 64
@@ -172,7 +173,7 @@ class KeyExpirer:
         if full := self._space.delete_refusal(replica):
             self._on_renewed(replica, names, StorageFull(full))
         else:
-            renew = Renew(replica.raft.term, [name[1] for name in names if name is not None], namespace)
+            renew = Renew(replica.raft.term, [stored_key(name[1]) for name in names if name is not None], namespace)
             self._proposals.propose(replica.shard, renew, partial(self._on_renewed, replica, names))
 
     def _on_renewed(

@@ -5,7 +5,8 @@ operations, and each sample counts for its gap. So a quiet node is exact, and ti
 the load: a million operations take about 4,500 samples. The gaps are random, because a fixed one could fall in step
 with a client's loop.
 
-Caveats: a transaction counts for one of its keys. Scans, leases and locks count for no key.
+Caveats: a transaction counts for one of its keys. Scans, leases and locks count for no key. A long key is reported
+as its stored key, which has the same beginning and slot, so that a sample takes little memory.
 """
 
 from collections.abc import Sequence
@@ -13,6 +14,8 @@ from random import Random
 from typing import Final
 
 from raftcache.shard.request import ReplySink, Request, Submitter
+from raftcache.statemachine.model.limits import KEY_BYTES_CEILING
+from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.operations import KeyOperation, Operation, PutMany, Transaction
 from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, OptimisticCommit
 
@@ -65,8 +68,9 @@ class KeySampler:
         """Credits the key of `operation` with all operations since the last sample, to estimate how hot it is, and
         chooses at random which operation to sample next.
         """
-        key = self._key_of(operation)
-        if key is not None:
+        found = self._key_of(operation)
+        if found is not None and len(found[1]) <= KEY_BYTES_CEILING:
+            key = found[0], stored_key(found[1])
             self._counts[key] = self._counts.get(key, 0) + self._next_sample - self._last_sample
         self._last_sample = self._next_sample
         self._next_sample += 1 + int(self._random.random() * (self._next_sample // RESOLUTION))

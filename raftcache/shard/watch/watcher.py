@@ -15,6 +15,7 @@ from raftcache.auth.permissions import PrefixSet
 from raftcache.errors import RaftCacheError
 from raftcache.ids import ShardId
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition
 from raftcache.statemachine.tables.changes import Change, ChangeKind
@@ -43,8 +44,10 @@ class WatchFilter:
         return self.hi is not None and self.hi == self.lo + b"\0"
 
     def common_prefix(self) -> bytes:
-        """Returns a prefix, possibly empty, with which every key in the range begins."""
-        lo, hi = self.lo, self.hi or b""
+        """Returns a prefix, possibly empty, with which every key in the range begins. It is at most as long as a key
+        that is stored as it is, because each change is looked up once for every length of prefix.
+        """
+        lo, hi = self.lo[:PLAIN_KEY_BYTES_MAX], self.hi or b""
         shared = 0
         while shared < min(len(lo), len(hi)) and lo[shared] == hi[shared]:
             shared += 1

@@ -1,14 +1,14 @@
 """The expiry index: a shard's keys with a TTL, soonest first. It tells the leader what to remove, and decides no state.
 
-The index lives in memory on every replica, and takes about 12 bytes plus the key for each key with a TTL. On disk it
-would cost each put two more records. After a state is loaded, `ExpiryIndex.extend` rebuilds it from the records, a few
-at a time. Until then expired keys are hidden as usual, and removed later.
+The index lives in memory on every replica, and takes about 12 bytes plus the stored key for each key with a TTL. On
+disk it would cost each put two more records. After a state is loaded, `ExpiryIndex.extend` rebuilds it from the
+records, a few at a time. Until then expired keys are hidden as usual, and removed later.
 """
 
 from typing import Final
 
 from raftcache.statemachine.indexes.scored_keys import ScoredKeySet
-from raftcache.statemachine.model.layout import data_prefix, decode_record
+from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, data_prefix, decode_record
 from raftcache.statemachine.model.records import Records
 
 EXTEND_RECORDS: Final = 512
@@ -89,8 +89,9 @@ class ExpiryIndex:
             size += len(record)
             entry = decode_record(record_key, record)
             if entry.expiry_ms:
-                if not order.has(entry.expiry_ms, entry.key):
-                    order.add(entry.expiry_ms, entry.key)
+                key = record_key[DATA_PREFIX_BYTES:]
+                if not order.has(entry.expiry_ms, key):
+                    order.add(entry.expiry_ms, key)
                 if entry.lease:
-                    self.leased[namespace, entry.key] = entry.expiry_ms
+                    self.leased[namespace, key] = entry.expiry_ms
         del self._unindexed[0]

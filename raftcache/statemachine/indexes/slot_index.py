@@ -30,7 +30,7 @@ IDLE_TICKS_MAX: Final = 600
 
 
 def cursor_of(key: bytes) -> int:
-    """Returns the key's position in a scan by slot: its slot followed by a hash.
+    """Returns the position of a stored key in a scan by slot: its slot followed by a hash.
 
     It is never 0, which ends a scan. Several keys may have the same position.
     """
@@ -64,7 +64,7 @@ class SlotIndex:
         return self._next == self._end
 
     def update(self, key: bytes, *, exists: bool) -> None:
-        """Adds `key` to the index if it `exists`, and removes it otherwise."""
+        """Adds the stored key `key` to the index if it `exists`, and removes it otherwise."""
         cursor = cursor_of(key)
         if not exists:
             self.keys.discard(cursor, key)

@@ -4,10 +4,10 @@
 - `limits`: size limits of keys, values and transactions, and the functions that check them.
 - `ttl`: the kinds of TTL that a write can ask for, and the `Lifetime` that a record stores.
 - `results`: what operations return.
-- `result_codec`: the binary format of results and errors.
-- `key_column`: the binary format of a list of keys.
+- `result_codec`: the binary format of results, errors and lists of keys.
 - `records`: the `Records` interface, which a storage engine implements.
 - `layout`: the format and checksum of stored records.
+- `long_keys`: how a key that is too long for the storage engine is stored.
 - `lease_records`: the format of the records of leases, locks and fences.
 - `collection_records`: the format of the records of hashes, lists and the other collections.
 - `splices`: how the log describes the change of one page of a collection.

@@ -11,9 +11,13 @@ from raftcache.statemachine.model.layout import (
     COLLECTION,
     DATA_PREFIX_BYTES,
     HASH_BYTES,
+    KEY_LENGTH_BYTES,
+    LONG_KEY,
     RECORD_BYTES_MIN,
+    long_key_bytes,
     value_offset,
 )
+from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES, PLAIN_KEY_BYTES_MAX
 
 PAGE_BYTES: Final = 4096
 PAGE_HEAD_BYTES: Final = 16
@@ -33,6 +37,8 @@ def footprint(key_bytes: int, value_bytes: int) -> int:
     It estimates their space on disk.
     """
     node, record = NODE_BYTES + key_bytes, RECORD_BYTES + value_bytes
+    if key_bytes > PLAIN_KEY_BYTES_MAX:
+        node, record = NODE_BYTES + FOLDED_KEY_BYTES, record + KEY_LENGTH_BYTES + key_bytes
     if node + record <= INLINE_BYTES_MAX:
         return _part_of_leaf(node + record)
     return _part_of_leaf(node + 8) + (PAGE_HEAD_BYTES + record + PAGE_BYTES - 1) // PAGE_BYTES * PAGE_BYTES
@@ -43,6 +49,8 @@ def record_footprint(key_bytes: int, record: bytes) -> int:
     if not record[1]:
         return footprint(key_bytes, len(record) - RECORD_BYTES_MIN)
     at = value_offset(record)
+    if record[1] & LONG_KEY:
+        key_bytes = long_key_bytes(record)
     if record[1] & COLLECTION:
         return collection_footprint(key_bytes, record[at : at + 9])
     return footprint(key_bytes, len(record) - at - HASH_BYTES)

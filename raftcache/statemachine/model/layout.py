@@ -1,7 +1,7 @@
 """The format of a shard's stored records.
 
 A *record key* is a one-byte table, then for user data the namespace (u32), then the key. It has at most 511 bytes,
-which is LMDB's limit. The tables, in scan order:
+which is LMDB's limit, so a long key is folded (`long_keys.py`). The tables, in scan order:
 
     D   data        D namespace key      -> a key's record, see `decode_record`
     H   hashes      H page               -> counts and hashes of a page of slots (`tables/state_hash.py`)
@@ -63,11 +63,16 @@ SLIDING: Final = 0x02
 """The record flag which says that a sliding TTL follows the expiry. It is only valid together with `HAS_LIFETIME`."""
 COLLECTION: Final = 0x04
 """The record flag which says that the value is the root of a collection (see `collection_records`)."""
+LONG_KEY: Final = 0x08
+"""The record flag which says that the key is stored folded, and that its length (u32) and the whole key precede the
+value.
+"""
 _LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
 _MOD_REVISION: Final = Struct(">10xQ")
 _HEAD_BYTES: Final[int] = RECORD_HEAD.size
 _EXPIRY_AT: Final = RECORD_HEAD.size + 8
 
+KEY_LENGTH_BYTES: Final = 4
 HASH_BYTES: Final = 8
 RECORD_BYTES_MIN: Final = RECORD_HEAD.size + HASH_BYTES
 LARGE_RECORD_BYTES: Final = 16 << 10
@@ -177,13 +182,15 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
         )
     if version > RECORD_VERSION:
         raise newer_version_error(f"the record under {record_key[:80]!r}", found=version, known=RECORD_VERSION)
-    form = _LIFETIMES.get(flags & ~COLLECTION)
+    form = _LIFETIMES.get(flags & (HAS_LIFETIME | SLIDING))
     at = value_offset(record)
-    if version != RECORD_VERSION or (form is None and flags != COLLECTION) or len(record) < at + HASH_BYTES:
+    known = COLLECTION | LONG_KEY | (0 if form is None else HAS_LIFETIME | SLIDING)
+    if version != RECORD_VERSION or flags & ~known or len(record) < at + HASH_BYTES:
         raise damaged_record_error(
             record_key, record, f"has version {version} and flags {flags:#x}, which no release wrote"
         )
-    entry = KeyEntry(record_key[DATA_PREFIX_BYTES:], record[at:-HASH_BYTES], writes, create_revision, mod_revision)
+    key = long_key_of(record) if flags & LONG_KEY else record_key[DATA_PREFIX_BYTES:]
+    entry = KeyEntry(key, record[at:-HASH_BYTES], writes, create_revision, mod_revision)
     if form is not None:
         lifetime = form.unpack_from(record, RECORD_HEAD.size)
         entry.lease, entry.expiry_ms = lifetime[0], lifetime[1]
@@ -198,8 +205,29 @@ def decode_record(record_key: bytes, record: bytes) -> KeyEntry:
 
 def value_offset(record: bytes) -> int:
     """Returns the offset at which the value begins in the stored record of a key."""
-    flags = record[1]
+    at = _lifetime_end(record[1])
+    return at + KEY_LENGTH_BYTES + long_key_bytes(record) if record[1] & LONG_KEY else at
+
+
+def _lifetime_end(flags: int) -> int:
+    """Returns the offset at which the head and the lifetime end in a key's record with these flags."""
     return _HEAD_BYTES + (16 if flags & HAS_LIFETIME else 0) + (8 if flags & SLIDING else 0)
+
+
+def encode_long_key(key: bytes) -> bytes:
+    """Returns the bytes that hold the whole `key` in a record with the flag `LONG_KEY`."""
+    return len(key).to_bytes(KEY_LENGTH_BYTES, "big") + key
+
+
+def long_key_bytes(record: bytes) -> int:
+    """Returns the length of the whole key in a record with the flag `LONG_KEY`."""
+    at = _lifetime_end(record[1])
+    return int.from_bytes(record[at : at + KEY_LENGTH_BYTES], "big")
+
+
+def long_key_of(record: bytes) -> bytes:
+    """Returns the whole key in a record with the flag `LONG_KEY`."""
+    return record[_lifetime_end(record[1]) + KEY_LENGTH_BYTES : value_offset(record)]
 
 
 def verify_record(record_key: bytes, record: bytes) -> int:

@@ -21,7 +21,7 @@ from typing import Final
 from raftcache.errors import CrossSlot
 from raftcache.ids import Slot, UserId
 from raftcache.statemachine.model.limits import check_integer, describe_key
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in
+from raftcache.statemachine.model.slots import SLOT_COUNT, bytes_with_crc, slot_in
 
 LEASES: Final = 2
 MEMBERS: Final = 3
@@ -30,6 +30,8 @@ FENCES: Final = 5
 
 LEASE_KEYS_MAX: Final = 256
 """The most keys of one lease. With small values, removing that many blocks the event loop for a few milliseconds."""
+LEASE_KEY_BYTES_MAX: Final = 256 << 10
+"""The most bytes in the encoded list of a lease's keys, which each new key rewrites. Only long keys reach it."""
 LOCK_CLAIMS_MAX: Final = 1024
 """The most claims to one lock, counting the holder and the waiters.
 
@@ -62,7 +64,6 @@ it.
 """
 NO_MEMBERS: Final = _SEPARATOR
 """The encoded key list of a lease without keys."""
-_CRC_POLYNOMIAL: Final = 0x11021
 
 LeasedKey = tuple[int, bytes]
 """A key that is attached to a lease, as `(namespace, key)`."""
@@ -125,15 +126,9 @@ def check_lease(lease: int, namespace: int, key: bytes) -> None:
 
 @cache
 def tag_of(slot: int) -> bytes:
-    """Returns a hash tag, two bytes in braces, that puts any key with this prefix into `slot`.
-
-    It runs the CRC backwards.
-    """
+    """Returns a hash tag, two bytes in braces, that puts any key with this prefix into `slot`."""
     for crc in range(slot, 1 << 16, SLOT_COUNT):
-        number = crc
-        for _ in range(16):
-            number = (number ^ _CRC_POLYNOMIAL if number & 1 else number) >> 1
-        tag = number.to_bytes(2, "big")
+        tag = bytes_with_crc(crc)
         if b"}" not in tag:
             return b"{" + tag + b"}"
     raise AssertionError(f"slot {slot} has no tag")
@@ -172,10 +167,12 @@ def decode_members(listed: bytes) -> list[LeasedKey]:
     return [(int.from_bytes(item[:4]), item[4:]) for item in sorted(found)]
 
 
-def count_members(listed: bytes, joining: list[LeasedKey]) -> int:
-    """Returns how many keys a lease's encoded key list would have after adding those of `joining` that it lacks."""
-    added = [member for member in joining if _SEPARATOR + _encode_member(member) not in listed]
-    return listed.count(_SEPARATOR) - 1 + len(added)
+def measure_members(listed: bytes, joining: list[LeasedKey]) -> tuple[int, int]:
+    """Returns how many keys and bytes a lease's encoded key list would have after adding those of `joining` that it
+    lacks.
+    """
+    added = [item for item in map(_encode_member, joining) if _SEPARATOR + item not in listed]
+    return listed.count(_SEPARATOR) - 1 + len(added), len(listed) + sum(map(len, added))
 
 
 def with_member(listed: bytes, member: LeasedKey) -> bytes:

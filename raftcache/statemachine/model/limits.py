@@ -14,16 +14,18 @@ from dataclasses import dataclass
 from raftcache.errors import ConfigError, InvalidRequest, KeyTooLong, ValueTooLarge
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import (
-    DATA_PREFIX_BYTES,
     DEFAULT_NAMESPACE,
     FIRST_NAMED_NAMESPACE,
-    RECORD_KEY_BYTES_MAX,
     SYSTEM_NAMESPACE,
 )
 from raftcache.statemachine.model.slots import SLOT_COUNT
 
-KEY_BYTES_CEILING = RECORD_KEY_BYTES_MAX - DATA_PREFIX_BYTES
-"""The longest key that the format allows: LMDB's 511 bytes minus the table and namespace prefix."""
+KEY_BYTES_CEILING = 64 << 10
+"""The longest key that can be stored. Finding its slot and its record takes half a millisecond."""
+ASKED_KEY_BYTES_MAX = 1 << 20
+"""The longest key that a read or a delete may name. Even a key that cannot exist has to be hashed to find its shard,
+which takes 4 ms at this length.
+"""
 VALUE_BYTES_CEILING = 16 << 20
 """The largest value that the format allows.
 
@@ -65,7 +67,7 @@ SHOWN_BYTES = 64
 class KvLimits:
     """The configured size limits of keys, values, transactions, scans and sessions. Sizes are in bytes."""
 
-    key_bytes_max: int = 400
+    key_bytes_max: int = KEY_BYTES_CEILING
     value_bytes_max: int = 1 << 20
     """The largest value.
 
@@ -160,7 +162,7 @@ def describe_key(key: bytes) -> str:
 
 
 def check_key(key: bytes, limits: KvLimits) -> None:
-    """Raises `InvalidRequest` if `key` is empty, and `KeyTooLong` if it exceeds the limit."""
+    """Checks a key that may be created. Raises: `InvalidRequest` if it is empty, `KeyTooLong` beyond the limit."""
     if not key:
         raise InvalidRequest("the key is empty; keys have at least one byte")
     if len(key) > limits.key_bytes_max:
@@ -168,6 +170,18 @@ def check_key(key: bytes, limits: KvLimits) -> None:
             f"the key {describe_key(key)} has {len(key)} bytes; limits.key_bytes_max allows {limits.key_bytes_max}: shorten "
             f"it, or put a hash of the long part in its place",
             metadata=limit_metadata("key_bytes_max", limits.key_bytes_max, len(key)),
+        )
+
+
+def check_asked_key(key: bytes) -> None:
+    """Checks a key that is only read, deleted or given a TTL. One that cannot exist is valid, and counts as absent.
+
+    Raises: `KeyTooLong` beyond `ASKED_KEY_BYTES_MAX`.
+    """
+    if len(key) > ASKED_KEY_BYTES_MAX:
+        raise KeyTooLong(
+            f"the key {describe_key(key)} cannot exist, and a request may name none of over {ASKED_KEY_BYTES_MAX} bytes",
+            metadata={"limit": str(ASKED_KEY_BYTES_MAX), "actual": str(len(key))},
         )
 
 

@@ -14,7 +14,6 @@ from typing import assert_never
 from raftcache import errors
 from raftcache.errors import OutcomeUnknown, RaftCacheError, Unavailable
 from raftcache.ids import Revision
-from raftcache.statemachine.model.key_column import encode_column, read_column
 from raftcache.statemachine.model.layout import MalformedBytes, newer_version_error
 from raftcache.statemachine.model.results import (
     VALUE_TYPES,
@@ -139,6 +138,27 @@ def decode_outcome(data: bytes) -> Result | RaftCacheError:
     if at != len(data):
         raise MalformedBytes(f"the result has {len(data)} bytes, and ends at {at}")
     return outcome
+
+
+def encode_column(keys: list[bytes]) -> bytes:
+    """Encodes `keys` as all their lengths (u32) followed by all their bytes. The caller stores their count."""
+    return b"".join([pack(f">{len(keys)}I", *map(len, keys)), *keys])
+
+
+def read_column(data: bytes, at: int, count: int) -> tuple[list[bytes], int]:
+    """Decodes `count` keys at offset `at`, and returns them with the offset of their end.
+
+    The caller must check that the end lies within `data`.
+
+    Raises: `struct.error`.
+    """
+    lengths: tuple[int, ...] = unpack_from(f">{count}I", data, at)
+    at += 4 * count
+    keys = []
+    for length in lengths:
+        keys.append(data[at : at + length])
+        at += length
+    return keys, at
 
 
 # --- Encoding ----------------------------------------------------------------------------------------------------

@@ -8,6 +8,7 @@ from enum import IntEnum
 from typing import Final, assert_never
 
 from raftcache.ids import Revision
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 
 RESULT_OVERHEAD_BYTES: Final = 200
 """The approximate memory of the Python objects of one result, or of one entry in it."""
@@ -120,7 +121,7 @@ class IncrementResult:
 class ScanResult:
     """One page of a scan. `count` is the number of matching keys on this page.
 
-    If `more` is true, the next page starts at `next_key`.
+    If `more` is true, `next_key` is the stored key at which the next page starts: pass it as `Scan.start`.
     """
 
     revision: Revision
@@ -197,20 +198,25 @@ Result = (
 )
 
 
+def entry_bytes(entry: KeyEntry) -> int:
+    """Returns the bytes of the value of `entry`, plus those of its key if that is too long to be stored as it is."""
+    return len(entry.value) + (len(entry.key) if len(entry.key) > PLAIN_KEY_BYTES_MAX else 0)
+
+
 def value_bytes(result: Result) -> int:
-    """Returns the total bytes of the values in `result`."""
+    """Returns the total bytes of the values in `result`, and of its keys that are long enough to matter."""
     match result:
         # The result of a plain put: most results are.
         case WriteResult(previous=None, current=None):
             return 0
         case GetResult():
-            return 0 if result.entry is None else len(result.entry.value)
+            return 0 if result.entry is None else entry_bytes(result.entry)
         case WriteResult():
-            return sum(len(entry.value) for entry in (result.previous, result.current) if entry is not None)
+            return sum(entry_bytes(entry) for entry in (result.previous, result.current) if entry is not None)
         case ScanResult():
-            return sum(len(entry.value) for entry in result.entries)
+            return sum(entry_bytes(entry) for entry in result.entries)
         case LeaseResult():
-            return sum(map(len, result.keys))
+            return sum(map(len, result.keys)) + len(result.terms)
         case LockResult():
             return len(result.value)
         case TransactionResult():

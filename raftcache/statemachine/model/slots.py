@@ -30,6 +30,7 @@ near `SLOT_COUNT` divided by the golden ratio, so that a few numbers in a row re
 """
 
 _OPENING_BRACE: Final = 0x7B
+_CRC_POLYNOMIAL: Final = 0x11021
 
 
 def slot_of(key: bytes) -> Slot:
@@ -45,6 +46,13 @@ def slot_of(key: bytes) -> Slot:
     # binascii's CRC of binhex is CRC-16/XMODEM (polynomial 0x1021, start 0, not reflected), and written in C.
     # Unwrapped: calling `Slot` would cost as much as the CRC, and this runs for every request.
     return crc_hqx(key, 0) & (SLOT_COUNT - 1)  # type: ignore[return-value]
+
+
+def bytes_with_crc(crc: int) -> bytes:
+    """Returns the two bytes whose CRC-16 is `crc`. It runs the CRC backwards."""
+    for _ in range(16):
+        crc = (crc ^ _CRC_POLYNOMIAL if crc & 1 else crc) >> 1
+    return crc.to_bytes(2, "big")
 
 
 def is_pinned(namespace: int) -> bool:

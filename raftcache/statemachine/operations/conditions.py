@@ -11,8 +11,8 @@ from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.statemachine.model.layout import MalformedBytes
 from raftcache.statemachine.model.limits import (
     KvLimits,
+    check_asked_key,
     check_integer,
-    check_key,
     check_value,
     describe_key,
     limit_metadata,
@@ -86,7 +86,7 @@ class Condition:
 
     def check(self, limits: KvLimits) -> None:
         """Raises `InvalidRequest` if the condition is malformed or exceeds the limits."""
-        check_key(self.key, limits)
+        check_asked_key(self.key)
         check_value(self.value, limits)
         check_integer("number of a condition", self.number, lo=0)
         if self.kind is ConditionKind.GUARD and not (self.number and self.value):

@@ -23,6 +23,7 @@ from raftcache.statemachine.model.lease_records import (
     slot_of_lease,
 )
 from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace
+from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.requester import ANONYMOUS, LeaseScope, Requester
 from raftcache.statemachine.model.results import LeaseResult, LockResult, Result, WriteResult
 from raftcache.statemachine.model.slots import slot_in
@@ -241,7 +242,7 @@ class GetLease(_LeaseIdOperation):
         members = [
             (namespace, key)
             for namespace, key in decode_members(table.lease_members(self.lease))
-            if namespace in table.namespaces.shares and not _is_expired(table, key, namespace)
+            if namespace in table.namespaces.shares and not _is_expired(table, stored_key(key), namespace)
         ]
         keys, namespaces = [member[1] for member in members], [member[0] for member in members]
         return LeaseResult(table.revision, self.lease, terms.ttl_ms, left_ms, keys, namespaces, terms.encode())
@@ -414,7 +415,7 @@ class ObserveLock(LeaseOperation):
 
 
 def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
-    """Returns whether a key of a living lease has run out of its own TTL.
+    """Returns whether the key of a living lease with the stored key `key` has run out of its own TTL.
 
     The key's record is read only while the expiry index is still being built, after a restart.
     """

@@ -1,7 +1,7 @@
 """The base classes of all operations. Other code calls their methods, and need not know any operation by name.
 
 Rules of this file:
-- An operation is a plain dataclass. `None` means absent, `b""` is a legal value, and an empty key is illegal.
+- An operation is a plain dataclass. `None` means absent, `b""` is a legal value, and an empty key never exists.
 - Ranges are half-open `[lo, hi)`, and `hi=None` means no upper bound.
 - Times are milliseconds, and 0 means none.
 """
@@ -13,7 +13,7 @@ from typing import Final
 from raftcache.feature_level import BASE
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, SYSTEM_NAMESPACE, MalformedBytes
-from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace
+from raftcache.statemachine.model.limits import KvLimits, check_asked_key, check_key, check_namespace
 from raftcache.statemachine.model.requester import Requester
 from raftcache.statemachine.model.results import GetResult, IncrementResult, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
@@ -178,11 +178,14 @@ class KeyOperation(Operation):
 
     def check_key(self, limits: KvLimits, *, internal: bool) -> Slot:
         """Validates the operation's key and namespace, and returns the key's slot, or `SHARD_WIDE` in the system
-        namespace.
+        namespace. The limit on keys holds only for an operation that may create its key.
 
         Raises: `InvalidRequest`.
         """
-        check_key(self.key, limits)
+        if self.grows():
+            check_key(self.key, limits)
+        else:
+            check_asked_key(self.key)
         if self.namespace == DEFAULT_NAMESPACE:
             return slot_of(self.key)
         check_namespace(self.namespace, internal=internal)

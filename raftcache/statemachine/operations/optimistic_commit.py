@@ -17,7 +17,7 @@ from struct import Struct
 from raftcache.errors import BatchTooLarge, InvalidRequest
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
-from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace, limit_metadata
+from raftcache.statemachine.model.limits import KvLimits, check_asked_key, check_namespace, limit_metadata
 from raftcache.statemachine.model.results import KeyEntry, WriteResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT, slot_in
 from raftcache.statemachine.operations.conditions import CONDITION_OVERHEAD_BYTES
@@ -101,7 +101,7 @@ class OptimisticCommit(Operation):
         check_namespace(self.namespace, internal=False)
         slots = [change.check(limits) for change in self.changes]
         for key, _ in self.seen:
-            check_key(key, limits)
+            check_asked_key(key)
             slots.append(slot_in(self.namespace, key))
         if not 0 <= self.slot < SLOT_COUNT or slots.count(self.slot) != len(slots):
             raise InvalidRequest(f"the keys of a commit must lie in its slot, {self.slot}")

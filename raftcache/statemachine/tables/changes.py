@@ -23,6 +23,7 @@ from typing import Final
 
 from raftcache.ids import Index, Revision
 from raftcache.statemachine.model.layout import data_prefix, decode_record
+from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.results import KeyEntry
 
 DATA_BYTES_MAX: Final = 72 << 20
@@ -59,11 +60,15 @@ class Change:
 
     def before(self) -> KeyEntry | None:
         """Returns the key as it was before the change, or None if it was absent."""
-        return None if self.old is None else decode_record(data_prefix(self.namespace) + self.key, self.old)
+        return None if self.old is None else decode_record(self._record_key(), self.old)
 
     def after(self) -> KeyEntry | None:
         """Returns the key as it is after the change, or None if it was removed."""
-        return None if self.new is None else decode_record(data_prefix(self.namespace) + self.key, self.new)
+        return None if self.new is None else decode_record(self._record_key(), self.new)
+
+    def _record_key(self) -> bytes:
+        """Returns the key under which the storage engine holds the changed key."""
+        return data_prefix(self.namespace) + stored_key(self.key)
 
 
 class ChangeList:

@@ -4,6 +4,8 @@ Rules of this file:
 - Every change of a record goes through `_replace`. It also updates everything that depends on the records: the state
   hash, the fingerprints, the usage of namespaces, the expiry index, the eviction policies, the slot indexes, the key
   lists of leases, the pages of collections, and the list of changes for subscribers.
+- A `key` is the whole key unless it is called a stored key. The two differ for long keys (`model/long_keys.py`), and
+  all indexes hold stored keys.
 - An expired key is absent for every reader and writer, although its record stays until the leader has it removed.
 - A stored record is verified before it is overwritten. Its hash is subtracted from the state hash, and must be the one
   that was added.
@@ -38,10 +40,12 @@ from raftcache.statemachine.model.collection_records import (
 from raftcache.statemachine.model.footprint import collection_footprint, footprint, record_footprint
 from raftcache.statemachine.model.layout import (
     COLLECTION,
+    DATA_PREFIX_BYTES,
     DEFAULT_NAMESPACE,
     DEFAULT_PREFIX,
     HAS_LIFETIME,
     LARGE_RECORD_BYTES,
+    LONG_KEY,
     RECORD_BYTES_MIN,
     RECORD_HEAD,
     RECORD_VERSION,
@@ -49,10 +53,12 @@ from raftcache.statemachine.model.layout import (
     data_prefix,
     decode_record,
     encode_lifetime,
+    encode_long_key,
     expiry_of,
     hash_of,
     is_sealed,
     lease_of,
+    long_key_of,
     seal,
 )
 from raftcache.statemachine.model.lease_records import (
@@ -70,7 +76,8 @@ from raftcache.statemachine.model.lease_records import (
     with_member,
     without_member,
 )
-from raftcache.statemachine.model.limits import MAINTENANCE_RECORD_BYTES_MAX
+from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, MAINTENANCE_RECORD_BYTES_MAX
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.results import Failure, KeyEntry
 from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, slots_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime
@@ -81,6 +88,8 @@ from raftcache.statemachine.tables.state_hash import StateHash
 
 RECORD_WORK_BYTES: Final = 1 << 10
 """The fixed cost that each lookup or write of a record adds to `KeyTable.work_bytes`. It stands for 1 to 2 us."""
+LONG_KEY_WORK: Final = 6
+"""What each byte of a long key adds to `KeyTable.work_bytes` when the key is looked up or written, for hashing it."""
 NO_PAUSE: Final = 1 << 60
 """A work limit that `KeyTable.work_bytes` never reaches, for callers that do not want to pause."""
 
@@ -221,6 +230,17 @@ class KeyTable:
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
+        if len(key) <= PLAIN_KEY_BYTES_MAX:
+            return self.stored_under(key, namespace)
+        self.work_bytes += LONG_KEY_WORK * len(key)
+        entry = self.stored_under(stored_key(key), namespace) if len(key) <= KEY_BYTES_CEILING else None
+        return entry if entry is not None and entry.key == key else None
+
+    def stored_under(self, key: bytes, namespace: int) -> KeyEntry | None:
+        """Returns the entry that has the stored key `key` even if it is expired, or None.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
         record_key = (DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)) + key
         record = self.records.get(record_key)
         self.work_bytes += RECORD_WORK_BYTES if record is None else RECORD_WORK_BYTES + len(record)
@@ -247,15 +267,15 @@ class KeyTable:
         return passed
 
     def is_expired(self, key: bytes, namespace: int) -> bool:
-        """Returns whether `key` is expired and its record has not been removed yet.
+        """Returns whether the stored key `key` is expired and its record has not been removed yet.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
-        entry = self.stored(key, namespace)
+        entry = self.stored_under(key, namespace)
         return entry is not None and self.if_alive(entry) is None
 
     def limit_by_record_bytes(self, keys: list[bytes], namespace: int) -> list[bytes]:
-        """Returns the leading `keys`, without duplicates, up to and including the one at which their stored records
+        """Returns the leading stored `keys`, without duplicates, up to and including the one at which their records
         reach `MAINTENANCE_RECORD_BYTES_MAX` bytes.
 
         That bounds the work of one command that expires, renews or purges keys.
@@ -294,9 +314,10 @@ class KeyTable:
             return None
         prefix, added_bytes, added_keys = data_prefix(namespace), 0, 0
         for key, value in writes.items():
-            old = self._verified_record(prefix + key)
+            record_key = prefix + stored_key(key)
+            old = self._verified_record(record_key)
             if old is None:
-                self.fingerprints.check_absent(prefix + key)
+                self.fingerprints.check_absent(record_key)
             before = 0 if old is None else record_footprint(len(key), old)
             if value is None:
                 after = 0
@@ -334,13 +355,14 @@ class KeyTable:
         """
         policy = self.eviction_policies.get(namespace)
         if policy is not None and not entry.lease:
-            policy.on_write(entry.key)
+            key = stored_key(entry.key)
+            policy.on_write(key)
             if not in_log:
-                self.hits.setdefault(namespace, []).append(entry.key)
+                self.hits.setdefault(namespace, []).append(key)
 
     def evict(self, keys: list[bytes], namespace: int, chosen_at: Revision) -> None:
-        """Evicts `keys` in order, at one revision, until the namespace fits into this shard's quota share (its part of
-        the namespace's cluster-wide limit).
+        """Evicts the stored `keys` in order, at one revision, until the namespace fits into this shard's quota share
+        (its part of the namespace's cluster-wide limit).
 
         It skips a key that was written after the revision `chosen_at`, has a lease, or has no TTL under the TTL policy.
         It stops after `MAINTENANCE_RECORD_BYTES_MAX` bytes of records.
@@ -417,7 +439,7 @@ class KeyTable:
         prefix = DEFAULT_PREFIX if namespace == DEFAULT_NAMESPACE else data_prefix(namespace)
         lifetime, flags, after_head = FOREVER, 0, b""
         revision: int = self.revision + 1
-        record_keys = [prefix + key for key in keys]
+        record_keys = [prefix + (key if len(key) <= PLAIN_KEY_BYTES_MAX else stored_key(key)) for key in keys]
         if slots is None:
             slots = slots_in(namespace, keys)
         if collections:
@@ -431,8 +453,10 @@ class KeyTable:
             self.revision = revision  # type: ignore[assignment] # a call of `Revision` costs as much as the digest
             record_key, value = record_keys[position], values[position]
             old = self._verified_record(record_key)
+            is_long = len(key) > PLAIN_KEY_BYTES_MAX
+            stored = record_key[DATA_PREFIX_BYTES:] if is_long else key
             if value is None:
-                self._replace(ChangeKind.DELETED, namespace, key, record_key, slot, old, None)
+                self._replace(ChangeKind.DELETED, namespace, stored, record_key, slot, old, None)
             else:
                 if lifetimes[position] is not lifetime:
                     lifetime = lifetimes[position]
@@ -440,6 +464,9 @@ class KeyTable:
                 if old is not None and old[1] and self._remove_if_expired(key, namespace, old):
                     old = None
                 own_flags = flags | COLLECTION if collections is not None and key in collections else flags
+                if is_long:
+                    own_flags, value = own_flags | LONG_KEY, encode_long_key(key) + value
+                    self.work_bytes += LONG_KEY_WORK * len(key)
                 if old is None:
                     head = _pack_head(RECORD_VERSION, own_flags, revision, revision, 1)
                 else:
@@ -450,7 +477,7 @@ class KeyTable:
                     record = body + _digest(record_key + body, len(record_key))
                 else:
                     record = seal(record_key, body)
-                self._replace(ChangeKind.PUT, namespace, key, record_key, slot, old, record)
+                self._replace(ChangeKind.PUT, namespace, stored, record_key, slot, old, record)
             if not together:
                 if self.work_bytes >= pause_at or self.pending_work is not None:
                     return position + 1
@@ -500,8 +527,11 @@ class KeyTable:
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
-        record_key = data_prefix(namespace) + key
         flags, after_head = encode_lifetime(lifetime)
+        if len(key) > PLAIN_KEY_BYTES_MAX:
+            self.work_bytes += LONG_KEY_WORK * len(key)
+            flags, after_head, key = flags | LONG_KEY, after_head + encode_long_key(key), stored_key(key)
+        record_key = data_prefix(namespace) + key
         flags |= COLLECTION if is_root else 0
         record = seal(
             record_key, _pack_head(RECORD_VERSION, flags, self.revision, self.revision, version) + after_head + value
@@ -517,17 +547,18 @@ class KeyTable:
         )
 
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
-        """Removes a stored key at the current revision. `kind` tells watches why: deleted, expired or evicted.
+        """Removes a key that has a record, at the current revision. `kind` tells watches why: deleted, expired or evicted.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
+        key = stored_key(key)
         record_key = data_prefix(namespace) + key
         self._replace(
             kind, namespace, key, record_key, slot_in(namespace, key), self._verified_record(record_key), None
         )
 
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
-        """Removes `keys` at one new revision. Each key must be stored and listed once; they may lie in any slots.
+        """Removes the stored `keys` at one new revision. Each must have a record and be listed once; they may lie in any slots.
 
         `kind` tells subscribers why.
 
@@ -543,16 +574,19 @@ class KeyTable:
             )
 
     def set_lifetime(self, key: bytes, namespace: int, lifetime: Lifetime) -> None:
-        """Gives a stored key another TTL or lease, without changing its value and version or the shard's revision.
+        """Gives an existing key another TTL or lease, without changing its value and version or the shard's revision.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
+        key = stored_key(key)
         record_key = data_prefix(namespace) + key
         old = self.records.get(record_key)
         assert old is not None, f"{key[:80]!r} gets a lifetime, and is not there"
         entry = decode_record(record_key, old)
         flags, after_head = encode_lifetime(lifetime)
-        flags |= old[1] & COLLECTION
+        flags |= old[1] & (COLLECTION | LONG_KEY)
+        if flags & LONG_KEY:
+            after_head += encode_long_key(entry.key)
         head = _pack_head(RECORD_VERSION, flags, entry.create_revision, entry.mod_revision, entry.version)
         record = seal(record_key, head + after_head + (entry.root or entry.value))
         self._replace(ChangeKind.TTL_CHANGED, namespace, key, record_key, slot_in(namespace, key), old, record)
@@ -586,7 +620,7 @@ class KeyTable:
     ) -> None:
         """Replaces a key's verified record `old` by `new`, and updates the state hash, the usage and all indexes.
 
-        None stands for an absent key. Every change of a key goes through this method.
+        `key` is the stored key. None stands for an absent record. Every change of a key goes through this method.
         """
         slot_hash = self.hashes.touch(slot)
         used = self.usage.get(namespace)
@@ -636,6 +670,8 @@ class KeyTable:
                 policy.discard(key)
             else:
                 policy.on_write(key)
+        if len(key) > PLAIN_KEY_BYTES_MAX:
+            key = long_key_of(old or new or b"")  # Leases and subscribers get the whole key.
         if old_lease != new_lease:
             self._move_leased_key((namespace, key), old=old_lease, new=new_lease)
         # Subscribers get neither the key lists of leases nor the pages of collections: they change only with a key.

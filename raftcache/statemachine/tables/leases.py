@@ -25,14 +25,15 @@ from raftcache.statemachine.model.lease_records import (
     FENCE_TOKEN_BYTES,
     FENCE_TTL_MS,
     FENCES,
+    LEASE_KEY_BYTES_MAX,
     LEASE_KEYS_MAX,
     LEASES,
     LeasedKey,
     LeaseTerms,
-    count_members,
     fence_key,
     key_of,
     lock_key,
+    measure_members,
     tag_of,
 )
 from raftcache.statemachine.model.limits import describe_key
@@ -108,9 +109,14 @@ def expire(table: KeyTable, keys: list[bytes]) -> Iterator[None]:
 def check_capacity(table: KeyTable, lease: int, joining: list[LeasedKey]) -> None:
     """Checks that `lease` can take the keys `joining`.
 
-    Raises: `InvalidRequest` if it would have more than `LEASE_KEYS_MAX` keys.
+    Raises: `InvalidRequest` if it would have more than `LEASE_KEYS_MAX` keys, or `LEASE_KEY_BYTES_MAX` bytes of keys.
     """
-    if count_members(table.lease_members(lease), joining) > LEASE_KEYS_MAX:
+    count, size = measure_members(table.lease_members(lease), joining)
+    if size > LEASE_KEY_BYTES_MAX:
+        raise InvalidRequest(
+            f"the keys of a lease have at most {LEASE_KEY_BYTES_MAX} bytes together, and lease {lease} is full: grant another one"
+        )
+    if count > LEASE_KEYS_MAX:
         raise InvalidRequest(f"a lease has at most {LEASE_KEYS_MAX} keys, and lease {lease} is full: grant another one")
 
 

@@ -133,7 +133,7 @@ def test_every_command_works_at_the_default_address(run: Run, fresh: Cluster, tm
     """Some commands add the nodes' own addresses to the default one."""
     (tmp_path / "keys.jsonl").write_text('{"key": "imported", "value": "v"}\n')
     (tmp_path / "token").write_text("not checked while access control is off")
-    values = {"peer": fresh.nodes[0].peer_address, "directory": tmp_path, "long_key": "k" * 1000}
+    values = {"peer": fresh.nodes[0].peer_address, "directory": tmp_path, "long_key": "k" * 70_000}
     wrong = []
     for name, (arguments, code) in COMMANDS.items():
         result = run(*name.split(), *shlex.split(arguments.format(**values)), input=INPUT.get(name, ""))

@@ -183,7 +183,9 @@ class Sizes:
     step_arguments: int = 10_000
     call_keys: int = 5_000
     call_arguments: int = 50_000
-    key_bytes: int = 400
+    key_bytes: int = 448
+    """The length of the longest key that is stored as it is."""
+    long_key_bytes: int = 64 << 10
     name_bytes: int = 1024
     """The length of the longest channel name or pattern."""
     value_bytes: int = 1 << 20
@@ -197,7 +199,7 @@ class Sizes:
 
     @property
     def large_key(self) -> bytes:
-        """The longest key. `Load.before` gives it the largest value."""
+        """A key of `key_bytes`. `Load.before` gives it the largest value."""
         return b"{t}".ljust(self.key_bytes, b"a")
 
 
@@ -295,6 +297,7 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     for name in ("scan", "keys"):
         yield Load(f"{name}: many long keys", [command_of(name, sizes, "largest", 0)], keys)
     yield Load("keys: all of many", [[b"KEYS", b"*"]], keys)
+    yield from _long_key_loads(sizes)
     patterns = [[b"PSUBSCRIBE", *[b"*%d*x" % number for number in many]]]
     channel = b"a" * sizes.name_bytes
     yield Load("PUBLISH: many patterns", [[b"PUBLISH", channel, b"m"]] * 3, listeners=[patterns])
@@ -309,6 +312,19 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     users = [[b"PSUBSCRIBE", b"__key*", *[b"__keyspace@0__:user:%d:*" % number for number in many[::5]]]]
     events = [command_of("mset", sizes, "one slot", sizes.call_keys)]
     yield Load("keyspace events: many patterns and keys", events, listeners=[users])
+
+
+def _long_key_loads(sizes: Sizes) -> Iterator[Load]:
+    """Yields the loads with as many of the longest keys as fit into one command."""
+    count = min(sizes.step_arguments, sizes.command_bytes // sizes.long_key_bytes) // 2
+    keys = [_named(b"a", number, sizes.long_key_bytes) for number in range(count)]
+    stored = [[b"SET", key, b""] for key in keys]
+    yield Load("longest keys: MSET", [[b"MSET", *[part for key in keys for part in (key, b"")]]])
+    yield Load("longest keys: MGET", [[b"MGET", *keys[:255]], [b"MGET", *keys]], stored)
+    yield Load("longest keys: KEYS", [[b"KEYS", b"*" + b"?a" * (sizes.name_bytes // 2 - 2) + b"b*"]], stored)
+    script = b"for i = 1, ARGV[2] do redis.call('get', ARGV[1] .. i) end"
+    head = b"{t}".ljust(sizes.long_key_bytes - 8, b"a")
+    yield Load("longest keys: made by a script", [[b"EVAL", script, b"1", b"{t}", head, b"%d" % sizes.call_keys]])
 
 
 def command_of(name: str, sizes: Sizes, shape: str, count: int) -> Command:

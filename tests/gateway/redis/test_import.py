@@ -66,7 +66,7 @@ def both(servers: Both) -> Both:
 
 def test_strings_arrive_with_their_ttls_and_the_rest_is_named(both: Both) -> None:
     """Keys beyond our limits fail the command, and stop no others."""
-    both.old.mset({b"\xff\r\n": b"\0\r\n", "": 1, "k" * 401: 1, "large": bytes(2 << 20), "huge": bytes(9 << 20)})
+    both.old.mset({b"\xff\r\n": b"\0\r\n", "": 1, "k" * 65_537: 1, "large": bytes(2 << 20), "huge": bytes(9 << 20)})
     both.old.set("mortal", "", ex=9000)
     both.old.rpush("list", 1)
     said = both.run("import", both.url, code=ExitCode.FAILURE)

@@ -21,6 +21,7 @@ from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, data_prefix, decode_record
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.slots import PINNED, slot_of
 from raftcache.statemachine.operations import (
@@ -120,7 +121,7 @@ class Replica:
 def values_in(records: Records) -> Values:
     """Returns the value and expiry of each user's key that a restore would keep."""
     items = [*records.scan(DEFAULT_PREFIX, data_prefix(1)), *records.scan(data_prefix(16), b"E")]
-    entries = {key: decode_record(key, record) for key, record in items}
+    entries = {key[:5] + (entry := decode_record(key, record)).key: entry for key, record in items}
     return {key: (entry.value, entry.expiry_ms) for key, entry in entries.items() if not entry.lease}
 
 
@@ -390,6 +391,16 @@ def test_key_that_was_left_out_for_its_lease_does_not_count_as_absent(replica: R
     flip_in(state, value(KEYS[50])[:20])
     replica.run(Put(b"held", b"rival", (Condition(b"held", ConditionKind.ABSENT),)))
     assert stored(b"held") == replica.recover(state)[1].keys
+
+
+def test_long_key_that_may_have_been_evicted_is_named_whole(replica: Replica) -> None:
+    """An eviction names a long key by its stored form. The key is left out all the same, and reported as clients know it."""
+    key = b"k" * 1000
+    replica.run(Put(key, b"1"), Put(key + b"2", b"2"))
+    state = replica.checkpoint()
+    zero_page(state, value(KEYS[100]))
+    replica.run(Evict(TERM, [stored_key(key)]))
+    assert stored(key) == replica.recover(state)[1].keys
 
 
 def test_write_that_was_refused_because_nothing_could_be_evicted_does_not_appear(replica: Replica) -> None:

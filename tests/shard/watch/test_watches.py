@@ -300,7 +300,7 @@ def test_a_shard_that_gives_slots_away_ends_its_watchers() -> None:
     [
         ({"key": b"a", "prefix": b"a"}, "one of"),
         ({"lo": b"b", "hi": b"a"}, "empty"),
-        ({"key": bytes(600)}, "key_bytes_max"),
+        ({"key": bytes(65_537)}, "key_bytes_max"),
         ({"kinds": [9]}, "kinds"),
         ({"position": "é"}, "damaged"),
         ({"position": WatchPosition(77, [(0, SLOT_COUNT, 0), (1, 2, 0)]).encode()}, "damaged"),

@@ -6,6 +6,7 @@ from raftcache.errors import BatchTooLarge, ConfigError, CrossSlot, InvalidReque
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_KEY_BYTES_MAX
 from raftcache.statemachine.model.limits import CEILINGS, KEY_BYTES_CEILING, KvLimits
+from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
     SYSTEM_NAMESPACE,
@@ -72,9 +73,9 @@ def test_operations_of_a_whole_shard_have_no_slot(operation: Operation) -> None:
 @pytest.mark.parametrize(
     ("operation", "error", "words"),
     [
-        (Get(b""), InvalidRequest, ["empty"]),
-        (Get(b"k" * 11), KeyTooLong, ["11 bytes", "limits.key_bytes_max", "allows 10", "shorten"]),
-        (Put(b"k" * 11, b""), KeyTooLong, ["limits.key_bytes_max"]),
+        (Put(b"", b""), InvalidRequest, ["empty"]),
+        (Get(bytes(2 << 20)), KeyTooLong, ["2097152 bytes", "cannot exist"]),
+        (Put(b"k" * 11, b""), KeyTooLong, ["11 bytes", "limits.key_bytes_max", "allows 10", "shorten"]),
         (Put(b"k", b"v" * 21), ValueTooLarge, ["21 bytes", "limits.value_bytes_max", "allows 20", "compress"]),
         (CompareAndSwap(b"k", b"v" * 21, b""), ValueTooLarge, ["limits.value_bytes_max"]),
         (Put(b"k", b"", ttl_ms=2**63), InvalidRequest, ["TTL", "100 years"]),
@@ -131,7 +132,7 @@ def test_refusals_name_limit_setting_and_remedy(
 def test_limit_errors_carry_their_facts_for_machines() -> None:
     """A limit error's metadata holds the setting, the limit and the actual size."""
     with pytest.raises(KeyTooLong) as refusal:
-        Get(b"k" * 11).check(LIMITS)
+        Put(b"k" * 11, b"").check(LIMITS)
     assert {"setting": "limits.key_bytes_max", "limit": "10", "actual": "11"} == refusal.value.metadata
 
 
@@ -146,7 +147,7 @@ def test_keys_of_two_slots_are_named_with_the_remedy() -> None:
 def test_a_long_key_is_cut_in_messages() -> None:
     """An error about a key of a megabyte is not a megabyte long."""
     with pytest.raises(KeyTooLong) as refusal:
-        Get(b"k" * (1 << 20)).check(LIMITS)
+        Put(b"k" * (1 << 20), b"").check(LIMITS)
     assert len(refusal.value.message) < 500
 
 
@@ -185,7 +186,7 @@ def test_invalid_stamps_are_refused(stamp: SessionStamp) -> None:
 @pytest.mark.parametrize(
     ("name", "ceiling"),
     [
-        ("key_bytes_max", 506),
+        ("key_bytes_max", 65536),
         ("value_bytes_max", 16 << 20),
         ("transaction_operations_max", 1024),
         ("transaction_bytes_max", 32 << 20),
@@ -206,8 +207,8 @@ def test_each_limit_may_be_what_the_format_holds_and_not_one_more(name: str, cei
 
 def test_limits_above_their_ceiling_are_refused() -> None:
     """A limit that the format cannot hold is a configuration error that names it."""
-    with pytest.raises(ConfigError, match=r"limits\.key_bytes_max is 507; it must lie in \[1, 506\]"):
-        KvLimits(key_bytes_max=507)
+    with pytest.raises(ConfigError, match=r"limits\.key_bytes_max is 65537; it must lie in \[1, 65536\]"):
+        KvLimits(key_bytes_max=65537)
     with pytest.raises(ConfigError, match="session_window"):
         KvLimits(session_window=0)
     with pytest.raises(ConfigError, match="push"):
@@ -215,6 +216,6 @@ def test_limits_above_their_ceiling_are_refused() -> None:
 
 
 def test_the_longest_key_fits_the_records() -> None:
-    """The record prefix plus the longest key is exactly LMDB's maximum key length."""
-    assert RECORD_KEY_BYTES_MAX == len(DEFAULT_PREFIX) + KEY_BYTES_CEILING
+    """The record prefix plus the longest stored key is below LMDB's maximum key length."""
+    assert len(DEFAULT_PREFIX) + len(stored_key(bytes(KEY_BYTES_CEILING))) < RECORD_KEY_BYTES_MAX
     assert CEILINGS.key_bytes_max == KEY_BYTES_CEILING

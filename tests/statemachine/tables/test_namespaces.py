@@ -35,7 +35,7 @@ from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from tests.framework.statemachine.shard import TERM, Shard
 
 OURS = 16
-KEYS = st.sampled_from([b"{t}a", b"{t}b", b"{t}c", b"{t}d"])
+KEYS = st.sampled_from([b"{t}a", b"{t}b", b"{t}c", b"{t}".ljust(449, b"d")])
 VALUES = st.sampled_from([b"", bytes(40), bytes(300), bytes(2500)])
 
 
@@ -203,7 +203,7 @@ def test_an_allocation_replaces_only_the_one_before_it(stamp: tuple[int, int], e
     assert (second.allocation if taken else first) == shard.machine.namespaces.allocation
 
 
-@given(st.integers(1, 506))
+@given(st.integers(1, 3000))
 @settings(max_examples=10)
 def test_a_shorter_value_never_counts_for_more(key_bytes: int) -> None:
     """A shorter value never has a larger footprint, so a full namespace accepts every overwrite that shrinks."""

@@ -31,7 +31,7 @@ from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.ids import Revision, ShardId
 from raftcache.shard.request import Reply, Request
-from raftcache.statemachine.model.limits import KEY_BYTES_CEILING
+from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     DeleteMany,
@@ -87,7 +87,7 @@ def delete_range(gateway: Gateway, call: GrpcCall) -> Rounds:
 
     shards, start_key = _decode_token(request.token)
     shard, as_of = client_shard(gateway, shards[0][0]), shards[0][1]
-    replies = yield {shard: replace(scan, lo=max(start_key, scan.lo))}
+    replies = yield {shard: replace(scan, start=start_key)}
     page, deleted = page_of(replies[shard]), 0
     keys = [entry.key for entry in page.entries if entry.create_revision <= as_of]
     if keys:
@@ -189,6 +189,6 @@ def _decode_token(token: bytes) -> tuple[list[tuple[ShardId, Revision]], bytes]:
     if len(token) >= _TOKEN_HEAD.size:
         version, count = _TOKEN_HEAD.unpack_from(token)
         end = _TOKEN_HEAD.size + count * _TOKEN_SHARD.size
-        if version == _TOKEN_VERSION and count and end <= len(token) <= end + KEY_BYTES_CEILING:
+        if version == _TOKEN_VERSION and count and end <= len(token) <= end + FOLDED_KEY_BYTES:
             return list(_TOKEN_SHARD.iter_unpack(token[_TOKEN_HEAD.size : end])), token[end:]
     raise InvalidRequest("DeleteRange did not issue this token: start again without one", metadata={"field": "token"})

@@ -15,6 +15,7 @@ Rules of this file:
   for less than a minimum.
 - A page token holds a start key and refers to no server state, so any node can continue the scan. The token of a count
   has one start key per unfinished shard, because a count returns no keys to merge by.
+- Start keys and the horizon are stored keys, which differ from long keys (`statemachine/model/long_keys.py`).
 - A scan shows only the keys that its user may read. Each shard is asked for one contiguous part of them, so no other key
   is read, counted or put into a token. A token is not trusted: its start keys are limited in the same way.
 
@@ -36,6 +37,7 @@ from raftcache.gateway.grpc.server.parsing import parse
 from raftcache.gateway.grpc.server.status import error_status_of
 from raftcache.ids import CATALOG_SHARD, ShardId
 from raftcache.shard.request import Reply, Request
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, scan_order, stored_range
 from raftcache.statemachine.model.slots import SHARD_WIDE, SLOT_COUNT
 from raftcache.statemachine.operations import KeyEntry, Scan, ScanResult
 from raftcache.v1 import kv_pb2
@@ -108,7 +110,7 @@ class ScanCall:
             lo, hi = parts[0]
             if len(parts) > 1:
                 self._next_parts[shard] = parts[1][0]
-            scan = Scan(lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace=namespace)
+            scan = Scan(lo, hi, entries_each, bytes_each, request.keys_only, request.count_only, namespace, start_key)
             scan.check(limits)
             requests.append(
                 Request(shard, scan, SHARD_WIDE, deadline_ns, shard, consistency=consistency, traceparent=traceparent)
@@ -120,9 +122,10 @@ class ScanCall:
         """Returns the contiguous ranges of keys that the client may read between `start_key` and the end of the scan,
         but at most the first two. Raises: `PermissionDenied` if there is none.
         """
+        lo = max(self._request.lo, start_key[:PLAIN_KEY_BYTES_MAX])
         hi: bytes | None = self._request.hi or None
-        readable = self._gateway.readable_keys(self._call.peer, self._call.method, namespace, start_key, hi)
-        return [(start_key, hi)] if readable.everything else readable.intersect(start_key, hi)[:2]
+        readable = self._gateway.readable_keys(self._call.peer, self._call.method, namespace, lo, hi)
+        return [(lo, hi)] if readable.everything else readable.intersect(lo, hi)[:2]
 
     def deliver(self, replies: list[Reply]) -> None:
         """Collects the shards' replies. Once all have arrived, it responds with the merged page or the first error."""
@@ -158,16 +161,17 @@ class ScanCall:
             self._buffered_bytes += size
 
     def _start_keys(self, namespace: int) -> dict[ShardId, bytes]:
-        """Returns the shards to scan and the key at which each starts, according to the request and its page token.
-        Raises: `InvalidRequest` if the token does not fit.
+        """Returns the shards to scan and the stored key at which each starts, according to the request and its page
+        token. Raises: `InvalidRequest` if the token does not fit.
         """
         request = self._request
         if request.HasField("shard"):
             shards = [client_shard(self._gateway, request.shard)]
         else:
             shards = shards_of_namespace(self._gateway, namespace)
+        first, end = stored_range(request.lo, request.hi or None)
         if not request.page_token:
-            return dict.fromkeys(shards, request.lo)
+            return dict.fromkeys(shards, first)
         kind, start_keys = _decode_token(request.page_token)
         if (kind == _COUNT_TOKEN) != request.count_only:
             raise _bad_token("it belongs to a scan with another `count_only`")
@@ -177,7 +181,7 @@ class ScanCall:
             start_keys = {client_shard(self._gateway, shard): lo for shard, lo in start_keys.items()}
         else:
             start_keys = dict.fromkeys(shards, start_keys[CATALOG_SHARD])
-        if any(lo < request.lo or (request.hi and lo >= request.hi) for lo in start_keys.values()):
+        if any(lo < first or (end and lo >= end) for lo in start_keys.values()):
             raise _bad_token("it is outside the range")
         return start_keys
 
@@ -215,14 +219,16 @@ def merge_pages(pages: list[ScanResult], limit: int, bytes_max: int) -> tuple[li
     The page has at most `limit` entries and `bytes_max` serialised bytes, except that its first entry may be larger.
     """
     horizon = min((page.next_key for page in pages if page.more), default=None)
-    entries = sorted((entry for page in pages for entry in page.entries), key=_key_of)
+    by_order = {scan_order(entry.key): entry for page in pages for entry in page.entries}
+    orders = sorted(by_order)
+    entries = [by_order[order] for order in orders]
     size = 0
     for position, entry in enumerate(entries):
-        if horizon is not None and entry.key >= horizon:
+        if horizon is not None and orders[position] >= horizon:
             return entries[:position], horizon
         size += len(entry.key) + len(entry.value) + ENTRY_BYTES_MAX
         if position and (position >= limit or size > bytes_max):
-            return entries[:position], entry.key
+            return entries[:position], orders[position]
     return entries, horizon or b""
 
 
@@ -303,8 +309,3 @@ def _shard_of(reply: Reply) -> ShardId:
     """
     assert isinstance(reply.token, int), f"the token of a scan came back as {reply.token!r}"
     return ShardId(reply.token)
-
-
-def _key_of(entry: KeyEntry) -> bytes:
-    """Returns the entry's key, by which the entries of several shards are sorted into one page."""
-    return entry.key

@@ -22,18 +22,22 @@ from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.packing import pack, unpack
 from raftcache.gateway.redis.protocol.replies import CommandError, EncodedReply, refusal, text
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED, TOO_MANY, encode_push
-from raftcache.statemachine.model.limits import KvLimits, check_value
+from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits, check_value
 
 NAME_BYTES_MAX: Final = 1024
-"""The maximum length of a channel name or pattern, which bounds the time of a match. It is enough for the longest key
-after a keyspace prefix.
+"""The maximum length of a channel name or pattern, which bounds the time of a match. The channel of a key's keyspace
+events may be longer by the length of the longest key.
 """
 
 
-def _check_names(names: list[bytes]) -> None:
-    """Raises `InvalidRequest` if a channel name or pattern is longer than `NAME_BYTES_MAX`."""
-    if max(map(len, names), default=0) > NAME_BYTES_MAX:
-        raise refusal(f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes")
+def _check_names(names: list[bytes], *, channels: bool = False) -> None:
+    """Raises `InvalidRequest` if a channel name or pattern is longer than `NAME_BYTES_MAX`. If the names are `channels`
+    to listen to, that of a key's keyspace events may be longer.
+    """
+    for name in names:
+        extra = KEY_BYTES_CEILING if channels and name.startswith(KEYSPACE_PREFIX) else 0
+        if len(name) > NAME_BYTES_MAX + extra:
+            raise refusal(f"ERR a channel or pattern may have at most {NAME_BYTES_MAX} bytes")
 
 
 # --- Subscribers ------------------------------------------------------------------------------------------------------
@@ -45,7 +49,7 @@ def _subscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> obje
     """
     env, names = client.env, arguments[1:]
     _refuse_in_multi(client)
-    _check_names(names)
+    _check_names(names, channels=kind == PLAIN)
     if not any(name.startswith(KEYSPACE_PREFIX) for name in names):
         return env.pacer.deferred_reply(_add_subscriptions(client, kind, names))
 
@@ -83,7 +87,7 @@ def _unsubscribe(kind: bytes, client: RedisClient, arguments: list[bytes]) -> ob
     that kind.
     """
     _refuse_in_multi(client)
-    _check_names(arguments[1:])
+    _check_names(arguments[1:], channels=kind == PLAIN)
     return client.env.pacer.deferred_reply(
         _remove_subscriptions(client, kind, arguments[1:] or list(client.subscriptions.get(kind, {})))
     )

@@ -28,10 +28,11 @@ from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError,
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
-from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits
+from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
 from raftcache.statemachine.operations import ListKeys, PickKey, Scan, ScanResult
-from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEYS_MAX
+from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
 
 SCAN_PAGES_MAX: Final = 32
 """The maximum number of pages that one SCAN reads, whatever its COUNT. It then returns the keys that it has found, even
@@ -106,14 +107,14 @@ def _read_in_key_order(
     """
     namespace = _namespace(client)
     for shard, (lo, hi) in parts:
-        begin, more = lo, True
+        start, more = b"", True
         while more:
-            scan = Scan(begin, hi, page_keys, keys_only=True, count_only=count_only, namespace=namespace)
+            scan = Scan(lo, hi, page_keys, PAGE_KEY_BYTES_MAX, True, count_only, namespace, start)
             replies = yield [(shard, scan)]
             page = page_of(replies[0])
             if not on_page(page):
                 return False
-            begin, more = page.next_key, page.more
+            start, more = page.next_key, page.more
     return True
 
 
@@ -137,10 +138,11 @@ def _keys_per_page(pattern: GlobPattern) -> int:
 
 
 def _check_patterns(arguments: list[bytes], limits: KvLimits) -> None:
-    """Raises `InvalidRequest` if a pattern among the arguments is too long. It checks the longest argument, because no
-    other valid argument reaches that limit.
+    """Raises `InvalidRequest` if a pattern among the arguments is too long. No other valid argument reaches that
+    limit.
     """
-    check_pattern(max(arguments, key=len))
+    for argument in arguments:
+        check_pattern(argument)
 
 
 def _scan(client: RedisClient, arguments: list[bytes]) -> object:
@@ -196,9 +198,9 @@ def _filtered_scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern
 
         def add(page: ScanResult) -> bool:
             keys.extend([entry.key for entry in page.entries])
-            return len(keys) <= _keys_per_page(pattern)
+            return len(keys) <= _keys_per_page(pattern) and sum(map(len, keys)) <= PAGE_KEY_BYTES_MAX
 
-        parts = _readable_parts(client, _key_prefix(client, pattern))
+        parts = _readable_parts(client, _key_prefix(pattern))
         if (yield from _read_in_key_order(client, parts, _keys_per_page(pattern), add)):
             return [b"0", [key for key in keys if pattern.matches(key)]]
     return (yield from _scan_window_rounds(client, cursor, pattern, min(count, SCAN_PAGES_MAX * PAGE_KEYS_MAX)))
@@ -221,8 +223,8 @@ def _scan_window_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, 
             page, keys = page_of(replies[0]), []
             for key in [entry.key for entry in page.entries if readable.contains(entry.key)]:
                 # Keys with the same cursor belong in one reply.
-                if count > 0 or cursor_of(key) < reached:
-                    count, reached = count - 1, cursor_of(key) + 1
+                if count > 0 or cursor_of(stored_key(key)) < reached:
+                    count, reached = count - 1, cursor_of(stored_key(key)) + 1
                     keys.append(key)
             found.add([key for key in keys if pattern.matches(key)])
             # A replica makes no progress while it builds its index.
@@ -258,16 +260,16 @@ def _keys(client: RedisClient, arguments: list[bytes]) -> object:
     return fan_out(client, partial(_keys_rounds, client, GlobPattern(arguments[1])))
 
 
-def _key_prefix(client: RedisClient, pattern: GlobPattern) -> bytes:
+def _key_prefix(pattern: GlobPattern) -> bytes:
     """Returns the bytes with which every key that matches `pattern` begins, cut to the length of the longest key."""
-    return pattern.prefix[: client.env.gateway.kv_limits.key_bytes_max]
+    return pattern.prefix[:KEY_BYTES_CEILING]
 
 
 def _keys_rounds(client: RedisClient, pattern: GlobPattern) -> FanoutRounds:
     """Reads the keys that begin with the pattern's prefix and that the user may read, one page per round, and returns
     those that match `pattern`.
     """
-    parts, found = _readable_parts(client, _key_prefix(client, pattern)), _FoundKeys(client)
+    parts, found = _readable_parts(client, _key_prefix(pattern)), _FoundKeys(client)
 
     def add(page: ScanResult) -> bool:
         found.add([entry.key for entry in page.entries if pattern.matches(entry.key)])

@@ -30,7 +30,7 @@ from raftcache.gateway.redis.execution.command_table import (
     slots_of,
 )
 from raftcache.gateway.redis.execution.limits import check_reply_bytes, command_memory
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, arguments_at_once, run_at_once
 from raftcache.gateway.redis.execution.slot_sizes import check_multi_slot_write
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
@@ -215,7 +215,9 @@ class RedisClient(ClientState):
             if command.on_keys and not self._learn_kind():
                 self._wait_for_database(arguments, pending)
                 return
-            if len(arguments) > AT_ONCE_MAX:
+            if len(arguments) > AT_ONCE_MAX or (
+                command.paced and len(arguments) > arguments_at_once(arguments, command.key_positions[2])
+            ):
                 self._exclusive = pending
                 paced = self._begin_in_steps(command, arguments, pending)
                 self.env.pacer.run(paced, partial(self._on_begun, arguments[0], pending))
@@ -267,8 +269,9 @@ class RedisClient(ClientState):
         """Validates and starts a command with many arguments, and yields after each group of arguments."""
         if command.paced:
             call = CommandCall(command, arguments, [], self.pinned)
-            for at in range(1, len(arguments), AT_ONCE_MAX):
-                part = self._validate(command, [arguments[0], *arguments[at : at + AT_ONCE_MAX]])
+            at_once = arguments_at_once(arguments, command.key_positions[2])
+            for at in range(1, len(arguments), at_once):
+                part = self._validate(command, [arguments[0], *arguments[at : at + at_once]])
                 call.keys += part.keys
                 for command_filter in self.filters:
                     # The filter has seen this part alone. It must also see it together with the first part.

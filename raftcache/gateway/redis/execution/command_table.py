@@ -14,11 +14,12 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any, Final, Generic, TypeVar
 
+from raftcache.errors import BatchTooLarge
 from raftcache.gateway.redis.execution.limits import CALL_ARGUMENTS_MAX
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, keyword, refusal, text
 from raftcache.ids import Slot
-from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_key
+from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_asked_key, check_key
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations import KeyOperation, Result
 
@@ -179,6 +180,10 @@ class RedisCommand(Generic[AnyClient]):
         """The number of arguments including the name. A negative arity `-n` means at least `n`."""
         self.flags = flags.split()
         self.writes = "write" in self.flags or "may_replicate" in self.flags
+        self.creates_keys = "denyoom" in self.flags
+        """Whether a key that cannot be stored makes the command fail at once. Other commands treat it as absent, and
+        fail only if they come to store it, as RENAME may.
+        """
         self.key_positions = positions
         self.needs: Needs = needs or (Needs.KEYS if positions[0] else Needs.ADMIN)
         self.key_access: list[int] = [_KEY_ACCESS[each] for each in (access or ("rw" if self.writes else "r")).split()]
@@ -245,8 +250,18 @@ class RedisCommand(Generic[AnyClient]):
         if len(arguments) > self.arguments_max:
             raise refusal(f"ERR '{self.name}' may have at most {self.arguments_max} arguments: split it")
         keys = self.keys(arguments)
+        key_bytes = 0
         for key in keys:
-            check_key(key, limits)
+            key_bytes += len(key)
+            if self.creates_keys:
+                check_key(key, limits)
+            else:
+                check_asked_key(key)
+        # They would not fit into one request to the leader, and finding their slots would take long.
+        if key_bytes > limits.transaction_bytes_max and not self.paced:
+            raise BatchTooLarge(
+                f"the keys have {key_bytes} bytes; limits.transaction_bytes_max allows {limits.transaction_bytes_max}"
+            )
         if self.check is not None:
             self.check(arguments, limits)
         return keys

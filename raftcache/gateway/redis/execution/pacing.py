@@ -19,6 +19,20 @@ from raftcache.time_budget import SharedBudget
 
 AT_ONCE_MAX: Final = 256
 """The number of arguments or replies that may be processed in one step. That takes at most about a millisecond."""
+LONG_KEY_BYTES: Final = 4 << 10
+LONG_AT_ONCE_MAX: Final = 8
+"""The number of arguments for one step if a key is longer than `LONG_KEY_BYTES`, because finding the slot of
+a key takes 4 us for each KiB.
+"""
+
+
+def arguments_at_once(arguments: list[bytes], key_step: int) -> int:
+    """Returns how many of a command's `arguments` may be processed in one step. The number is even. After the name,
+    every `key_step`-th argument is a key; 0 means none.
+    """
+    if len(arguments) > LONG_AT_ONCE_MAX and key_step and max(map(len, arguments[1::key_step])) > LONG_KEY_BYTES:
+        return LONG_AT_ONCE_MAX
+    return AT_ONCE_MAX
 
 
 class Pacer:

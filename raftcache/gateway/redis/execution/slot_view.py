@@ -26,7 +26,8 @@ from raftcache.gateway.redis.protocol.replies import WRONGTYPE, CommandError
 from raftcache.ids import Slot
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.statemachine.collections.collection import Collection, decode_collection, new_collection
-from raftcache.statemachine.model.limits import KvLimits, check_value
+from raftcache.statemachine.model.limits import KvLimits, check_key, check_value
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.results import RESULT_OVERHEAD_BYTES, ValueType
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
 from raftcache.statemachine.operations import Delete, KeyEntry, KeyOperation, Put, PutCollection, Touch
@@ -213,6 +214,7 @@ class SlotView:
         if key in self._before:
             return self._before[key]
         check_call_size(keys=len(self._before) + 1)
+        self._count_key(key)
         item = self._batch.changed[key] if key in self._batch.changed else _item_of(self._stored_entry(key))
         self.meter.count_read(RESULT_OVERHEAD_BYTES + (0 if item is None else len(item.value)))
         if item is not None and item.value_type is not ValueType.STRING:
@@ -242,6 +244,13 @@ class SlotView:
     def stored_keys(self) -> set[bytes]:
         """Returns the keys that these commands or the earlier ones of their batch have read from the shard."""
         return {*self._batch.stored, *self._stored}
+
+    def _count_key(self, key: bytes) -> None:
+        """Counts a long key that the commands use for the first time as written bytes, because the commit names it.
+        The limit on the number of keys bounds the bytes of the short ones.
+        """
+        if len(key) > PLAIN_KEY_BYTES_MAX and key not in self._before and key not in self._changed:
+            self.meter.count_write(len(key), replaced=0)
 
     def _stored_entry(self, key: bytes) -> KeyEntry | None:
         """Returns the key as the shard stores it, or None if it is absent. The commit then requires it to be
@@ -336,7 +345,7 @@ class SlotView:
     def put(self, key: bytes, value: bytes, expiry: KeyExpiry | None = None) -> None:
         """Sets the key's value in this view. Without `expiry`, the key keeps its TTL.
 
-        Raises: `ValueTooLarge`; `BatchTooLarge` or `Overloaded` beyond a limit.
+        Raises: `InvalidRequest` for a key or value that cannot be stored; `BatchTooLarge` or `Overloaded` beyond a limit.
         """
         check_value(value, self.limits)
         if expiry is None:
@@ -351,7 +360,12 @@ class SlotView:
         return expiry
 
     def _write(self, key: bytes, item: ViewEntry) -> None:
-        """Gives `key` the new value and expiry of `item` in this view. An expiry in the past deletes the key."""
+        """Gives `key` the new value and expiry of `item` in this view. An expiry in the past deletes the key.
+
+        Raises: `InvalidRequest` if the key cannot be stored.
+        """
+        check_key(key, self.limits)
+        self._count_key(key)
         self.meter.count_write(len(item.value), replaced=self._written.get(key, 0))
         self._written[key] = len(item.value)
         self._changed[key] = None if item.expiry.left_ms < 0 else item

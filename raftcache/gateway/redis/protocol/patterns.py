@@ -1,43 +1,51 @@
 r"""Redis' glob patterns: `*`, `?`, `[a-c]`, `[^a]`, and `\` before a byte that stands for itself.
 
 Each part between two stars is matched at its first occurrence and never again, so no pattern takes exponential time.
+A long part may still be tried at every byte of a name. So a long name is matched against such a pattern by the
+Shift-And algorithm (Baeza-Yates and Gonnet, 1992), which reads each byte once.
 """
 
 import re
+from functools import lru_cache
 from typing import Final
 
 from raftcache.gateway.redis.protocol.replies import refusal
 
 PATTERN_BYTES_MAX: Final = 1024
-"""The maximum length of a glob pattern. It is enough for the longest key with every byte escaped."""
+"""The maximum length of a glob pattern from its first special character on, which bounds the time to compile it."""
+PREFIX_BYTES_MAX: Final = 64 << 10
+"""The maximum length of a glob pattern before its first special character. It is that of the longest key."""
+SHORT_NAME_BYTES_MAX: Final = 512
+"""The longest name, not counting the pattern's literal start, that is always matched by a regular expression."""
 
+_ALL_BYTES: Final = bytes(range(256))
 _SPECIAL: Final = re.compile(rb"[*?\[\\]")
 _MEMBER: Final = re.compile(rb"\\(.)|([^\]])-(.)|([^\]])", re.DOTALL)
 _TOKEN: Final = re.compile(rb"\[(\^?)((?:\\.|[^\]]-.|[^\]])*)\]?|\\?.", re.DOTALL)
 
 
 def check_pattern(glob: bytes) -> None:
-    """Raises `InvalidRequest` if the glob pattern is longer than `PATTERN_BYTES_MAX` bytes."""
-    if len(glob) > PATTERN_BYTES_MAX:
-        raise refusal(f"ERR a pattern may have at most {PATTERN_BYTES_MAX} bytes")
+    """Raises `InvalidRequest` if the glob pattern is too long."""
+    if len(glob) > PATTERN_BYTES_MAX and len(glob) - len(literal_prefix(glob[:PREFIX_BYTES_MAX])) > PATTERN_BYTES_MAX:
+        raise refusal(
+            f"ERR a pattern may have at most {PATTERN_BYTES_MAX} bytes, after a literal start of up to {PREFIX_BYTES_MAX}"
+        )
 
 
 class GlobPattern:
     """A compiled Redis glob pattern, such as `user:*`, as KEYS, SCAN and PSUBSCRIBE take it."""
 
     def __init__(self, glob: bytes) -> None:
-        """Compiles a Redis glob pattern. Raises: `InvalidRequest` if it is longer than `PATTERN_BYTES_MAX` bytes."""
+        """Compiles a Redis glob pattern. Raises: `InvalidRequest` if it is too long."""
         check_pattern(glob)
         self.glob = glob
         self.prefix: bytes = literal_prefix(glob)
         parts = [b""]
-        for token in _TOKEN.finditer(glob):
-            if token[0] == b"*":
-                parts.append(b"")
-            elif token[0].startswith(b"["):
-                parts[-1] += _character_class(token[2], negated=bool(token[1]))
+        for element in _elements(glob[len(self.prefix) :]):
+            if element:
+                parts[-1] += element
             else:
-                parts[-1] += b"." if token[0] == b"?" else re.escape(token[0][-1:])
+                parts.append(b"")
         self.match_cost: int = 1 + max([len(part) for part in parts[1:]], default=0) // 32
         """An estimate of how many times longer a match may take than a usual one. A long part after a star is costly,
         because it is tried at every byte.
@@ -47,7 +55,12 @@ class GlobPattern:
 
     def matches(self, name: bytes) -> bool:
         """Returns whether the pattern matches the whole of `name`."""
-        return self._regex.fullmatch(name) is not None
+        if not name.startswith(self.prefix):
+            return False
+        start = len(self.prefix)
+        if self.match_cost > 1 and len(name) - start > SHORT_NAME_BYTES_MAX:
+            return _shift_and(_automaton(self.glob[start:]), name[start:])
+        return self._regex.fullmatch(name, start) is not None
 
 
 def literal_prefix(glob: bytes) -> bytes:
@@ -55,6 +68,46 @@ def literal_prefix(glob: bytes) -> bytes:
     it.
     """
     return _SPECIAL.split(glob, maxsplit=1)[0]
+
+
+def _elements(glob: bytes) -> list[bytes]:
+    """Translates a glob pattern into a regular expression for each byte that it asks for, and b"" for each star."""
+    elements: list[bytes] = []
+    for token in _TOKEN.finditer(glob):
+        if token[0] == b"*":
+            elements.append(b"")
+        elif token[0].startswith(b"["):
+            elements.append(_character_class(token[2], negated=bool(token[1])))
+        else:
+            elements.append(b"." if token[0] == b"?" else re.escape(token[0][-1:]))
+    return elements
+
+
+@lru_cache(maxsize=16)
+def _automaton(glob: bytes) -> tuple[list[int], int, int]:
+    """Compiles a glob pattern for `_shift_and`. Bit n of a set of states says that n elements other than stars have
+    matched. It returns the states that each byte may enter, the states that a star keeps, and the final state.
+    """
+    states: dict[bytes, int] = {}
+    last = 1
+    for element in _elements(glob):
+        last <<= 1 if element else 0
+        states[element] = states.get(element, 0) | last
+    kept = states.pop(b"", 0)
+    entered = [0] * 256
+    for element, bits in states.items():
+        for found in re.findall(element, _ALL_BYTES, re.DOTALL):
+            entered[found[0]] |= bits
+    return entered, kept, last
+
+
+def _shift_and(automaton: tuple[list[int], int, int], name: bytes) -> bool:
+    """Returns whether the pattern that `_automaton` has compiled matches `name`. It takes about 0.1 us for each byte."""
+    entered, kept, last = automaton
+    active = 1
+    for byte in name:
+        active = (active << 1) & entered[byte] | active & kept
+    return bool(active & last)
 
 
 def _character_class(members: bytes, *, negated: bool) -> bytes:

@@ -61,9 +61,9 @@ class Renew(MaintenanceOperation):
         expired.
         """
         for key in table.limit_by_record_bytes(self.keys, self.namespace):
-            entry = table.get(key, self.namespace)
-            if entry is not None and entry.sliding_ms:
-                table.set_lifetime(key, self.namespace, lifetime_after_use(entry, table.clock_ms))
+            entry = table.stored_under(key, self.namespace)
+            if entry is not None and entry.sliding_ms and table.if_alive(entry) is not None:
+                table.set_lifetime(entry.key, self.namespace, lifetime_after_use(entry, table.clock_ms))
 
     @staticmethod
     def decode(reader: FieldReader) -> "Renew":

@@ -5,8 +5,8 @@ from struct import Struct
 
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot, Term
-from raftcache.statemachine.model.key_column import encode_column, read_column
 from raftcache.statemachine.model.limits import KvLimits, check_key
+from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import KEY_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
@@ -36,6 +36,7 @@ class MaintenanceOperation(Operation):
     In an entry of another term the command does nothing (etcd #15247).
     """
     keys: list[bytes]
+    """The stored keys, which for long keys differ from the keys that clients use (`model/long_keys.py`)."""
     namespace: int
 
     def execute(self, table: KeyTable) -> None:

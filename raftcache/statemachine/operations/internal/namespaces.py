@@ -86,7 +86,7 @@ class Purge(MaintenanceOperation):
         """
         if table.namespaces.is_dropped(self.namespace):
             keys = table.limit_by_record_bytes(self.keys, self.namespace)
-            stored = [key for key in keys if table.stored(key, self.namespace) is not None]
+            stored = [key for key in keys if table.stored_under(key, self.namespace) is not None]
             table.remove(stored, self.namespace, ChangeKind.DELETED)
 
     @staticmethod

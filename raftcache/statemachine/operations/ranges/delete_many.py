@@ -8,9 +8,10 @@ from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.ids import Revision, Slot
-from raftcache.statemachine.model.key_column import encode_column, read_column
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
-from raftcache.statemachine.model.limits import KvLimits, check_key, check_namespace
+from raftcache.statemachine.model.limits import KvLimits, check_asked_key, check_namespace
+from raftcache.statemachine.model.long_keys import stored_key
+from raftcache.statemachine.model.result_codec import encode_column, read_column
 from raftcache.statemachine.model.results import IncrementResult
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
@@ -42,7 +43,7 @@ class DeleteMany(Operation):
         """
         owned = [key for key in dict.fromkeys(self.keys) if table.owned[slot_in(self.namespace, key)]]
         found = [table.get(key, self.namespace) for key in owned]
-        keys = [entry.key for entry in found if entry is not None and entry.create_revision <= self.as_of]
+        keys = [stored_key(entry.key) for entry in found if entry is not None and entry.create_revision <= self.as_of]
         table.remove(keys, self.namespace, ChangeKind.DELETED)
         return IncrementResult(table.revision, len(keys))
 
@@ -59,7 +60,7 @@ class DeleteMany(Operation):
         Raises: `InvalidRequest`.
         """
         for key in self.keys:
-            check_key(key, limits)
+            check_asked_key(key)
         check_namespace(self.namespace, internal=internal)
         return SHARD_WIDE
 

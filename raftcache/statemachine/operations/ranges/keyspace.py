@@ -9,6 +9,7 @@ from raftcache.ids import Slot
 from raftcache.statemachine.indexes.slot_index import SlotIndex
 from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, DEFAULT_NAMESPACE, data_prefix
 from raftcache.statemachine.model.limits import KvLimits, check_namespace
+from raftcache.statemachine.model.long_keys import stored_range
 from raftcache.statemachine.model.results import IncrementResult, Result, ScanResult, TransactionResult
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, VALUE, FieldReader, FieldWriter
@@ -22,6 +23,8 @@ PAGE_BYTES_MAX: Final = 4 << 20
 
 This limit, like `PAGE_KEYS_MAX`, takes a few milliseconds.
 """
+PAGE_KEY_BYTES_MAX: Final = 256 << 10
+"""The bytes of keys at which a page ends, because the caller matches them against a pattern in one step."""
 
 _PAGE = Struct(">QQQ")
 _DRAW = Struct(">Q")
@@ -127,17 +130,21 @@ class ListKeys(KeyspaceRead):
         """Adds the live keys from the cursor `lo` on to `page` until a limit is reached, and returns the cursor of the
         next page.
         """
-        visited = size = last = 0
+        visited = size = key_bytes = last = 0
         for cursor, key in order.keys.since(self.lo):
             if cursor >= self.hi:
                 break
             if cursor != last and (
-                len(page.entries) >= self.limit or visited >= PAGE_KEYS_MAX or size >= PAGE_BYTES_MAX
+                len(page.entries) >= self.limit
+                or visited >= PAGE_KEYS_MAX
+                or size >= PAGE_BYTES_MAX
+                or key_bytes >= PAGE_KEY_BYTES_MAX
             ):
                 return cursor
-            entry = table.stored(key, self.namespace)
+            entry = table.stored_under(key, self.namespace)
             assert entry is not None, f"{key[:80]!r} has a cursor, and no record"
             visited, size, last = visited + 1, size + len(entry.value), cursor
+            key_bytes += len(entry.key)
             if table.if_alive(entry) is not None:
                 entry.value = b""
                 page.entries.append(entry)
@@ -165,7 +172,7 @@ class PickKey(Operation):
 
     The key may be expired, so the caller should only start a scan from it.
 
-    Result: a `ScanResult` without entries, whose `next_key` is the key and whose `count` is the number of the
+    Result: a `ScanResult` without entries, whose `next_key` is the stored key and whose `count` is the number of the
     namespace's stored keys, or 0 if none is in the range.
     """
 
@@ -178,7 +185,8 @@ class PickKey(Operation):
         """Picks the random key from `table`. Raises: `Corruption`."""
         used = table.usage.get(self.namespace)
         prefix = data_prefix(self.namespace)
-        begin, end = prefix + self.lo, data_prefix(self.namespace + 1) if self.hi is None else prefix + self.hi
+        lo, hi = stored_range(self.lo, self.hi)
+        begin, end = prefix + lo, data_prefix(self.namespace + 1) if hi is None else prefix + hi
         if used is None or not table.records.keys(begin, end, 1):
             return ScanResult(table.revision)
         key = table.fingerprints.pick_random(begin, end, self.draw)

@@ -7,7 +7,8 @@ from struct import Struct
 from raftcache.errors import InvalidRequest, KeyTooLong
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE, MalformedBytes
-from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits, check_namespace, limit_metadata
+from raftcache.statemachine.model.limits import KvLimits, check_namespace, limit_metadata
+from raftcache.statemachine.model.long_keys import FOLDED_KEY_BYTES
 from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
@@ -15,14 +16,14 @@ from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, 
 _BOUNDED = 0x01
 _KEYS_ONLY = 0x02
 _COUNT_ONLY = 0x04
-_LIMITS = Struct(">QQ")
-"""The page limits of an encoded scan: the most entries, and the most bytes."""
+_LIMITS = Struct(">QQH")
+"""The body of an encoded scan: the most entries, the most bytes, and the length of `start`, which follows."""
 
 
 @dataclass(slots=True)
 class Scan(Operation):
     """An operation that reads one page of the keys in `[lo, hi)`, ascending: at most `limit` entries and `bytes_max`
-    bytes.
+    bytes. Long keys with the same beginning come in no useful order (`model/long_keys.py`).
 
     Result: a `ScanResult`, whose `more` and `next_key` lead to the next page.
     """
@@ -34,6 +35,8 @@ class Scan(Operation):
     keys_only: bool = False
     count_only: bool = False
     namespace: int = DEFAULT_NAMESPACE
+    start: bytes = b""
+    """The stored key at which the page begins, from the `next_key` of the previous page. It is empty at first."""
 
     @staticmethod
     def writes() -> bool:
@@ -52,7 +55,7 @@ class Scan(Operation):
         Raises: `InvalidRequest`.
         """
         # One byte more than a key may have: `key + b"\0"` is how to start after a key.
-        longest = min(limits.key_bytes_max + 1, KEY_BYTES_CEILING)
+        longest = limits.key_bytes_max + 1
         for name, bound in (("lo", self.lo), ("hi", self.hi or b"")):
             if len(bound) > longest:
                 raise KeyTooLong(
@@ -60,6 +63,8 @@ class Scan(Operation):
                     f"{limits.key_bytes_max}",
                     metadata=limit_metadata("key_bytes_max", limits.key_bytes_max, len(bound)),
                 )
+        if len(self.start) > FOLDED_KEY_BYTES:
+            raise InvalidRequest(f"no scan continues at a key of {len(self.start)} bytes: start again without a token")
         if not 1 <= self.limit <= limits.scan_entries_max:
             raise InvalidRequest(
                 f"the scan's limit is {self.limit}; limits.scan_entries_max allows 1 to {limits.scan_entries_max}: "
@@ -80,8 +85,8 @@ class Scan(Operation):
         return (KeyAccess(self.lo, self.hi, reads=True, writes=False, namespace=self.namespace),)
 
     def request_bytes(self) -> int:
-        """Returns the approximate memory of this request in bytes: the two bounds of its range and a fixed overhead."""
-        return REQUEST_OVERHEAD_BYTES + len(self.lo) + len(self.hi or b"")
+        """Returns the approximate memory of this request in bytes: its bounds, its start and a fixed overhead."""
+        return REQUEST_OVERHEAD_BYTES + len(self.lo) + len(self.hi or b"") + len(self.start)
 
     def reply_bytes_max(self, value_bytes_max: int) -> int:
         """Returns the scan's own byte limit for one page, as the bound for the bytes of values in its result."""
@@ -94,7 +99,7 @@ class Scan(Operation):
             self.lo,
             self.hi or b"",
             flags=flags if self.hi is None else flags | _BOUNDED,
-            body=(_LIMITS.pack(self.limit, self.bytes_max),),
+            body=(_LIMITS.pack(self.limit, self.bytes_max, len(self.start)), self.start),
             namespace=self.namespace,
         )
 
@@ -105,10 +110,12 @@ class Scan(Operation):
         Raises: `MalformedBytes`, `struct.error`.
         """
         reader.allow(EXTENDED | KEY | VALUE | _BOUNDED | _KEYS_ONLY | _COUNT_ONLY)
-        limit, bytes_max = reader.unpack(_LIMITS)
+        limit, bytes_max, start_bytes = reader.unpack(_LIMITS)
+        start = reader.take(start_bytes)
         lo, hi = reader.key_and_value()
         found = reader.present
         if hi and not found & _BOUNDED:
             raise MalformedBytes(f"scan before {reader.at}: an end without the flag that announces it")
         bound = hi if found & _BOUNDED else None
-        return Scan(lo, bound, limit, bytes_max, bool(found & _KEYS_ONLY), bool(found & _COUNT_ONLY), reader.namespace)
+        keys_only, count_only = bool(found & _KEYS_ONLY), bool(found & _COUNT_ONLY)
+        return Scan(lo, bound, limit, bytes_max, keys_only, count_only, reader.namespace, start)

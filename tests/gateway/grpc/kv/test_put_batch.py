@@ -90,7 +90,7 @@ def test_other_encodings_of_a_plain_put_take_the_general_path() -> None:
 def test_limits_hold_for_plain_puts() -> None:
     """A put that is too large gets an error as its result, and the other puts of the batch are applied."""
     caller = Caller(MemoryNode())
-    results = caller.batch(put_item(b"a", b"1"), put_item(bytes(1000), b"1"), put_item(b"b", bytes(2 << 20)))
+    results = caller.batch(put_item(b"a", b"1"), put_item(bytes(65_537), b"1"), put_item(b"b", bytes(2 << 20)))
     assert ["", "KEY_TOO_LONG", "VALUE_TOO_LARGE"] == [result.error.reason for result in results]
     assert b"1" == caller.get(b"a").entry.value
 

@@ -174,7 +174,7 @@ def test_a_shard_picks_every_key_of_the_namespace_and_no_other(
 @pytest.mark.interpreted
 def test_a_random_key_is_never_an_expired_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """The one live key is found among pages of keys that wait for their removal."""
-    monkeypatch.setattr(scan, "EXPIRED_KEYS_MAX", 2)
+    monkeypatch.setattr(scan, "SKIPPED_KEYS_MAX", 2)
     caller = Caller(MemoryNode(shards=2))
     for number in range(30):
         caller.put(b"%d" % number, b"", ttl_ms=1)

@@ -234,7 +234,7 @@ def test_large_results_of_a_batch_keep_their_order_and_are_dropped_from_the_end(
     for number, value in enumerate(values):
         caller.put(b"k%d" % number, value)
     reads = [get_item(b"k%d" % number) for number in range(4)]
-    results = caller.batch(*reads[:3], get_item(b""), put_item(b"k0", b"small"), reads[3], reads[0])
+    results = caller.batch(*reads[:3], put_item(b"", b""), put_item(b"k0", b"small"), reads[3], reads[0])
     assert ["", "", "", "INVALID_REQUEST", "", "OVERLOADED", ""] == [result.error.reason for result in results]
     assert [*values[:3], b"small"] == [results[at].get.entry.value for at in (0, 1, 2, 6)]
 
@@ -340,7 +340,7 @@ def test_read_responses_leave_in_chunks_and_write_responses_together(caller: Cal
 @pytest.mark.parametrize(
     ("method", "request_", "reason"),
     [
-        ("Put", kv_pb2.PutRequest(key=b"k" * 401), "KEY_TOO_LONG"),
+        ("Put", kv_pb2.PutRequest(key=b"k" * 65_537), "KEY_TOO_LONG"),
         ("Put", kv_pb2.PutRequest(key=b"k", value=bytes((1 << 20) + 1)), "VALUE_TOO_LARGE"),
         ("Put", kv_pb2.PutRequest(key=b"k", ttl_ms=0), "INVALID_REQUEST"),
         ("Put", kv_pb2.PutRequest(key=b"k", lease=1), "CROSS_SLOT"),
@@ -349,7 +349,7 @@ def test_read_responses_leave_in_chunks_and_write_responses_together(caller: Cal
         ("Scan", kv_pb2.ScanRequest(consistency=9), "INVALID_REQUEST"),  # type: ignore[arg-type]
         ("Scan", kv_pb2.ScanRequest(namespace="nowhere"), "NAMESPACE_NOT_FOUND"),
         ("Scan", kv_pb2.ScanRequest(shard=0), "INVALID_REQUEST"),
-        ("Scan", kv_pb2.ScanRequest(lo=bytes(500)), "KEY_TOO_LONG"),
+        ("Scan", kv_pb2.ScanRequest(lo=bytes(65_538)), "KEY_TOO_LONG"),
         ("Put", kv_pb2.PutRequest(key=b"k", conditions=[types_pb2.Condition()]), "INVALID_REQUEST"),
         (
             "Put",

@@ -37,7 +37,7 @@ async def test_the_async_client_makes_calls_and_streams(bench: ServerHarness, tr
         with pytest.raises(ConditionFailed):
             await rc.put("k", b"v", if_absent=True)
         with pytest.raises(InvalidRequest):
-            await rc.get(b"")
+            await rc.put(b"", b"")
         too_many = [ops.put(f"k{number}", b"v") for number in range(SETTINGS.batch_operations_max + 1)]
         assert {BatchTooLarge} == {type(outcome) for outcome in await rc.batch(too_many)}
         async with asyncio.TaskGroup() as group:
@@ -61,7 +61,7 @@ async def test_the_blocking_client_makes_calls_and_streams(bench: ServerHarness,
             with pytest.raises(ConditionFailed):
                 rc.put("k", b"v", if_absent=True)
             with pytest.raises(InvalidRequest):
-                rc.get(b"")
+                rc.put(b"", b"")
             with rc.pipeline(window=SETTINGS.batch_operations_max) as pipeline:
                 futures = [pipeline.put(f"k{number}", b"v") for number in range(500)]
             assert all(future.result().revision > 0 for future in futures)

@@ -393,7 +393,7 @@ async def test_every_call_is_counted(monkeypatch: pytest.MonkeyPatch, kind: str)
     admin: admin_pb2_grpc.AdminServiceAsyncStub = admin_pb2_grpc.AdminServiceStub(bench.channel)
     async with asyncio.timeout(60):
         seen = [("Put", await outcome(kv.Put(kv_pb2.PutRequest(key=b"k", value=b"1"))))]
-        seen.append(("Get", await outcome(kv.Get(kv_pb2.GetRequest()))))
+        seen.append(("Put", await outcome(kv.Put(kv_pb2.PutRequest()))))
         seen.append(("GetCluster", await outcome(admin.GetCluster(admin_pb2.GetClusterRequest()))))
         bench.node.hold = True
         held = kv.Get(kv_pb2.GetRequest(key=b"k"), timeout=0.3)

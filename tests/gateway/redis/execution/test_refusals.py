@@ -29,8 +29,8 @@ def wire(servers: RedisServers) -> Wire:
         ("redis.pcall('object', 'freq', 'k')", "'object freq'"),
         ("redis.pcall('keys', '*')", "does not allow 'keys'"),
         ("redis.pcall('select', 1)", "does not allow 'select'"),
-        ("redis.pcall('get', '{k}' .. ('x'):rep(400))", "limits.key_bytes_max"),
-        ("redis.pcall('get', '')", "the key is empty"),
+        ("redis.pcall('incr', '{k}' .. ('x'):rep(65536))", "limits.key_bytes_max"),
+        ("redis.pcall('incr', '')", "the key is empty"),
         ("redis.pcall('append', 'k', ('x'):rep(2^20))", "limits.value_bytes_max"),
         ("redis.pcall('setrange', 'k', 2^20, 'x')", "limits.value_bytes_max"),
         ("redis.pcall('copy', 'k', '{k}2', 'db', 1)", "another database"),
@@ -55,7 +55,8 @@ def test_a_refused_script_has_no_effect(wire: Wire, form: str, source: str, said
         "SETRANGE k 2000000 x",
         "COPY k {k}2 DB 1",
         "CONFIG SET appendonly no",
-        *(f"{words} {'x' * 1025}" for words in ("GET", "KEYS", "SCAN 0 MATCH", "PUBSUB NUMSUB", "CLIENT SETNAME")),
+        f"INCR {'x' * 65_537}",
+        *(f"{words} *{'x' * 1024}" for words in ("KEYS", "SCAN 0 MATCH", "PUBSUB NUMSUB", "CLIENT SETNAME")),
     ],
     ids=lambda command: command[:14] if isinstance(command, str) else command[0].decode(),
 )
@@ -107,7 +108,12 @@ def test_a_retry_that_is_refused_tells_what_became_of_the_first_attempt(stored: 
 
 @pytest.mark.parametrize(
     "watches",
-    [["WATCH a b"], ["WATCH a", "WATCH b"], ["WATCH " + "k" * 401], ["WATCH a", "SELECT 1", "WATCH a", "SELECT 0"]],
+    [
+        ["WATCH a b"],
+        ["WATCH a", "WATCH b"],
+        ["WATCH " + "k" * (2 << 20)],
+        ["WATCH a", "SELECT 1", "WATCH a", "SELECT 0"],
+    ],
     ids=["slots", "second slot", "long key", "second database"],
 )
 def test_exec_is_refused_after_a_refused_watch(wire: Wire, watches: list[str]) -> None:

@@ -1,0 +1,72 @@
+"""How a key that is too long for the storage engine is stored.
+
+A key of up to `PLAIN_KEY_BYTES_MAX` bytes is its own *stored key*. A longer one is *folded*:
+
+    its first PLAIN_KEY_BYTES_MAX bytes | 160 bits of its SHA-256, in hex | 2 bytes that put it into the key's slot
+
+Its record holds the whole key. Clients, their commands in the log, results and changes have whole keys. Indexes in
+memory, and the commands with which a leader expires, renews, evicts or purges keys, have stored keys.
+
+Rules of this file:
+- A folded key is longer than any key that is stored as it is. So a client that sends a folded key names another key,
+  which is folded in turn. For the same reason a stored key must never be passed where a whole key is expected.
+- The hash is cryptographic, because strangers may choose keys, such as URLs.
+- Scans follow the order of stored keys. It is the order of the keys, except among long keys that agree in their first
+  `PLAIN_KEY_BYTES_MAX` bytes. Sorting those would mean reading all of them for each page.
+"""
+
+from binascii import crc_hqx
+from functools import lru_cache
+from hashlib import sha256
+from typing import Final
+
+from raftcache.statemachine.model.slots import SLOT_COUNT, bytes_with_crc, slot_of
+
+PLAIN_KEY_BYTES_MAX: Final = 448
+"""The longest key that is stored as it is. It is part of the format."""
+_DIGEST_CHARACTERS: Final = 40
+FOLDED_KEY_BYTES: Final = PLAIN_KEY_BYTES_MAX + _DIGEST_CHARACTERS + 2
+"""The length of the stored key of every longer key."""
+_FOLDS_CACHED: Final = 64
+"""How many long keys are cached with their stored keys: as many as a transaction can hold of the longest ones, which is
+4 MiB. A write needs its stored key several times, and folding takes about 6 ms for each MiB.
+"""
+
+
+def stored_key(key: bytes) -> bytes:
+    """Returns the key under which the storage engine and the indexes in memory know `key`. It lies in the same slot."""
+    return key if len(key) <= PLAIN_KEY_BYTES_MAX else _fold(key)
+
+
+def scan_order(key: bytes) -> bytes:
+    """Returns bytes by which keys sort in the order of a scan. They also compare with the stored key of any other key
+    as the key's own stored key would, and are quicker to compute.
+    """
+    if len(key) <= PLAIN_KEY_BYTES_MAX:
+        return key
+    return key[:PLAIN_KEY_BYTES_MAX] + sha256(key).hexdigest()[:_DIGEST_CHARACTERS].encode()
+
+
+def stored_range(lo: bytes, hi: bytes | None) -> tuple[bytes, bytes | None]:
+    """Returns the smallest range that holds the stored keys of all keys in `[lo, hi)`. None means no upper bound.
+
+    If a bound is longer than `PLAIN_KEY_BYTES_MAX`, the range also holds the other keys that begin like that bound.
+    """
+    if hi is not None and len(hi) > PLAIN_KEY_BYTES_MAX:
+        hi = hi[:PLAIN_KEY_BYTES_MAX] + b"\xff"
+    return lo[:PLAIN_KEY_BYTES_MAX], hi
+
+
+@lru_cache(maxsize=_FOLDS_CACHED)
+def _fold(key: bytes) -> bytes:
+    """Returns the stored key of a key that is longer than `PLAIN_KEY_BYTES_MAX`."""
+    # A `{tag}` within the first bytes decides both slots. Otherwise the stored key is hashed whole, provided that the
+    # added bytes close no brace.
+    head = scan_order(key)
+    crc_so_far = crc_hqx(head, 0).to_bytes(2, "big")
+    for crc in range(slot_of(key), 1 << 16, SLOT_COUNT):
+        wanted = bytes_with_crc(crc)
+        steering = bytes([wanted[0] ^ crc_so_far[0], wanted[1] ^ crc_so_far[1]])
+        if b"}" not in steering:
+            return head + steering
+    raise AssertionError(f"no two bytes put {head!r} into slot {slot_of(key)}")
