@@ -18,7 +18,7 @@ from raftcache.gateway.redis.commands import (
     strings,
     transactions,
 )
-from raftcache.gateway.redis.commands.collections import hashes
+from raftcache.gateway.redis.commands.collections import hashes, lists
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog
 from raftcache.gateway.redis.commands.server.info import InfoCommand
@@ -77,6 +77,7 @@ class RedisServer:
             *hyperloglog.COMMANDS,
             *keys.COMMANDS,
             *hashes.COMMANDS,
+            *lists.COMMANDS,
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,

@@ -49,6 +49,28 @@ TEMPLATES = {
     "pfadd": "{t}sketch [word]...",
     "pfcount": "[key]...",
     "pfmerge": "{t}sketch [key]...",
+    "lpush": "{t}list [value]...",
+    "rpush": "{t}list [value]...",
+    "lpushx": "{t}list [value]...",
+    "rpushx": "{t}list [value]...",
+    "lpop": "{t}list 1000000000",
+    "rpop": "{t}list 1000000000",
+    "lmpop": "1 {t}list LEFT COUNT 1000000000",
+    "lmove": "{t}list {t}list LEFT RIGHT",
+    "rpoplpush": "{t}list {t}list",
+    "llen": "{t}list",
+    "lindex": "{t}list 0",
+    "lrange": "{t}list 0 -1",
+    "lpos": "{t}list value [COUNT 0]...",
+    "lset": "{t}list 0 value",
+    "linsert": "{t}list AFTER value value",
+    "ltrim": "{t}list 1 -2",
+    "lrem": "{t}list 0 value",
+    "blpop": "[key]...",
+    "brpop": "[key]...",
+    "blmpop": "0.001 1 {t}list LEFT COUNT 1000000000",
+    "blmove": "{t}list {t}list LEFT RIGHT 0.001",
+    "brpoplpush": "{t}list {t}list 0.001",
     "hset": "{t}hash [word value]...",
     "hmset": "{t}hash [word value]...",
     "hsetnx": "{t}hash value value",
@@ -171,6 +193,7 @@ END = b"the end of the load"
 """The last reply to every load, unless the node closes the connection."""
 
 _CLUSTER_PORT = ("cluster|", "readonly", "readwrite", "asking")
+_TIMEOUT_LAST = ("blpop", "brpop")
 _SCRIPT = b"return redis.call('mget', unpack(KEYS, 1, math.min(#KEYS, 7990)))"
 _LOOP = b"local last for i = 1, ARGV[1] do last = redis.pcall(unpack(ARGV, 2)) end return last"
 
@@ -342,6 +365,8 @@ def command_of(name: str, sizes: Sizes, shape: str, count: int) -> Command:
         if number > 1 and (len(command) + len(group) > count or size > sizes.command_bytes):
             break
         command += group
+    if name in _TIMEOUT_LAST:
+        command[max(2, len(command) - 1) :] = [b"0.001"]
     if b"count" in command:
         command[2] = b"%d" % (len(command) - 3)
     return command

@@ -238,7 +238,7 @@ class RedisCommand(Generic[AnyClient]):
         if last == 1:
             return [arguments[1]]
         if last < 0:
-            return arguments[first::step]
+            return arguments[first : len(arguments) + last + 1 : step]
         return arguments[first : last + 1] if first else []
 
     def checked_keys(self, arguments: list[bytes], limits: KvLimits) -> list[bytes]:

@@ -5,6 +5,7 @@ arguments and the types of all its keys before the first change, and calls `Slot
 something. A command whose work grows with its collection or its arguments is a generator (see `in_steps`).
 
 - `hashes`: HSET, HGET, HGETALL and the other commands on hashes.
+- `lists`: LPUSH, RPOP, LRANGE, BLPOP and the other commands on lists.
 - `unordered`: what hashes, sets and sorted sets share: their SCAN commands and random choice.
 - `replies`: builds long replies a page at a time.
 - `arguments`: checks and parses the arguments that several types share.

@@ -1,8 +1,12 @@
 """Checks and parses the arguments that the commands of several types of collections share."""
 
+import math
 from typing import Final
 
-from raftcache.statemachine.model.limits import KvLimits, check_value
+from raftcache.gateway.redis.commands.arguments import parse_decimal
+from raftcache.gateway.redis.execution.command_table import parse_integer
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.statemachine.model.limits import INTEGER_MAX, KvLimits, check_value
 
 ELEMENTS_PER_STEP: Final = 8
 """How many elements a long command adds, finds or removes between two points at which it may pause. Each may read a page."""
@@ -22,3 +26,53 @@ def rank_range(start: int, stop: int, length: int) -> tuple[int, int]:
     lo = max(0, start + length) if start < 0 else start
     hi = min(length, stop + length + 1 if stop < 0 else stop + 1)
     return (lo, hi) if lo < hi else (0, 0)
+
+
+def parse_at_least(argument: bytes, least: int, error: str) -> int:
+    """Parses an argument as an integer that is at least `least`. Raises: `CommandError` with the text `error` otherwise."""
+    number = parse_integer(argument, error)
+    if number < least:
+        raise CommandError(error)
+    return number
+
+
+def parse_timeout_seconds(argument: bytes) -> int:
+    """Parses the timeout of a command such as BLPOP, which is in seconds and may have a fraction, and returns it in
+    milliseconds, rounded up. 0 means none. Raises: `CommandError` if it is no number, negative or too large.
+    """
+    timeout_ms = parse_decimal(argument, "ERR timeout is not a float or out of range") * 1000
+    if not -1 < timeout_ms <= INTEGER_MAX:
+        raise CommandError("ERR timeout is negative")
+    return math.ceil(timeout_ms)
+
+
+def _key_count_position(arguments: list[bytes]) -> int:
+    """Returns the position of the number of keys in LMPOP or ZMPOP, or in BLMPOP or BZMPOP, where a timeout is first."""
+    return 2 if arguments[0][:1] in b"bB" else 1
+
+
+def mpop_keys(arguments: list[bytes]) -> list[bytes]:
+    """Returns the keys of LMPOP, ZMPOP, BLMPOP or BZMPOP. If their number is invalid it returns none, and the command
+    fails when it runs.
+    """
+    at = _key_count_position(arguments)
+    count = int(arguments[at]) if len(arguments[at]) < 10 and arguments[at].isdigit() else 0
+    return arguments[at + 1 : at + 1 + count] if at + 1 + count < len(arguments) else []
+
+
+def parse_mpop(arguments: list[bytes], ends: tuple[bytes, bytes]) -> tuple[list[bytes], bool, int]:
+    """Parses LMPOP, ZMPOP, BLMPOP or BZMPOP. Returns the keys, whether the command names the first of the two words
+    `ends`, and how many elements to pop. Raises: `CommandError`, also for an invalid timeout.
+    """
+    at = _key_count_position(arguments)
+    end_at = at + 1 + parse_at_least(arguments[at], 1, "ERR numkeys should be greater than 0")
+    if end_at >= len(arguments) or keyword(arguments[end_at]) not in ends:
+        raise CommandError(SYNTAX_ERROR)
+    count, options = 1, arguments[end_at + 1 :]
+    if len(options) > 1 and keyword(options[0]) == b"COUNT":
+        count, options = parse_at_least(options[1], 1, "ERR count should be greater than 0"), options[2:]
+    if options:
+        raise CommandError(SYNTAX_ERROR)
+    if at == 2:
+        parse_timeout_seconds(arguments[1])
+    return arguments[at + 1 : end_at], keyword(arguments[end_at]) == ends[0], count

@@ -1,0 +1,89 @@
+"""A list in one counted tree: each element is the value of an item with an empty key, at the element's position."""
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftcache.statemachine.collections.collection import Collection
+
+_REMOVED_PER_STEP_MIN: Final = 2048
+_REMOVAL_STEPS_MAX: Final = 500
+"""About how many parts a long removal has at most, because each counts a few pages as changed."""
+
+
+class ElementList:
+    """The elements of a Redis list, which are byte strings. Its *left* end is position 0.
+
+    Finding, inserting or removing an element by its position takes O(log n). Every method may raise what the
+    collection's `PageSource` raises, after which the collection must be discarded.
+    """
+
+    def __init__(self, collection: Collection) -> None:
+        self.collection = collection
+        self._tree = collection.trees[0]
+
+    def length(self) -> int:
+        """Returns the number of elements."""
+        return self._tree.count
+
+    def push(self, element: bytes, *, left: bool) -> None:
+        """Adds an element at the left or the right end."""
+        self._tree.insert_at(0 if left else self._tree.count, b"", element)
+
+    def pop(self, *, left: bool) -> bytes:
+        """Removes and returns the element at the left or the right end. The list must not be empty."""
+        return self._tree.remove_at(0 if left else self._tree.count - 1)[1]
+
+    def get(self, position: int) -> bytes:
+        """Returns the element at `position`, which must be in `[0, length)`."""
+        return self._tree.item_at(position)[1]
+
+    def replace(self, position: int, element: bytes) -> None:
+        """Replaces the element at `position`, which must be in `[0, length)`."""
+        self._tree.set_at(position, element)
+
+    def insert(self, position: int, element: bytes) -> None:
+        """Inserts an element so that it gets `position`, which must be in `[0, length]`."""
+        self._tree.insert_at(position, b"", element)
+
+    def chunks(self, lo: int, hi: int, *, left: bool = True) -> Iterator[list[bytes]]:
+        """Yields the elements at the distances `[lo, hi)` from the left or the right end, nearest first, one page at a
+        time. The list must not change meanwhile.
+        """
+        count = self._tree.count
+        for _, elements in self._tree.chunks(lo if left else count - hi, hi if left else count - lo, reverse=not left):
+            yield elements
+
+    def remove_range(self, lo: int, hi: int, *, left: bool = True) -> None:
+        """Removes the elements at the distances `[lo, hi)` from the left or the right end. It reads few of their pages."""
+        first = lo if left else self._tree.count - hi
+        if hi - lo == 1:
+            self._tree.remove_at(first)
+        else:
+            self._tree.remove_range(first, first + hi - lo)
+
+    def remove_end(self, count: int, *, left: bool) -> Iterator[None]:
+        """Removes `count` elements from the left or the right end, and yields between the parts of a long removal."""
+        step = max(_REMOVED_PER_STEP_MIN, count // _REMOVAL_STEPS_MAX)
+        while count > step:
+            self.remove_range(0, step, left=left)
+            count -= step
+            yield
+        self.remove_range(0, count, left=left)
+
+    def remove_equal(self, element: bytes, count_max: int, *, left: bool) -> Iterator[None]:
+        """Removes the `count_max` elements equal to `element` that are nearest to the left or the right end, or all if
+        there are fewer. It yields after each page. Adjacent ones go as one range, so their pages are not rewritten.
+        """
+        distance = adjacent = 0
+        while count_max and distance < self._tree.count:
+            for each in next(self.chunks(distance, self._tree.count, left=left)):
+                if count_max and each == element:
+                    adjacent += 1
+                    count_max -= 1
+                elif adjacent:
+                    self.remove_range(distance - adjacent, distance, left=left)
+                    distance -= adjacent
+                    adjacent = 0
+                distance += 1
+            yield
+        self.remove_range(distance - adjacent, distance, left=left)
