@@ -18,7 +18,7 @@ from raftcache.gateway.redis.commands import (
     strings,
     transactions,
 )
-from raftcache.gateway.redis.commands.collections import hashes, lists
+from raftcache.gateway.redis.commands.collections import hashes, lists, sets
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog
 from raftcache.gateway.redis.commands.server.info import InfoCommand
@@ -78,6 +78,7 @@ class RedisServer:
             *keys.COMMANDS,
             *hashes.COMMANDS,
             *lists.COMMANDS,
+            *sets.COMMANDS,
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,

@@ -5,6 +5,7 @@ changed bytes as a `PutCollection`. Replicas store those bytes without understan
 split and merge are no part of the log's format. `docs/how-it-works/collections.md` explains the design.
 
 - `element_list`: a list in one tree.
+- `set_algebra`: the intersection, difference and union of sets.
 - `field_map`: an unordered map in one tree. It is a hash, a set, or the members of a sorted set.
 - `collection`: the trees of one key, and their encoding as a root and pages.
 - `tree`: a counted B+tree with copy-on-write, which finds items by key or by position.

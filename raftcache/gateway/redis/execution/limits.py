@@ -93,6 +93,10 @@ class CostMeter:
         """
         self._count_copy(size)
 
+    def read_bytes_left(self) -> int:
+        """Returns how many more bytes `count_read` accepts."""
+        return self._gateway.settings.batch_reply_bytes_max - self._read_bytes
+
     def release_read(self, size: int) -> None:
         """Stops counting `size` bytes that `count_read` has counted, because they are no longer kept."""
         self._read_bytes -= size

@@ -6,6 +6,7 @@ something. A command whose work grows with its collection or its arguments is a 
 
 - `hashes`: HSET, HGET, HGETALL and the other commands on hashes.
 - `lists`: LPUSH, RPOP, LRANGE, BLPOP and the other commands on lists.
+- `sets`: SADD, SMEMBERS, SINTER and the other commands on sets.
 - `unordered`: what hashes, sets and sorted sets share: their SCAN commands and random choice.
 - `replies`: builds long replies a page at a time.
 - `arguments`: checks and parses the arguments that several types share.

@@ -29,6 +29,9 @@ MATCHED_BYTES_MAX: Final = 1 << 24
 about a tenth of a second.
 """
 
+SORTED_INTEGERS_MAX: Final = 512
+"""A set of at most this many integers is returned sorted, and scanned at once. It is Redis' `set-max-intset-entries`."""
+
 ValueFormat = Callable[[bytes], Any]
 """A function that turns the stored value of a field into its form in a reply, such as a score into its text."""
 
@@ -43,8 +46,11 @@ def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, s
         return [b"0", []]
     count, pattern = _scan_options(arguments[3:])
     reply, bytes_left = ReplyBuilder(view), SCAN_BYTES_MAX
+    integers = _sorted_integers(fields) if value_type is ValueType.SET else []
     while True:
-        cursor, names, values = fields.scan(cursor, min(count, SCAN_COUNT_MAX), bytes_left)
+        cursor, names, values = (
+            (0, integers, integers) if integers else fields.scan(cursor, min(count, SCAN_COUNT_MAX), bytes_left)
+        )
         for at, name in enumerate(names):
             bytes_left -= len(name) + len(values[at])
             if pattern is None or _matches(pattern, name):
@@ -54,6 +60,27 @@ def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, s
         count -= len(names)
         if not cursor or count <= 0 or bytes_left <= 0:
             return [b"%d" % cursor, reply.finish()]
+
+
+def _sorted_integers(members: FieldMap) -> list[bytes]:
+    """Returns the members of a set in ascending order if they are at most `SORTED_INTEGERS_MAX` integers, and else none."""
+    integers: list[bytes] = []
+    if members.length() <= SORTED_INTEGERS_MAX:
+        for names, _ in members.chunks():
+            if not are_integers(names):
+                return []
+            integers += names
+    return sorted(integers, key=int)
+
+
+def are_integers(members: list[bytes]) -> bool:
+    """Returns whether all `members` are signed 64-bit integers in their shortest decimal form."""
+    try:
+        for member in members:
+            parse_integer(member)
+    except CommandError:
+        return False
+    return True
 
 
 def _scan_options(words: list[bytes]) -> tuple[int, GlobPattern | None]:
