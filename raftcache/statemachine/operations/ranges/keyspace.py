@@ -23,7 +23,7 @@ PAGE_BYTES_MAX: Final = 4 << 20
 
 This limit, like `PAGE_KEYS_MAX`, takes a few milliseconds.
 """
-PAGE_KEY_BYTES_MAX: Final = 256 << 10
+PAGE_KEY_BYTES_MAX: Final = 128 << 10
 """The bytes of keys at which a page ends, because the caller matches them against a pattern in one step."""
 
 _PAGE = Struct(">QQQ")
