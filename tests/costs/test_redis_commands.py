@@ -18,6 +18,7 @@ from raftcache.gateway.redis.execution import command_table
 from raftcache.gateway.redis.execution import limits as costs
 from raftcache.gateway.redis.protocol import parser
 from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from tests.framework.costs.redis_commands import (
     END,
     PACED,
@@ -199,6 +200,7 @@ def test_the_full_sizes_are_the_real_limits() -> None:
         command_table.STEP_ARGUMENTS_MAX,
         costs.CALL_KEYS_MAX,
         costs.CALL_ARGUMENTS_MAX,
+        PLAIN_KEY_BYTES_MAX,
         limits.key_bytes_max,
         pubsub.NAME_BYTES_MAX,
         limits.value_bytes_max,

@@ -198,6 +198,15 @@ def test_few_samples_find_the_hot_keys_among_many() -> None:
     assert (200_000, pytest.approx({(0, b"hot"): 50_000, (0, b"warm"): 10_000}, rel=0.3)) == sampler.end_window()
 
 
+def test_long_hot_keys_are_counted_apart_and_shown_cut() -> None:
+    """A sample keeps only the stored key, of which the console shows the part that the client has chosen."""
+    sampler, keys = KeySampler(Mock(), Random(1)), [b"k" * 60_000 + end for end in (b"a", b"b")] * 2
+    sampler.submit([Request(None, PutMany(keys, keys), -1, 0)], None)
+    hot = [{"key": key, "namespace": ""} for _, key in sampler.end_window()[1]]
+    shown = with_key_names({"hot_keys": hot}, lambda *_: True)["hot_keys"]
+    assert ["k" * 448 + "…"] * 2 == [each["key"] for each in shown]
+
+
 def test_percentiles_lie_within_their_buckets() -> None:
     """A percentile lies within its bucket, and beyond the last bound it equals that bound."""
     counts = ([0, 0, 0], [4, 0, 0], [1, 2, 1], [0, 0, 1])

@@ -9,7 +9,7 @@ import pytest
 
 from raftcache.auth.authorizer import TableState
 from raftcache.auth.login import Login
-from raftcache.auth.roles import Access, Role
+from raftcache.auth.roles import PREFIX_BYTES_MAX, Access, Role
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.ids import Index, Term
@@ -399,6 +399,17 @@ def test_an_expired_random_key_is_not_replaced_by_a_foreign_one() -> None:
     for machine in scene.node.machines.values():
         machine.apply(Index(machine.applied_index + 1), Term(1), encode_batch([], proposed_ms=5))
     assert kv_pb2.RandomKeyResponse() == scene.ada.reply("RandomKey", kv_pb2.RandomKeyRequest())
+
+
+def test_a_scan_shows_nothing_of_long_keys_next_to_the_longest_prefixes() -> None:
+    """Neither its entries nor its tokens come from keys that differ only in the last byte of a grant's prefix."""
+    prefixes = [b"x" * (PREFIX_BYTES_MAX - 1) + end for end in (b"a", b"b", b"c", b"d")]
+    scene = Scene(prefix_role(prefixes[0]), prefix_role(prefixes[2]))
+    keys = [prefix + b"%d" % number for prefix in prefixes for number in range(9)]
+    scene.root.batch(*[put_item(key, b"v") for key in keys])
+    pages = pages_of(scene.ada, limit=2)
+    assert keys[:9] + keys[18:27] == sorted(keys_in(pages))
+    assert not [page for page in pages for prefix in prefixes[1::2] if prefix in page.next_page_token]
 
 
 def test_a_range_delete_stays_in_its_range_whatever_its_token_says() -> None:

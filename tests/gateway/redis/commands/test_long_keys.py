@@ -3,7 +3,8 @@
 from random import Random
 
 from raftcache.gateway.redis.protocol.patterns import SHORT_NAME_BYTES_MAX, GlobPattern
-from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.auth import prefix_role
+from tests.framework.gateway.redis_servers import RedisServers, SecuredServers
 
 HEAD = b"{t}".ljust(65_535, b"x")
 ONE, TWO, TOO_LONG = HEAD + b"1", HEAD + b"2", HEAD + b"12"
@@ -40,6 +41,20 @@ def test_a_long_key_holds_a_collection() -> None:
     assert "limits.key_bytes_max" in wire.call([b"RENAME", TWO, TOO_LONG])
     assert [bytes(500), None] == wire.pipeline([b"HGET", TWO, b"39"], [b"HGET", TOO_LONG, b"39"])
     assert [[TWO], 1, 0] == wire.pipeline("KEYS *", [b"DEL", TWO], "DBSIZE")
+
+
+def test_a_user_with_a_prefix_scans_each_of_its_long_keys_once() -> None:
+    """They are too large for one reply, so the cursor must lead from one to the next within their slot."""
+    servers = SecuredServers()
+    own, wire = [HEAD + b"%d" % number for number in range(5)], servers.signed_in("ada", prefix_role(b"{t}x"))
+    servers.signed_in("root").pipeline(*[[b"SET", key, b"v"] for key in [*own, b"{t}y" + HEAD[4:]]])
+    cursor, found = b"0", []
+    for _ in range(100):
+        cursor, keys = wire.call([b"SCAN", cursor, b"COUNT", b"1"])
+        found += keys
+        if cursor == b"0":
+            break
+    assert own == sorted(found)
 
 
 def test_a_key_that_cannot_exist_is_absent() -> None:
