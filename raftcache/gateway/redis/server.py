@@ -18,7 +18,7 @@ from raftcache.gateway.redis.commands import (
     strings,
     transactions,
 )
-from raftcache.gateway.redis.commands.collections import hashes, lists, sets
+from raftcache.gateway.redis.commands.collections import hashes, lists, sets, streams
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog
 from raftcache.gateway.redis.commands.server.info import InfoCommand
@@ -79,6 +79,7 @@ class RedisServer:
             *hashes.COMMANDS,
             *lists.COMMANDS,
             *sets.COMMANDS,
+            *streams.COMMANDS,
             *databases.COMMANDS,
             *scan.COMMANDS,
             *transactions.COMMANDS,

@@ -7,6 +7,8 @@ something. A command whose work grows with its collection or its arguments is a 
 - `hashes`: HSET, HGET, HGETALL and the other commands on hashes.
 - `lists`: LPUSH, RPOP, LRANGE, BLPOP and the other commands on lists.
 - `sets`: SADD, SMEMBERS, SINTER and the other commands on sets.
+- `streams`: XADD, XRANGE, XREAD and the other commands on streams.
+- `stream_arguments`: parses their ids and options.
 - `unordered`: what hashes, sets and sorted sets share: their SCAN commands and random choice.
 - `replies`: builds long replies a page at a time.
 - `arguments`: checks and parses the arguments that several types share.

@@ -1,0 +1,191 @@
+"""Parses the ids and options of the commands on streams, with the errors of Redis in its order."""
+
+import re
+from struct import Struct
+from typing import Final
+
+from raftcache.errors import ValueTooLarge
+from raftcache.gateway.redis.execution.command_table import parse_integer
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.statemachine.collections.stream import MAX_ID, STREAM_ID_BYTES, ZERO_ID
+from raftcache.statemachine.model.limits import KvLimits
+
+ID_PARTS: Final = Struct(">QQ")
+"""The two parts of the id of a stream's entry: a Unix time in milliseconds, and a sequence number."""
+ID_PART_MAX: Final = (1 << 64) - 1
+
+_ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
+_ID_TEXT_BYTES_MAX: Final = 127
+_INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument"
+
+
+def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
+    """Parses an id such as `5-1` into its 16 bytes. One without a sequence number gets `missing_sequence`.
+
+    Raises: `CommandError` if it is no id.
+    """
+    match = _ID.fullmatch(argument) if len(argument) <= _ID_TEXT_BYTES_MAX else None
+    if match is not None:
+        time_ms, sequence = int(match[1]), int(match[2] or missing_sequence)
+        if time_ms <= ID_PART_MAX and sequence <= ID_PART_MAX:
+            return ID_PARTS.pack(time_ms, sequence)
+    raise CommandError(_INVALID_ID)
+
+
+def format_id(entry_id: bytes) -> bytes:
+    """Returns the text of a 16-byte id, such as `5-1`."""
+    return b"%d-%d" % ID_PARTS.unpack(entry_id)
+
+
+def shifted_id(entry_id: bytes, distance: int) -> bytes:
+    """Returns the id that lies `distance` above `entry_id`, which must exist. A sequence number carries into the time."""
+    return (int.from_bytes(entry_id, "big") + distance).to_bytes(STREAM_ID_BYTES, "big")
+
+
+def parse_interval(start: bytes, end: bytes) -> tuple[bytes, bytes]:
+    """Returns the lowest and the highest id that the bounds of XRANGE include. Raises: `CommandError`."""
+    first = _parse_bound(start, 0)
+    if start.startswith(b"("):
+        if first == MAX_ID:
+            raise CommandError("ERR invalid start ID for the interval")
+        first = shifted_id(first, 1)
+    last = _parse_bound(end, ID_PART_MAX)
+    if end.startswith(b"("):
+        if last == ZERO_ID:
+            raise CommandError("ERR invalid end ID for the interval")
+        last = shifted_id(last, -1)
+    return first, last
+
+
+def _parse_bound(argument: bytes, missing_sequence: int) -> bytes:
+    """Returns the id that a bound of XRANGE names, whether it includes or excludes it."""
+    if argument in (b"-", b"+"):
+        return ZERO_ID if argument == b"-" else MAX_ID
+    return parse_id(argument.removeprefix(b"("), missing_sequence)
+
+
+class AddOptions:
+    """The options of XADD, or of XTRIM, which has only those that trim."""
+
+    def __init__(self, arguments: list[bytes], *, adds: bool) -> None:
+        """Parses the arguments of XADD if `adds`, and otherwise those of XTRIM. Raises: `CommandError`."""
+        self.length_max = -1
+        """The value of MAXLEN, or -1."""
+        self.id_min = b""
+        """The id of MINID, or b""."""
+        self.approximate = False
+        self.removed_max = -1
+        """The value of LIMIT, or -1. It is 0 for no limit."""
+        self.creates = True
+        self.new_id = b""
+        """The id of the new entry, or b"" for `*`. Its sequence number is 0 unless `has_sequence`."""
+        self.has_sequence = False
+        at = self._parse_options(arguments, adds)
+        self.fields_at = at + 1
+        """The position of the first field among the arguments of XADD."""
+        if at < len(arguments) and arguments[at] != b"*":
+            self.has_sequence = not arguments[at].endswith(b"-*")
+            self.new_id = parse_id(arguments[at] if self.has_sequence else arguments[at][:-1] + b"0")
+        if self.removed_max > 0 and not self.trims():
+            raise CommandError("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
+        if not (adds or self.trims()):
+            raise CommandError("ERR syntax error, XTRIM must be called with a trimming strategy")
+        if self.removed_max >= 0 and not self.approximate:
+            raise CommandError("ERR syntax error, LIMIT cannot be used without the special ~ option")
+
+    def trims(self) -> bool:
+        """Returns whether MAXLEN or MINID is given."""
+        return self.length_max >= 0 or bool(self.id_min)
+
+    def _parse_options(self, arguments: list[bytes], adds: bool) -> int:
+        """Reads the options behind the key, and returns the position of the first argument that is none."""
+        at = 2
+        while at < len(arguments):
+            word, following = keyword(arguments[at]), len(arguments) - at - 1
+            if word in (b"MAXLEN", b"MINID") and following:
+                if self.trims():
+                    raise CommandError("ERR syntax error, MAXLEN and MINID options at the same time are not compatible")
+                if following > 1 and arguments[at + 1] in (b"~", b"="):
+                    at += 1
+                    self.approximate = arguments[at] == b"~"
+                if word == b"MINID":
+                    self.id_min = parse_id(arguments[at + 1])
+                else:
+                    self.length_max = _parse_amount(arguments[at + 1], "MAXLEN")
+                at += 2
+            elif word == b"LIMIT" and following:
+                self.removed_max = _parse_amount(arguments[at + 1], "LIMIT")
+                at += 2
+            elif not adds:
+                raise CommandError(SYNTAX_ERROR)
+            elif word == b"NOMKSTREAM":
+                self.creates = False
+                at += 1
+            else:
+                break
+        return at
+
+
+def _parse_amount(argument: bytes, option: str) -> int:
+    """Parses the value of `option`, an integer that must not be negative. Raises: `CommandError`."""
+    number = parse_integer(argument)
+    if number < 0:
+        raise CommandError(f"ERR The {option} argument must be >= 0.")
+    return number
+
+
+def check_entry(arguments: list[bytes], limits: KvLimits) -> None:
+    """Raises `ValueTooLarge` if the fields and values of an XADD together exceed `limits.value_bytes_max`."""
+    if sum(map(len, arguments)) > limits.value_bytes_max:
+        size = sum(map(len, arguments[AddOptions(arguments, adds=True).fields_at :]))
+        if size > limits.value_bytes_max:
+            raise ValueTooLarge(
+                f"the fields and values of the stream entry have {size} bytes together; limits.value_bytes_max allows "
+                f"{limits.value_bytes_max}"
+            )
+
+
+class ReadOptions:
+    """The options of XREAD."""
+
+    def __init__(self, arguments: list[bytes]) -> None:
+        """Parses the arguments of XREAD, except for its ids. Raises: `CommandError`."""
+        self.count = 0
+        """The most entries to return of each stream, or 0 for all."""
+        self.block_ms = -1
+        """The value of BLOCK, in which 0 means for ever, or -1 without that option."""
+        at = 1
+        while (word := keyword(arguments[at]) if at + 1 < len(arguments) else b"") != b"STREAMS":
+            if word == b"COUNT":
+                self.count = max(0, parse_integer(arguments[at + 1]))
+            elif word == b"BLOCK":
+                self.block_ms = parse_integer(arguments[at + 1], "ERR timeout is not an integer or out of range")
+                if self.block_ms < 0:
+                    raise CommandError("ERR timeout is negative")
+            elif (word == b"GROUP" and at + 2 < len(arguments)) or _is_noack(arguments, at):
+                name = keyword(arguments[at]).decode()
+                raise CommandError(f"ERR The {name} option is only supported by XREADGROUP. You called XREAD instead.")
+            else:
+                raise CommandError(SYNTAX_ERROR)
+            at += 2
+        streams, odd = divmod(len(arguments) - at - 1, 2)
+        if odd:
+            raise CommandError(
+                "ERR Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified."
+            )
+        self.keys = arguments[at + 1 : at + 1 + streams]
+        self.ids_at = at + 1 + streams
+        """The position of the first key's id among the arguments."""
+
+
+def _is_noack(arguments: list[bytes], at: int) -> bool:
+    """Returns whether there is an argument at position `at`, and it is the option NOACK."""
+    return at < len(arguments) and keyword(arguments[at]) == b"NOACK"
+
+
+def keys_of_xread(arguments: list[bytes]) -> list[bytes]:
+    """Returns the keys of an XREAD, or none if its options are invalid. As in Redis, it then fails only when it runs."""
+    try:
+        return ReadOptions(arguments).keys
+    except CommandError:
+        return []

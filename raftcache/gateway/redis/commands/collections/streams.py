@@ -1,0 +1,302 @@
+"""The commands on streams, which are sequences of entries with ascending ids: XADD, XRANGE, XREAD and their relatives.
+
+Caveat: there are no consumer groups.
+"""
+
+from collections.abc import Generator
+from typing import Final
+
+from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
+from raftcache.gateway.redis.commands.collections.replies import ARRAY, MAP, ReplyBuilder
+from raftcache.gateway.redis.commands.collections.stream_arguments import (
+    ID_PARTS,
+    AddOptions,
+    ReadOptions,
+    check_entry,
+    format_id,
+    keys_of_xread,
+    parse_id,
+    parse_interval,
+    shifted_id,
+)
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import (
+    NO_KEYS,
+    ONE_KEY,
+    Needs,
+    RedisCommand,
+    Steps,
+    in_steps,
+    parse_integer,
+    wrong_arity,
+)
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.protocol.replies import (
+    NULL_ARRAY,
+    SYNTAX_ERROR,
+    CommandError,
+    EncodedReply,
+    keyword,
+    text,
+)
+from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStream, StreamEntry
+from raftcache.statemachine.model.results import ValueType
+
+BLOCK_ENTRIES_MAX: Final = 100
+"""Trimming with `~` removes entries in blocks of at most this many, as Redis does. So most XADDs change only one end."""
+
+BLOCK_BYTES_MAX: Final = 8192
+"""A block of trimming with `~` has fewer entries if they would on average count for more bytes than this in a quota."""
+
+
+def _stream_to_read(view: SlotView, key: bytes) -> EntryStream:
+    """Returns the stream under `key`, which is empty if the key is absent, and counts a keyspace hit or miss."""
+    return EntryStream(view.collection(key, ValueType.STREAM, counted=True))
+
+
+def _stream_to_write(view: SlotView, key: bytes) -> EntryStream:
+    """Returns the stream under `key`, or a new one if the key is absent."""
+    return EntryStream(view.collection(key, ValueType.STREAM))
+
+
+def _existing_stream(view: SlotView, key: bytes) -> EntryStream:
+    """Returns the stream under `key`. Raises: `CommandError` if the key is absent."""
+    if view.get(key) is None:
+        raise CommandError("ERR no such key")
+    return _stream_to_write(view, key)
+
+
+def _xadd(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs XADD, which appends an entry and then may trim the stream. Returns the entry's id, or nil if the key is absent
+    and NOMKSTREAM is given.
+    """
+    key, options = arguments[1], AddOptions(arguments, adds=True)
+    fields = arguments[options.fields_at :]
+    if not fields or len(fields) % 2:
+        raise wrong_arity("xadd")
+    if options.has_sequence and options.new_id == ZERO_ID:
+        raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
+    if not options.creates and view.get(key) is None:
+        return None
+    stream = _stream_to_write(view, key)
+    entry_id = _next_id(stream.last_id, options, view.now_ms)
+    stream.append(entry_id, fields)
+    view.save(key, stream.collection, b"xadd")
+    _trim(view, key, stream, options)
+    return format_id(entry_id)
+
+
+def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
+    """Returns the id of the entry that an XADD with `options` appends at the Unix time `now_ms`. Raises: `CommandError` if
+    that would not be above `last_id`.
+    """
+    if last_id == MAX_ID:
+        raise CommandError("ERR The stream has exhausted the last possible ID, unable to add more items")
+    wanted = options.new_id or ID_PARTS.pack(now_ms, 0)
+    if wanted > last_id:
+        return wanted
+    following = shifted_id(last_id, 1)
+    if options.has_sequence or (options.new_id and following[:8] != wanted[:8]):
+        raise CommandError("ERR The ID specified in XADD is equal or smaller than the target stream top item")
+    return following
+
+
+def _trim(view: SlotView, key: bytes, stream: EntryStream, options: AddOptions) -> int:
+    """Removes the oldest entries of the `stream` under `key` as MAXLEN or MINID demand, and returns their number."""
+    length = stream.length()
+    if options.id_min:
+        count = stream.count_below(options.id_min)
+    else:
+        count = length - options.length_max if 0 <= options.length_max < length else 0
+    if options.removed_max > 0:
+        count = min(count, options.removed_max)
+    if options.approximate and 0 < count < length:
+        entry_bytes = 1 + stream.collection.stored_footprint // length
+        count -= count % max(1, min(BLOCK_ENTRIES_MAX, BLOCK_BYTES_MAX // entry_bytes))
+    if count:
+        stream.remove_oldest(count)
+        view.save(key, stream.collection, b"xtrim")
+    return count
+
+
+def _xtrim(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs XTRIM, which removes the oldest entries. Returns their number."""
+    options = AddOptions(arguments, adds=False)
+    return _trim(view, arguments[1], _stream_to_write(view, arguments[1]), options)
+
+
+def _xdel(view: SlotView, arguments: list[bytes]) -> Steps:
+    """Runs XDEL, which removes entries by their ids. Returns the number of entries that it has removed."""
+    if view.get(arguments[1]) is None:
+        return 0
+    stream = _stream_to_write(view, arguments[1])
+    before = stream.length()
+    ids: list[bytes] = []
+    for at in range(2, len(arguments)):
+        ids.append(parse_id(arguments[at]))
+        if not at % (8 * ELEMENTS_PER_STEP):
+            yield
+    for done, entry_id in enumerate(ids, 1):
+        stream.remove(entry_id)
+        if not done % ELEMENTS_PER_STEP:
+            yield
+    if stream.length() < before:
+        view.save(arguments[1], stream.collection, b"xdel")
+    return before - stream.length()
+
+
+def _xsetid(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs XSETID, which sets a stream's last id, and optionally the two other numbers that XINFO STREAM shows."""
+    last_id, added, deleted_id = parse_id(arguments[2]), -1, ZERO_ID
+    for at in range(3, len(arguments), 2):
+        word = keyword(arguments[at]) if at + 1 < len(arguments) else b""
+        if word == b"ENTRIESADDED":
+            if (added := parse_integer(arguments[at + 1])) < 0:
+                raise CommandError("ERR entries_added must be positive")
+        elif word != b"MAXDELETEDID":
+            raise CommandError(SYNTAX_ERROR)
+        elif (deleted_id := parse_id(arguments[at + 1])) > last_id:
+            raise CommandError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
+    stream = _existing_stream(view, arguments[1])
+    if stream.count_up_to(last_id) < stream.length():
+        raise CommandError("ERR The ID specified in XSETID is smaller than the target stream top item")
+    if 0 <= added < stream.length():
+        raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
+    deleted_id = stream.max_deleted_id if deleted_id == ZERO_ID else deleted_id
+    stream.set_state(last_id, deleted_id, stream.entries_added if added < 0 else added)
+    view.save(arguments[1], stream.collection, b"xsetid")
+    return "OK"
+
+
+def _xlen(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs XLEN. Returns the number of entries, which is 0 for an absent key."""
+    return _stream_to_read(view, arguments[1]).length()
+
+
+def _shown(entry: StreamEntry) -> list[object]:
+    """Returns an entry as a reply has it: its id as text, and the array of its fields and values."""
+    return [format_id(entry[0]), entry[1]]
+
+
+def _entries(
+    view: SlotView, stream: EntryStream, lo: int, hi: int, *, reverse: bool = False
+) -> Generator[None, None, EncodedReply]:
+    """Returns the array of the entries at the positions `[lo, hi)` of `stream`, and yields after each page."""
+    reply = ReplyBuilder(view)
+    for entries in stream.chunks(lo, hi, reverse=reverse):
+        reply.add([_shown(entry) for entry in entries])
+        yield
+    return reply.finish()
+
+
+def _xrange(view: SlotView, arguments: list[bytes]) -> Steps:
+    """Runs XRANGE or XREVRANGE, which return the entries between two ids, from the oldest or from the newest."""
+    reverse = len(arguments[0]) == len(b"XREVRANGE")
+    first, last = parse_interval(arguments[3], arguments[2]) if reverse else parse_interval(arguments[2], arguments[3])
+    count = -1
+    for at in range(4, len(arguments), 2):
+        if keyword(arguments[at]) != b"COUNT" or at + 1 == len(arguments):
+            raise CommandError(SYNTAX_ERROR)
+        count = max(0, parse_integer(arguments[at + 1]))
+    stream = _stream_to_read(view, arguments[1])
+    if not count and view.get(arguments[1]) is not None:
+        return NULL_ARRAY
+    lo, hi = stream.count_below(first), stream.count_up_to(last)
+    if 0 <= count < hi - lo:
+        lo, hi = (hi - count, hi) if reverse else (lo, lo + count)
+    return (yield from _entries(view, stream, lo, hi, reverse=reverse))
+
+
+def with_last_ids(view: SlotView, arguments: list[bytes]) -> list[bytes]:
+    """Returns the arguments of an XREAD with each id `$` replaced by the last id that its stream has now, or by 0-0 if the
+    key is absent. An XREAD that waits must be repeated with these, or it would never find an entry.
+
+    Raises: `CommandError` if an argument is invalid, or a key holds no stream.
+    """
+    options, resolved = ReadOptions(arguments), arguments.copy()
+    for at, key in enumerate(options.keys, options.ids_at):
+        stream = _stream_to_write(view, key)
+        if arguments[at] == b"$":
+            resolved[at] = format_id(stream.last_id)
+        elif arguments[at] == b">":
+            raise CommandError(
+                "ERR The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option."
+            )
+        else:
+            parse_id(arguments[at])
+    return resolved
+
+
+def _xread(view: SlotView, arguments: list[bytes]) -> Steps:
+    """Runs XREAD without waiting. Returns each stream that has entries above the given id with these entries, or nil if
+    none has any.
+    """
+    options, resolved = ReadOptions(arguments), with_last_ids(view, arguments)
+    reply = ReplyBuilder(view, MAP if view.protocol == 3 else ARRAY)
+    for at, key in enumerate(options.keys, options.ids_at):
+        stream = _stream_to_read(view, key)
+        lo, hi = stream.count_up_to(parse_id(resolved[at])), stream.length()
+        if lo < hi:
+            entries = yield from _entries(view, stream, lo, min(hi, lo + (options.count or hi)))
+            reply.add([key, entries] if view.protocol == 3 else [[key, entries]])
+        yield
+    return reply.finish() if reply.count else NULL_ARRAY
+
+
+def _xinfo_stream(view: SlotView, arguments: list[bytes]) -> Steps:
+    """Runs XINFO STREAM. Returns a map with the stream's length and ids, and its first and last entry. With FULL it has
+    the first COUNT entries instead. The sizes of Redis' radix tree are those that blocks of 100 entries would have.
+    """
+    stream, words = _existing_stream(view, arguments[2]), [keyword(word) for word in arguments[3:5]]
+    if (len(arguments), words) not in ((3, []), (4, [b"FULL"]), (6, [b"FULL", b"COUNT"])):
+        raise CommandError(
+            f"ERR unknown subcommand or wrong number of arguments for '{text(arguments[1])}'. Try XINFO HELP."
+        )
+    length = stream.length()
+    blocks = (length + BLOCK_ENTRIES_MAX - 1) // BLOCK_ENTRIES_MAX
+    info: dict[bytes, object] = {
+        b"length": length,
+        b"radix-tree-keys": blocks,
+        b"radix-tree-nodes": blocks + 1,
+        b"last-generated-id": format_id(stream.last_id),
+        b"max-deleted-entry-id": format_id(stream.max_deleted_id),
+        b"entries-added": stream.entries_added,
+        b"recorded-first-entry-id": format_id(stream.entry_at(0)[0] if length else ZERO_ID),
+    }
+    if words:
+        count = parse_integer(arguments[5]) if len(arguments) == 6 else -1
+        entries = yield from _entries(view, stream, 0, min(length, 10 if count < 0 else count or length))
+        info[b"entries"], info[b"groups"] = entries, []
+    else:
+        info[b"groups"] = 0
+        info[b"first-entry"] = _shown(stream.entry_at(0)) if length else None
+        info[b"last-entry"] = _shown(stream.entry_at(length - 1)) if length else None
+    return info
+
+
+def _xinfo_groups(view: SlotView, arguments: list[bytes]) -> object:
+    """Runs XINFO GROUPS. Returns an empty array for every stream, because there are no consumer groups."""
+    _existing_stream(view, arguments[2])
+    return []
+
+
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand("xadd", -5, "write denyoom fast", ONE_KEY, _xadd, check=check_entry, access="w"),
+    RedisCommand("xtrim", -4, "write", ONE_KEY, _xtrim),
+    RedisCommand("xdel", -3, "write fast", ONE_KEY, in_steps(_xdel), bulk=True),
+    RedisCommand("xsetid", -3, "write denyoom fast", ONE_KEY, _xsetid),
+    RedisCommand("xlen", 2, "readonly fast", ONE_KEY, _xlen),
+    RedisCommand("xrange", -4, "readonly", ONE_KEY, in_steps(_xrange)),
+    RedisCommand("xrevrange", -4, "readonly", ONE_KEY, in_steps(_xrange)),
+    RedisCommand(
+        "xread",
+        -4,
+        "readonly blocking movablekeys",
+        NO_KEYS,
+        in_steps(_xread),
+        find_keys=keys_of_xread,
+        needs=Needs.KEYS,
+    ),
+    RedisCommand("xinfo|stream", -3, "readonly", (2, 2, 1), in_steps(_xinfo_stream)),
+    RedisCommand("xinfo|groups", 3, "readonly", (2, 2, 1), _xinfo_groups),
+]

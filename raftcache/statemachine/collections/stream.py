@@ -1,0 +1,85 @@
+"""A stream in one tree: a sequence of entries, each a list of fields and values, in the order of their ids.
+
+    key of an item     the entry's id: its milliseconds and its sequence number, 8 bytes each, big-endian
+    value of an item   the MessagePack array [field, value, field, value, ...]
+    `Collection.state` the last id, the highest id that XDEL has deleted (16 bytes each), and the number of entries that
+                       were ever added (8 bytes, big-endian)
+
+The state has a fixed size, so removing entries never needs quota. Backups contain these bytes.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from raftcache.statemachine.collections.collection import Collection
+from raftcache.statemachine.collections.nodes import decode_fields, encode_fields
+
+STREAM_ID_BYTES: Final = 16
+ZERO_ID: Final = bytes(16)
+"""The id 0-0, which is below that of every entry. Ids are compared as byte strings."""
+MAX_ID: Final = b"\xff" * 16
+
+StreamEntry = tuple[bytes, list[bytes]]
+"""The id of one entry of a stream, and its fields and values in turn."""
+
+
+class EntryStream:
+    """A collection that is used as a stream of entries with ascending ids. An id is 16 bytes.
+
+    Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
+    """
+
+    def __init__(self, collection: Collection) -> None:
+        self.collection = collection
+        self._tree = collection.trees[0]
+        state = collection.state or bytes(2 * STREAM_ID_BYTES + 8)
+        self.last_id = state[:STREAM_ID_BYTES]
+        """The id above which that of the next entry must lie. It stays when entries are removed."""
+        self.max_deleted_id = state[STREAM_ID_BYTES : 2 * STREAM_ID_BYTES]
+        """The highest id that `remove` has removed, or `ZERO_ID`."""
+        self.entries_added = int.from_bytes(state[2 * STREAM_ID_BYTES :], "big")
+        """The number of entries that were ever appended."""
+
+    def length(self) -> int:
+        """Returns the number of entries."""
+        return self._tree.count
+
+    def append(self, entry_id: bytes, fields: list[bytes]) -> None:
+        """Adds an entry with these fields and values at the end. `entry_id` must be above `last_id`."""
+        assert entry_id > self.last_id, (entry_id, self.last_id)
+        self._tree.insert_at(self._tree.count, entry_id, encode_fields(fields))
+        self.set_state(entry_id, self.max_deleted_id, self.entries_added + 1)
+
+    def remove(self, entry_id: bytes) -> None:
+        """Removes the entry with this id, if there is one."""
+        if self._tree.remove(entry_id) is not None:
+            self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
+
+    def remove_oldest(self, count: int) -> None:
+        """Removes the first `count` entries, which must exist. It reads hardly any of them."""
+        self._tree.remove_range(0, count)
+
+    def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:
+        """Sets the attributes of these names, and stores them in the collection. No entry's id may be above `last_id`."""
+        self.last_id, self.max_deleted_id, self.entries_added = last_id, max_deleted_id, entries_added
+        self.collection.state = last_id + max_deleted_id + entries_added.to_bytes(8, "big")
+
+    def count_below(self, entry_id: bytes) -> int:
+        """Returns the number of entries whose ids are less than `entry_id`."""
+        return 0 if entry_id == ZERO_ID else self._tree.rank(entry_id)
+
+    def count_up_to(self, entry_id: bytes) -> int:
+        """Returns the number of entries whose ids are at most `entry_id`."""
+        return self._tree.count if entry_id >= self.last_id else self._tree.rank(entry_id + b"\0")
+
+    def entry_at(self, rank: int) -> StreamEntry:
+        """Returns the entry at position `rank`, which must be in `[0, length)`."""
+        entry_id, packed = self._tree.item_at(rank)
+        return entry_id, decode_fields(packed)
+
+    def chunks(self, lo: int, hi: int, *, reverse: bool = False) -> Iterator[list[StreamEntry]]:
+        """Yields the entries at the positions `[lo, hi)`, a page at a time. With `reverse` they come from the last to the
+        first. The stream must not change meanwhile.
+        """
+        for ids, values in self._tree.chunks(lo, hi, reverse=reverse):
+            yield [(entry_id, decode_fields(values[at])) for at, entry_id in enumerate(ids)]
