@@ -194,7 +194,7 @@ def main(pairs: int) -> None:
     say(f"the {BUILD} build")
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    with scratch_directory(TOP / "build") as scratch, raftcache_cluster(scratch / "cluster", redis=True) as system:
+    with scratch_directory(TOP / "build") as scratch, raftcache_cluster(scratch / "cluster", redis="sharded") as system:
         with grpc.insecure_channel(system.leader()) as channel:
             cluster = SwitchedCluster(system, channel)
             measure_requests(cluster, pairs)

@@ -156,12 +156,12 @@ class Raftcache:
 
 @contextlib.contextmanager
 def raftcache_cluster(
-    directory: Path, *, shards: int = 1, grpc_server: str = "http2", release: Path | None = None, redis: bool = False
+    directory: Path, *, shards: int = 1, grpc_server: str = "http2", release: Path | None = None, redis: str = ""
 ) -> Iterator[Raftcache]:
     """Runs three fresh nodes with default settings, and deletes their data afterwards.
 
     `shards` may be `DEFAULT_SHARDS`. `release` is the directory or wheel of another build for the nodes to run. With
-    `redis`, the nodes open their standalone Redis port.
+    `redis`, which is `pinned` or `sharded`, the nodes open their standalone Redis port, with databases of that kind.
     """
     try:
         # An earlier release may call the setting otherwise, so the default is not named.
@@ -171,6 +171,7 @@ def raftcache_cluster(
                 node.release = release
                 if redis:
                     node.settings["listen.redis"] = f"127.0.0.1:{free_port()}"
+                    node.settings["redis.database_kind"] = redis
             cluster.start()
             system = Raftcache(cluster)
             system.settle()

@@ -52,6 +52,7 @@ def parse_options(arguments: Sequence[str]) -> argparse.Namespace:
     add("--runs", type=int, help=f"samples of each workload, of which the median counts (default {RUNS})")
     add("--smoke", action="store_true", help="one short run with little data: to see that it works, not to measure")
     add("--profile", action="store_true", help="print a profile of raftcache under each workload, and save no results")
+    add("--database-kind", choices=["pinned", "sharded"], default="pinned", help="the kind of the Redis database")
     add("--directory", type=Path, default=TOP / "build", help="where clusters keep their data; must be a real disk")
     add(
         "--output",
@@ -113,6 +114,7 @@ def main(arguments: Sequence[str]) -> int:
         here = machine.describe(scratch)
         say("\n".join(f"{name:13} {value}" for name, value in here.items()))
         sampler = Sampler(scratch, options.output, here, caveats_of(options, here), options.runs, options.smoke)
+        sampler.database_kind = options.database_kind
         sampler.profiles = options.output.parent / "profiles" if options.profile else None
         try:
             status = run_parts(sampler, chosen)

@@ -34,14 +34,18 @@ def measure(sampler: Sampler, workloads: Sequence[Workload]) -> None:
     """Starts the systems that the workloads need, and samples each workload on them."""
     systems = {system for workload in workloads for system in workload.systems}
     with contextlib.ExitStack() as stack:
-        ours = stack.enter_context(raftcache_cluster(sampler.scratch / "redis", shards=DEFAULT_SHARDS, redis=True))
+        ours = stack.enter_context(
+            raftcache_cluster(sampler.scratch / "redis", shards=DEFAULT_SHARDS, redis=sampler.database_kind)
+        )
         endpoints = {RAFTCACHE: RedisEndpoint(port_of(ours.cluster), ours.processes())}
         for system, replicas in ((VALKEY, 0), (REPLICATED, 2)):
             if system in systems:
                 servers = valkey_servers(sampler.scratch / f"valkey{replicas}", replicas=replicas)
                 endpoints[system] = stack.enter_context(servers)
         for workload in workloads:
-            loads = {system: RedisLoad(endpoints[system], workload) for system in workload.systems}
+            loads = {
+                system: RedisLoad(endpoints[system], workload, sampler.database_kind) for system in workload.systems
+            }
             for load in loads.values():
                 load.prepare()
             sampler.compare(
@@ -53,8 +57,9 @@ def measure(sampler: Sampler, workloads: Sequence[Workload]) -> None:
 class RedisLoad:
     """One workload on one system that speaks Redis' protocol."""
 
-    def __init__(self, endpoint: RedisEndpoint, workload: Workload) -> None:
+    def __init__(self, endpoint: RedisEndpoint, workload: Workload, database_kind: str) -> None:
         self._endpoint = endpoint
+        self._database_kind = database_kind
         self._workload = workload
         # Workloads with other values or another number of keys have keys of their own.
         self._prefix = f"{'count' if workload.operation == 'script' else workload.value_bytes}:{workload.keys}:"
@@ -87,6 +92,7 @@ class RedisLoad:
         """Runs the workload once. An error reply, or data that is not as it should be, makes the measurement invalid."""
         workload, endpoint = self._workload, self._endpoint
         measurement = Measurement(workload.name, "valkey-benchmark", "", workload.clients, 0, seconds=workload.seconds)
+        measurement.details["pinned"] = int(self._database_kind == "pinned")
         count = self._scripts_counted()
         meter, before = CpuMeter(endpoint.processes, ""), _children_cpu_seconds()
         meter.begin()

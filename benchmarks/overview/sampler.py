@@ -54,6 +54,8 @@ class Sampler:
     """Whether the run only shows that the benchmark works, with little data and short samples."""
     profiles: Path | None = None
     """The directory for the files of `perf`. If it is set, the run prints profiles and records no results."""
+    database_kind: str = "pinned"
+    """The kind of the Redis database under load: `pinned` or `sharded`."""
 
     def adapted(self, workload: Workload) -> Workload:
         """Returns the workload with the duration, keys and systems that a smoke run or a profile uses."""

@@ -97,6 +97,11 @@ def targets_table(found: Results) -> str:
     return _table(("figure", "before", "now", "target", "verdict"), rows)
 
 
+def _database_kind(result: WorkloadResult) -> str:
+    """Returns the kind of raftcache's database in a Redis workload, `pinned` or `sharded`."""
+    return "pinned" if result.of(RAFTCACHE)[0].details.get("pinned") else "sharded"
+
+
 def redis_table(found: Results) -> str:
     """Returns the table of the Redis workloads: commands per second, CPU time per command, and the ratios."""
     rows = []
@@ -106,8 +111,11 @@ def redis_table(found: Results) -> str:
             if BY_NAME[name].write_share:
                 share = median_of(each.details["write_share"] for each in result.of(system))
                 cells[at] += f", {100 * share:.0f} % writes"
-        rows.append((BY_NAME[name].title, *cells, *(_ratio(result, RAFTCACHE, each) for each in (VALKEY, REPLICATED))))
-    return _table(("commands per second", RAFTCACHE, VALKEY, REPLICATED, "over one", "over replicated"), rows)
+        ratios_shown = [_ratio(result, RAFTCACHE, each) for each in (VALKEY, REPLICATED)]
+        rows.append((BY_NAME[name].title, _database_kind(result), *cells, *ratios_shown))
+    return _table(
+        ("commands per second", "database", RAFTCACHE, VALKEY, REPLICATED, "over one", "over replicated"), rows
+    )
 
 
 def grpc_table(found: Results) -> str:
@@ -157,7 +165,7 @@ def headline_table(found: Results) -> str:
     """Returns the README's table: the throughput of the most common calls beside etcd's and Valkey's."""
     rows = [
         (
-            title,
+            f"{title}, {_database_kind(result)}" if BY_NAME[name].part.startswith("redis") else title,
             _median(result, RAFTCACHE, rate),
             f"{theirs}: {_median(result, theirs, rate)}",
             number(median_of(ratios(result, rate, RAFTCACHE, theirs))),

@@ -132,7 +132,7 @@ class Client:
         self._gateways = gateways
         self._home = random.randrange(1_000)
         self._channels: dict[str, grpc.aio.Channel] = {}
-        self._redis: dict[str, Redis] = {}
+        self._redis: dict[tuple[str, int], Redis] = {}
 
     async def attempt(
         self,
@@ -169,20 +169,22 @@ class Client:
         self._record(invocation, gateway, start_ns, status, result=result, header=header_of(response))
         return Outcome(status, "", response, result)
 
-    async def attempt_redis(self, invocation: Invocation, commands: Callable[[Redis], Awaitable[Json]]) -> Outcome:
-        """Runs `commands` once through redis-py, and records them as one operation."""
+    async def attempt_redis(
+        self, invocation: Invocation, commands: Callable[[Redis], Awaitable[Json]], database: int = 0
+    ) -> Outcome:
+        """Runs `commands` once through redis-py in `database`, and records them as one operation."""
         reached = await self._reach()
         if reached is None:
             return Outcome(None, "nobody was reached")
         gateway = reached[0]
-        if gateway.name not in self._redis:
-            url, protocol = f"redis://{gateway.redis_address}", self.random.choice((2, 3))
-            self._redis[gateway.name] = Redis.from_url(
+        if (gateway.name, database) not in self._redis:
+            url, protocol = f"redis://{gateway.redis_address}/{database}", self.random.choice((2, 3))
+            self._redis[gateway.name, database] = Redis.from_url(
                 url, protocol=protocol, retry=Retry(NoBackoff(), 0), socket_timeout=REDIS_SECONDS
             )
         start_ns = time.monotonic_ns()
         try:
-            result = await commands(self._redis[gateway.name])
+            result = await commands(self._redis[gateway.name, database])
         except RedisError as error:
             # redis-py also raises `WatchError` for a connection that broke during EXEC.
             aborted = isinstance(error, WatchError) and "changed" in str(error)

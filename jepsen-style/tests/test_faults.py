@@ -74,6 +74,7 @@ def test_every_workload_has_its_name() -> None:
         "lock",
         "evict",
         "redis",
+        "redis-sharded",
     } == {*WORKLOADS}
 
 

@@ -99,7 +99,7 @@ def test_a_site_counts_every_visit_once_while_leaders_are_killed(site: str, clus
     with serving(site, f"redis://127.0.0.1:{port_of(cluster)}") as address, ThreadPoolExecutor(1) as thread:
         walk = thread.submit(visitor.walk, address, limited=site != "django")
         try:
-            for shard in (1, 2):
+            for shard in (1, 2, 3):  # A pinned database lies in any one of them.
                 see_every_page()
                 victim = kill_leader(cluster, shard)
                 see_every_page()

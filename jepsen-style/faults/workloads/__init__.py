@@ -20,7 +20,7 @@ from faults.workloads.expiring import Expiring
 from faults.workloads.leases import Leases, Locks
 from faults.workloads.lists import Lists
 from faults.workloads.numbers import Counter
-from faults.workloads.redis_lists import RedisLists
+from faults.workloads.redis_lists import RedisLists, ShardedRedisLists
 from faults.workloads.registers import Registers, Sessions, StaleReads
 from faults.workloads.sets import Sets
 from faults.workloads.watching import Watching
@@ -40,4 +40,5 @@ WORKLOADS: dict[str, type[Workload]] = {
     "lease": Leases,
     "lock": Locks,
     "redis": RedisLists,
+    "redis-sharded": ShardedRedisLists,
 }

@@ -13,7 +13,8 @@ from faults.checkers import Verdict
 from faults.checkers.linearizability.objects import check_list
 from faults.clients import Client, Invocation, Outcome
 from faults.history import Json, Op
-from faults.workloads.workload import Workload, pause_unless
+from faults.workloads.workload import Workload, pause_unless, until_answered
+from raftcache.admin.v1 import admin_pb2
 
 SCRIPT = "local list = (redis.call('GET', KEYS[1]) or '') .. ARGV[1] redis.call('SET', KEYS[1], list) return list"
 
@@ -25,6 +26,8 @@ class RedisLists(Workload):
 
     keys_at_once = 3
     ops_per_key = 150
+    database = 0
+    """The number of the Redis database. Database 0 is created at its first use, and so is pinned."""
 
     async def step(self, client: Client) -> None:
         key, element = self.key(), self.fresh()
@@ -33,13 +36,26 @@ class RedisLists(Workload):
             return
         way = client.random.choice([*WAYS])
         invocation = Invocation("append", key, element, {"way": way})
-        await pause_unless(await client.attempt_redis(invocation, partial(WAYS[way], key, b"%d " % element)))
+        await pause_unless(
+            await client.attempt_redis(invocation, partial(WAYS[way], key, b"%d " % element), self.database)
+        )
 
     async def read(self, client: Client, key: str) -> Outcome:
-        return await client.attempt_redis(Invocation("list", key), partial(_read, key))
+        return await client.attempt_redis(Invocation("list", key), partial(_read, key), self.database)
 
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         return [check_list(history)]
+
+
+class ShardedRedisLists(RedisLists):
+    """The workload `RedisLists` in a sharded database."""
+
+    database = 1
+
+    async def prepare(self, client: Client) -> None:
+        settings = admin_pb2.NamespaceSettings(kind=admin_pb2.NAMESPACE_KIND_SHARDED)
+        request = admin_pb2.CreateNamespaceRequest(name=f"redis-{self.database}", settings=settings)
+        await until_answered(partial(client.administer, "CreateNamespace", request))
 
 
 async def _read(key: str, redis: Redis) -> Json:
