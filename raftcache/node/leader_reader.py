@@ -15,7 +15,8 @@ from raftcache.node.engine import Engine
 from raftcache.statemachine.model.collection_records import ID_BYTES, PAGES
 from raftcache.statemachine.model.limits import describe_key
 from raftcache.statemachine.model.result_codec import error_of
-from raftcache.statemachine.operations import Failure, Get, GetResult, KeyEntry
+from raftcache.statemachine.model.slots import SHARD_WIDE
+from raftcache.statemachine.operations import Failure, Get, GetResult, KeyEntry, ListKeys, Scan, ScanResult
 from raftcache.storage.state.engine import StateLost
 
 
@@ -115,6 +116,50 @@ class LeaderReader:
                 f"a part of the collection {describe_key(owner.key)} was lost when its shard was recovered: delete the key"
             )
         return page.value
+
+    def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult, int]:
+        """Returns a page of keys, and the `KeyTable.work_bytes` that it took. It includes the keys that are due to expire
+        and that the log has not reached yet.
+
+        Raises: `Unavailable` if the replica no longer leads or its state is damaged; `NamespaceNotFound`.
+        """
+        self.check_leader()
+        machine, before = self._machine, self._machine.table.work_bytes
+        try:
+            result = machine.read(operation, SHARD_WIDE)
+        except (Corruption, StateLost, UnsupportedVersion) as error:
+            raise self._stop_replica(error) from error
+        if isinstance(result, Failure):
+            raise error_of(result.reason, result.message, definite=True)
+        assert isinstance(result, ScanResult), f"a scan returned {type(result).__name__}"
+        if self._has_moved():
+            self.is_snapshot = False
+        return result, machine.table.work_bytes - before
+
+    def key_set_tag(self, namespace: int) -> bytes:
+        """Returns the current `NamespaceTable.key_set_tag_of` a pinned namespace.
+
+        Raises: `Unavailable` if the replica no longer leads; `NamespaceNotFound`.
+        """
+        self.check_leader()
+        namespaces = self._machine.namespaces
+        if absence := namespaces.failure_if_missing(namespace):
+            raise error_of(absence.reason, absence.message, definite=True)
+        if self._has_moved():
+            self.is_snapshot = False
+        return namespaces.key_set_tag_of(namespace)
+
+    def is_stored(self, key: bytes, namespace: int) -> bool:
+        """Returns whether the shard has a record of `key`, even an expired one. Raises: `Unavailable` if the replica no
+        longer leads or its state is damaged.
+        """
+        self.check_leader()
+        if self._has_moved():
+            self.is_snapshot = False
+        try:
+            return self._machine.table.stored(key, namespace) is not None
+        except (Corruption, StateLost, UnsupportedVersion) as error:
+            raise self._stop_replica(error) from error
 
     def new_collection_id(self) -> bytes:
         """Returns an id that no other collection of the cluster has had. Later ids sort higher, so that new pages are

@@ -15,6 +15,7 @@ from raftcache.clock import Clock
 from raftcache.ids import Slot
 from raftcache.shard.replica.write_gates import WriteGate
 from raftcache.shard.request import Latch, Request
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
 from raftcache.statemachine.operations import PutMany, Renew
 
 
@@ -57,5 +58,7 @@ class Latches(WriteGate):
         """
         operation = request.operation
         if isinstance(operation, PutMany):
+            if is_pinned(operation.namespace):
+                return pinned_slot(operation.namespace) in self.by_slot
             return any(not latch.keys.isdisjoint(operation.keys) for latch in self.by_slot.values())
         return request.slot in self.by_slot and not self.may_overtake(request)

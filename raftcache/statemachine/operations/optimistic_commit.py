@@ -2,7 +2,7 @@
 `CheckUnchanged` is the read that takes its place if the batch has changed nothing.
 
 A commit differs from a `Transaction` in four ways:
-- Its conflict check also notices a changed TTL.
+- Its conflict check also notices a changed TTL, and can notice a new key in a pinned namespace.
 - It carries the session stamp and the reply of each transaction, which the sessions cache. So a retry gets the reply of
   the attempt that succeeded.
 - A conflict leaves the sequence numbers free. So all attempts of a transaction share one number, and at most one
@@ -46,6 +46,7 @@ from raftcache.statemachine.tables.write_set import WriteSet
 _HEAD = Struct(">HIII")
 """The head of an encoded commit: slot, and the numbers of keys read, of changes and of replies."""
 _COUNT = Struct(">I")
+_LENGTH = Struct(">B")
 _VERSION_TAG = Struct(">QQ")
 
 
@@ -83,6 +84,8 @@ class OptimisticCommit(Operation):
     changes: list[KeyOperation]
     replies: list[tuple[SessionStamp, bytes]]
     namespace: int = DEFAULT_NAMESPACE
+    key_set: bytes = b""
+    """The bytes with which the namespace's `key_set_tag_of` must still begin. They are empty unless keys were listed."""
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Validates the commit's size and keys, and returns its slot.
@@ -92,7 +95,9 @@ class OptimisticCommit(Operation):
 
         Raises: `InvalidRequest`.
         """
-        size, bytes_max = self.request_bytes(), limits.transaction_bytes_max
+        # A change is no request of its own, so most of that overhead does not count.
+        size = self.request_bytes() - (REQUEST_OVERHEAD_BYTES - KEY_OVERHEAD_BYTES) * len(self.changes)
+        bytes_max = limits.transaction_bytes_max
         if size > bytes_max:
             raise BatchTooLarge(
                 f"the transaction and its replies have {size} bytes; limits.transaction_bytes_max allows {bytes_max}: split it",
@@ -145,6 +150,8 @@ class OptimisticCommit(Operation):
 
         Raises: `InvalidRequest`; then nothing takes effect.
         """
+        if self.key_set and not state.key_set_tag().startswith(self.key_set):
+            return WriteResult(state.revision, False)
         for key, tag in self.seen:
             if version_tag_of(state.get(key)) != tag:
                 return WriteResult(state.revision, False)
@@ -159,7 +166,7 @@ class OptimisticCommit(Operation):
         body = [_HEAD.pack(self.slot, len(self.seen), len(self.changes), len(self.replies))]
         for stamp, reply in self.replies:
             body += [encode_stamp(stamp), _COUNT.pack(len(reply)), reply]
-        writer.write(body=body + _encode_seen(self.seen), namespace=self.namespace)
+        writer.write(body=body + _encode_seen(self.seen, self.key_set), namespace=self.namespace)
         inner = FieldWriter(writer.parts)
         for change in self.changes:
             write_operation(inner, change)
@@ -176,7 +183,8 @@ class OptimisticCommit(Operation):
         for _ in range(reply_count):
             stamp = SessionStamp(*reader.unpack(STAMP))
             replies.append((stamp, reader.take(reader.unpack(_COUNT)[0])))
-        commit = OptimisticCommit(Slot(slot), _read_seen(reader, seen_count), [], replies, reader.namespace)
+        seen, key_set = _read_seen(reader, seen_count)
+        commit = OptimisticCommit(Slot(slot), seen, [], replies, reader.namespace, key_set)
         for _ in range(change_count):
             inner = FieldReader(reader.data, reader.at)
             change = read_operation(inner, KeyOperation)
@@ -210,7 +218,9 @@ class DeleteOnlyCommit(OptimisticCommit):
         Raises: `MalformedBytes`, `struct.error`.
         """
         commit = OptimisticCommit.decode(reader)
-        return DeleteOnlyCommit(commit.slot, commit.seen, commit.changes, commit.replies, commit.namespace)
+        return DeleteOnlyCommit(
+            commit.slot, commit.seen, commit.changes, commit.replies, commit.namespace, commit.key_set
+        )
 
 
 @dataclass(slots=True)
@@ -229,6 +239,8 @@ class CheckUnchanged(Operation):
     """A key that the caller will read next, or empty. It is not compared, and only counts in the statistics of hot
     keys.
     """
+    key_set: bytes = b""
+    """The bytes with which the namespace's `key_set_tag_of` must still begin. They are empty unless keys were listed."""
 
     @staticmethod
     def writes() -> bool:
@@ -254,20 +266,24 @@ class CheckUnchanged(Operation):
         Raises: `Corruption`, `UnsupportedVersion`.
         """
         unchanged = all(version_tag_of(keys.get(key, self.namespace)) == tag for key, tag in self.seen)
+        if self.key_set and not keys.namespaces.key_set_tag_of(self.namespace).startswith(self.key_set):
+            unchanged = False
         return WriteResult(keys.revision, unchanged)
 
     def encode(self, writer: FieldWriter) -> None:
         """Writes the keys with their version tags to `writer`, for another node."""
         writer.write(
-            self.next_key, body=[_COUNT.pack(len(self.seen)), *_encode_seen(self.seen)], namespace=self.namespace
+            self.next_key,
+            body=[_COUNT.pack(len(self.seen)), *_encode_seen(self.seen, self.key_set)],
+            namespace=self.namespace,
         )
 
     @staticmethod
     def decode(reader: FieldReader) -> "CheckUnchanged":
         """Reads an encoded comparison of version tags from `reader`. Raises: `MalformedBytes`, `struct.error`."""
         reader.allow(EXTENDED | KEY)
-        seen = _read_seen(reader, reader.unpack(_COUNT)[0])
-        return CheckUnchanged(seen, reader.namespace, reader.key_and_value()[0])
+        seen, key_set = _read_seen(reader, reader.unpack(_COUNT)[0])
+        return CheckUnchanged(seen, reader.namespace, reader.key_and_value()[0], key_set)
 
 
 def _reads_of(seen: list[tuple[bytes, bytes]], namespace: int) -> list[KeyAccess]:
@@ -283,11 +299,14 @@ def _seen_bytes(seen: list[tuple[bytes, bytes]]) -> int:
     return size
 
 
-def _encode_seen(seen: list[tuple[bytes, bytes]]) -> list[bytes]:
-    """Returns the encoding of each pair of a key and its version tag."""
-    return [_COUNT.pack(len(key)) + key + tag for key, tag in seen]
+def _encode_seen(seen: list[tuple[bytes, bytes]], key_set: bytes) -> list[bytes]:
+    """Returns the encoding of each pair of a key and its version tag, and then that of the tag of the set of keys."""
+    return [_COUNT.pack(len(key)) + key + tag for key, tag in seen] + [bytes([len(key_set)]), key_set]
 
 
-def _read_seen(reader: FieldReader, count: int) -> list[tuple[bytes, bytes]]:
-    """Reads `count` pairs of a key and its version tag from `reader`. Raises: `struct.error` if they are cut short."""
-    return [(reader.take(reader.unpack(_COUNT)[0]), reader.take(_VERSION_TAG.size)) for _ in range(count)]
+def _read_seen(reader: FieldReader, count: int) -> tuple[list[tuple[bytes, bytes]], bytes]:
+    """Reads `count` pairs of a key and its version tag from `reader`, and then the tag of the set of keys. Raises:
+    `struct.error` if they are cut short.
+    """
+    seen = [(reader.take(reader.unpack(_COUNT)[0]), reader.take(_VERSION_TAG.size)) for _ in range(count)]
+    return seen, reader.take(reader.unpack(_LENGTH)[0])

@@ -79,7 +79,7 @@ from raftcache.statemachine.model.lease_records import (
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, MAINTENANCE_RECORD_BYTES_MAX
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX, stored_key
 from raftcache.statemachine.model.results import Failure, KeyEntry
-from raftcache.statemachine.model.slots import SLOT_COUNT, slot_in, slots_in
+from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, slot_in, slots_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime
 from raftcache.statemachine.tables.changes import ChangeKind, ChangeList
 from raftcache.statemachine.tables.meta import NamespaceUsage
@@ -655,6 +655,8 @@ class KeyTable:
         self.work_bytes += RECORD_WORK_BYTES if new is None else RECORD_WORK_BYTES + len(new)
         if added:
             used.keys += added
+            if added > 0 and is_pinned(namespace) and (stats := self.namespaces.stats.get(namespace)) is not None:
+                stats.creations += 1
             if namespace in self.slot_indexes:
                 self.slot_indexes[namespace].update(key, exists=added > 0)
         if old_expiry_ms != new_expiry_ms:

@@ -34,10 +34,13 @@ from raftcache.statemachine.tables.meta import META_VERSION, NAMESPACES_KEY, Nam
 DEFAULT_NAME: Final = "default"
 UNLIMITED: Final = (1 << 62) - 1
 """The quota value that means no limit. It is the largest number that compiled code keeps in a machine word."""
+CREATIONS_TAG_BYTES: Final = 8
+"""The length of that start of a `NamespaceTable.key_set_tag_of` which changes only when a key is created."""
 
+_KEY_SET_TAG = Struct(">QQ")
 _ALLOCATION = Struct(">QQQIH")
 _SHARE = Struct(">IQQBQQQB")
-_REMOVALS = Struct(">IQQ?")
+_COUNTERS = Struct(">IQQ?Q")
 
 
 class Eviction(IntEnum):
@@ -143,7 +146,7 @@ def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
 class NamespaceStats:
     """The counters of one namespace in one shard: evictions, expirations, hits, misses, and unmet demand for quota.
 
-    `evictions`, `expirations` and `exhausted` are replicated. The other fields are local, and start at 0 when the state
+    `evictions`, `expirations`, `exhausted` and `creations` are replicated. The other fields are local, and start at 0 when the state
     is loaded.
     """
 
@@ -152,6 +155,8 @@ class NamespaceStats:
     """The total number of keys that were removed because they expired."""
     exhausted: bool = False
     """Whether the leader found nothing to evict although the namespace exceeded its share."""
+    creations: int = 0
+    """The total number of keys that were created. Only a pinned namespace counts them."""
     hits: int = 0
     misses: int = 0
     wanted_bytes: int = 0
@@ -221,6 +226,13 @@ class NamespaceTable:
     def usage(self, number: int) -> NamespaceUsage:
         """Returns the keys and bytes that this shard holds of the namespace `number`."""
         return self._usage.get(number) or NamespaceUsage()
+
+    def key_set_tag_of(self, number: int) -> bytes:
+        """Returns a tag that changes whenever a key is created in the pinned namespace `number`, or removed from it. Its
+        first `CREATIONS_TAG_BYTES` change only when a key is created, and the rest is the number of stored keys.
+        """
+        stats = self.stats.get(number)
+        return _KEY_SET_TAG.pack(0 if stats is None else stats.creations, self.usage(number).keys)
 
     def excess(self, number: int) -> tuple[int, int]:
         """Returns the bytes and the keys that an existing namespace holds beyond this shard's quota share (its part of
@@ -321,12 +333,19 @@ class NamespaceTable:
     # --- `M namespaces` -----------------------------------------------------------------------------------------------
 
     def store(self, records: Records) -> None:
-        """Writes the namespaces' settings, quota shares and counts of evicted and expired keys to `records`, unless all
+        """Writes the namespaces' settings, quota shares and counts of created, evicted and expired keys to `records`, unless all
         still have the values of a new shard.
         """
-        counted = [(number, of) for number, of in self.stats.items() if of.evictions or of.expirations or of.exhausted]
+        counted = [
+            (number, of)
+            for number, of in self.stats.items()
+            if of.evictions or of.expirations or of.exhausted or of.creations
+        ]
         if counted or self.allocation != FIRST_ALLOCATION:
-            rows = [_REMOVALS.pack(number, of.evictions, of.expirations, of.exhausted) for number, of in counted]
+            rows = [
+                _COUNTERS.pack(number, of.evictions, of.expirations, of.exhausted, of.creations)
+                for number, of in counted
+            ]
             body = b"".join([bytes([META_VERSION]), self.allocation.encode(), *rows])
             records.put(NAMESPACES_KEY, seal(NAMESPACES_KEY, body))
 
@@ -337,7 +356,9 @@ class NamespaceTable:
         body = load_body(records, NAMESPACES_KEY)
         try:
             allocation, at = read_allocation(body, 1)
-            self.stats = {row[0]: NamespaceStats(row[1], row[2], row[3]) for row in _REMOVALS.iter_unpack(body[at:])}
+            self.stats = {
+                row[0]: NamespaceStats(row[1], row[2], row[3], row[4]) for row in _COUNTERS.iter_unpack(body[at:])
+            }
         except (struct_error, MalformedBytes) as error:
             raise damaged_record_error(NAMESPACES_KEY, body, f"has no namespaces: {error}") from error
         self.adopt(allocation)

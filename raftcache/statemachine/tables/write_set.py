@@ -87,6 +87,10 @@ class WriteSet:
         entry.lease, entry.expiry_ms, entry.sliding_ms = lifetime.lease, lifetime.expiry_ms, lifetime.sliding_ms
         return self._keys.if_alive(entry)
 
+    def key_set_tag(self) -> bytes:
+        """Returns the tag of the namespace's set of stored keys, without the buffered writes: see `key_set_tag_of`."""
+        return self._keys.namespaces.key_set_tag_of(self._namespace)
+
     def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:
         """Converts the TTL that a write asks for into a `Lifetime` with an absolute expiry in shard time.
 

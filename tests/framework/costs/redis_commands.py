@@ -231,8 +231,8 @@ class Sizes:
 
     arguments: int = 200_001
     step_arguments: int = 10_000
-    call_keys: int = 5_000
-    call_arguments: int = 50_000
+    call_keys: int = 10_000
+    call_arguments: int = 65_536
     key_bytes: int = 448
     """The length of the longest key that is stored as it is."""
     long_key_bytes: int = 64 << 10
@@ -347,6 +347,7 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     for name in ("scan", "keys"):
         yield Load(f"{name}: many long keys", [command_of(name, sizes, "largest", 0)], keys)
     yield Load("keys: all of many", [[b"KEYS", b"*"]], keys)
+    yield Load("script: KEYS of many", [[b"EVAL", b"return #redis.call('keys', '*')", b"0"]], keys)
     yield from _long_key_loads(sizes)
     patterns = [[b"PSUBSCRIBE", *[b"*%d*x" % number for number in many]]]
     channel = b"a" * sizes.name_bytes

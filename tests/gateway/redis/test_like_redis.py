@@ -10,7 +10,7 @@ from redis import Redis
 
 from raftcache.gateway.redis.commands.unsupported import UNSUPPORTED
 from raftcache.gateway.redis.protocol.patterns import GlobPattern
-from tests.framework.gateway.redis_servers import RedisServers, Words, packed
+from tests.framework.gateway.redis_servers import DEFAULT_KIND, RedisServers, Words, packed
 
 # K: any key; T: one of those that share a slot; V: a value; N: a number; S: a time, long or invalid; O and F: options.
 FORMS = (
@@ -167,11 +167,13 @@ return {loadstring('(', 'n')}
 """.strip().splitlines()
 
 
-@pytest.mark.parametrize("protocol", [pytest.param(2, marks=pytest.mark.slow), 3])
+@pytest.mark.parametrize(
+    ("protocol", "kind"), [pytest.param(2, DEFAULT_KIND, marks=pytest.mark.slow), (3, "pinned"), (3, "sharded")]
+)
 @pytest.mark.parametrize("groups", [200, pytest.param(600, marks=pytest.mark.long)])
-def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, groups: int) -> None:
+def test_replies_are_those_of_redis(redis: socket.socket, protocol: int, kind: str, groups: int) -> None:
     """A lone command runs as a native operation, and one in a pipeline or MULTI mostly on a view. Both count hits alike."""
-    draw, wire = random.Random(protocol), RedisServers(shards=2).connect()
+    draw, wire = random.Random(protocol), RedisServers(shards=2, kind=kind).connect()
 
     def both(*commands: object) -> tuple[bytes, bytes]:
         redis.sendall(packed(*commands, "ECHO end"))

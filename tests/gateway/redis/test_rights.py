@@ -176,7 +176,9 @@ def test_a_script_needs_the_rights_of_each_command_that_it_calls(servers: Secure
         for command, allowed in CASES:
             if table.find(command).run and "noscript" not in table.find(command).flags:
                 reply = wire.call([b"EVAL", source, b"1", b"own{t}", *command])
-                assert (kind not in allowed) == ("The user executing the script can't" in str(reply)), (kind, command)
+                # Each of these users may read `own`, and so may list keys.
+                refused = kind not in allowed and not table.find(command).lists_keys
+                assert refused == ("The user executing the script can't" in str(reply)), (kind, command)
 
 
 def test_each_key_of_a_command_is_checked_for_what_is_done_to_it(servers: SecuredServers) -> None:

@@ -12,6 +12,7 @@ a `RedisClient`, and runs on the client's node. A new command also needs its cos
 - `scan`: SCAN, KEYS and RANDOMKEY.
 - `databases`: SELECT, FLUSHDB, FLUSHALL and DBSIZE.
 - `transactions`: MULTI, EXEC and WATCH.
+- `key_listing`: KEYS, SCAN and DBSIZE as a part of a script or transaction.
 - `scripts`: EVAL, EVALSHA and SCRIPT.
 - `pubsub`: SUBSCRIBE, PUBLISH and PUBSUB.
 - `cluster`: CLUSTER, READONLY and the redirection MOVED.

@@ -15,6 +15,7 @@ from raftcache.catalog.namespaces import NamespaceList
 from raftcache.errors import DeadlineExpired, OutcomeUnknown, RaftCacheError
 from raftcache.gateway.fanout import shards_of_namespace
 from raftcache.gateway.gateway import failure_of
+from raftcache.gateway.redis.commands.key_listing import run_dbsize
 from raftcache.gateway.redis.commands.scan import count_readable_keys, readable_keys
 from raftcache.gateway.redis.dispatch.attempts import SILENCE_TIMEOUT_NS
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -26,7 +27,7 @@ from raftcache.gateway.redis.dispatch.multi_shard import (
     is_transient,
     shards_served,
 )
-from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.command_table import DeferredReply, Needs, RedisCommand, in_steps, parse_integer
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
 from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, DATABASES, namespace_of_database
 from raftcache.gateway.redis.state.services import RedisServices
@@ -263,5 +264,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     ),
     RedisCommand("flushdb", -1, "write", serve=_flush, in_multi="between", needs=Needs.WRITE_DATABASE),
     RedisCommand("flushall", -1, "write", serve=_flush, in_multi="between", needs=Needs.WRITE_ALL_DATABASES),
-    RedisCommand("dbsize", 1, "readonly fast", serve=_dbsize, in_multi="between", needs=Needs.SOME_READ),
+    RedisCommand(
+        "dbsize", 1, "readonly fast", run=in_steps(run_dbsize), serve=_dbsize, in_multi="between", needs=Needs.SOME_READ
+    ),
 ]

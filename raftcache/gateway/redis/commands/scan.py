@@ -10,7 +10,6 @@ such a user, cursors included, depend on none of the other keys.
 Caveat: as in the gRPC scan, the shards are those of this node's routing table, which may be stale.
 """
 
-import re
 from collections.abc import Callable, Generator
 from functools import partial
 from random import Random
@@ -19,31 +18,33 @@ from typing import Final
 from raftcache.auth.permissions import KeyRange, PrefixSet, prefix_end
 from raftcache.errors import BatchTooLarge
 from raftcache.gateway.fanout import draw_key, page_of
+from raftcache.gateway.redis.commands.key_listing import (
+    CURSOR_END,
+    SCAN_WINDOW_SLOTS,
+    ScanOptions,
+    parse_scan,
+    run_keys,
+    run_scan,
+)
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_shard import FanoutRounds, ShardOperations, fan_out, shards_served
-from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer
+from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, in_steps, parse_integer
 from raftcache.gateway.redis.execution.limits import command_memory
 from raftcache.gateway.redis.protocol.patterns import GlobPattern, check_pattern
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.gateway.redis.protocol.replies import CommandError
 from raftcache.ids import ShardId
 from raftcache.shard.request import Reply
 from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
 from raftcache.statemachine.model.limits import KEY_BYTES_CEILING, KvLimits
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
-from raftcache.statemachine.operations import ListKeys, PickKey, Scan, ScanResult
+from raftcache.statemachine.operations import KeyEntry, ListKeys, PickKey, Scan, ScanResult
 from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
 
 SCAN_PAGES_MAX: Final = 32
 """The maximum number of pages that one SCAN reads, whatever its COUNT. It then returns the keys that it has found, even
 if there are none.
 """
-SCAN_WINDOW_SLOTS: Final = 256
-"""The most slots that one SCAN covers for a user who may read only some keys. So it passes over at most a 64th of the
-other keys, and stops at a position that says nothing about them.
-"""
-CURSOR_END: Final = SLOT_COUNT << HASH_BITS
-"""A number above the cursor of every key."""
 
 
 class _FoundKeys:
@@ -149,29 +150,20 @@ def _scan(client: RedisClient, arguments: list[bytes]) -> object:
     """Runs SCAN: parses the cursor and the options MATCH, COUNT and TYPE, and returns a deferred reply that reads the
     next keys from the shards. Raises: `CommandError` for invalid arguments.
     """
-    # Redis reads it with `strtoul`. Clients that keep a cursor in a signed integer send negative ones.
-    if not re.fullmatch(rb"([+-]?\d{1,20})?", arguments[1]) or abs(int(arguments[1] or b"0")) >> 64:
-        raise CommandError("ERR invalid cursor")
-    cursor = int(arguments[1] or b"0") % (1 << 64)
-    options = {b"MATCH": b"*", b"COUNT": b"10", b"TYPE": b"string"}
-    for at in range(2, len(arguments), 2):
-        if keyword(arguments[at]) not in options or at + 1 == len(arguments):
-            raise CommandError(SYNTAX_ERROR)
-        options[keyword(arguments[at])] = arguments[at + 1]
-        if parse_integer(options[b"COUNT"]) < 1:
-            raise CommandError(SYNTAX_ERROR)
-    count = parse_integer(options[b"COUNT"])
-    if keyword(options[b"TYPE"]).lower() != b"string":
-        return [b"0", []]
-    pattern = GlobPattern(options[b"MATCH"])
     rounds = _scan_rounds if readable_keys(client).everything else _filtered_scan_rounds
-    return fan_out(client, partial(rounds, client, cursor, pattern, count))
+    return fan_out(client, partial(rounds, client, parse_scan(arguments)))
 
 
-def _scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: int) -> FanoutRounds:
-    """Reads about `count` keys from `cursor` on, one page per round, and returns the reply of SCAN: the next cursor and
-    the keys that match `pattern`.
+def _selected(entries: list[KeyEntry], options: ScanOptions) -> list[bytes]:
+    """Returns the keys of those `entries` that match the pattern and the type of a SCAN."""
+    return [each.key for each in entries if options.wants(each.value_type) and options.pattern.matches(each.key)]
+
+
+def _scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
+    """Reads about COUNT keys from the cursor on, one page per round, and returns the reply of SCAN: the next cursor and
+    the keys that `options` select.
     """
+    cursor, pattern, count = options.cursor, options.pattern, options.count
     namespace, ranges, found = _namespace(client), _remaining_ranges(client, cursor), _FoundKeys(client)
     try:
         for _ in range(SCAN_PAGES_MAX):
@@ -180,7 +172,7 @@ def _scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: 
             lo, hi, shard = ranges.pop()
             replies = yield [(shard, ListKeys(lo, hi, min(count, _keys_per_page(pattern)), namespace))]
             page = page_of(replies[0])
-            found.add([entry.key for entry in page.entries if pattern.matches(entry.key)])
+            found.add(_selected(page.entries, options))
             count -= page.count
             if page.more:
                 ranges.append((int.from_bytes(page.next_key, "big"), hi, shard))
@@ -189,28 +181,33 @@ def _scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: 
     return [b"%d" % (ranges[-1][0] if ranges else 0), found.keys]
 
 
-def _filtered_scan_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: int) -> FanoutRounds:
+def _filtered_scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
     """Returns the reply of SCAN for a user who may read only some keys. If that user has at most a page of keys with
     the pattern's prefix, a new scan returns them all at once.
     """
-    if cursor == 0:
-        keys: list[bytes] = []
+    pattern = options.pattern
+    if options.cursor == 0:
+        entries: list[KeyEntry] = []
 
         def add(page: ScanResult) -> bool:
-            keys.extend([entry.key for entry in page.entries])
-            return len(keys) <= _keys_per_page(pattern) and sum(map(len, keys)) <= PAGE_KEY_BYTES_MAX
+            entries.extend(page.entries)
+            return (
+                len(entries) <= _keys_per_page(pattern)
+                and sum([len(each.key) for each in entries]) <= PAGE_KEY_BYTES_MAX
+            )
 
         parts = _readable_parts(client, _key_prefix(pattern))
         if (yield from _read_in_key_order(client, parts, _keys_per_page(pattern), add)):
-            return [b"0", [key for key in keys if pattern.matches(key)]]
-    return (yield from _scan_window_rounds(client, cursor, pattern, min(count, SCAN_PAGES_MAX * PAGE_KEYS_MAX)))
+            return [b"0", _selected(entries, options)]
+    return (yield from _scan_window_rounds(client, options))
 
 
-def _scan_window_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, count: int) -> FanoutRounds:
-    """Runs one SCAN for a user who may read only some keys. It reads from `cursor` on until it has passed `count`
-    readable keys or `SCAN_WINDOW_SLOTS` slots, and returns the reply with those that match `pattern`. The new cursor is
+def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
+    """Runs one SCAN for a user who may read only some keys. It reads from the cursor on until it has passed COUNT
+    readable keys or `SCAN_WINDOW_SLOTS` slots, and returns the reply with those that `options` select. The new cursor is
     just behind a readable key or at the start of a slot, so it reveals nothing of other keys.
     """
+    cursor, pattern, count = options.cursor, options.pattern, min(options.count, SCAN_PAGES_MAX * PAGE_KEYS_MAX)
     namespace, ranges, found = _namespace(client), _remaining_ranges(client, cursor), _FoundKeys(client)
     if not ranges:
         return [b"0", []]
@@ -220,13 +217,13 @@ def _scan_window_rounds(client: RedisClient, cursor: int, pattern: GlobPattern, 
     try:
         while lo < hi:
             replies = yield [(shard, ListKeys(lo, hi, min(page_keys, _keys_per_page(pattern)), namespace))]
-            page, keys = page_of(replies[0]), []
-            for key in [entry.key for entry in page.entries if readable.contains(entry.key)]:
+            page, entries = page_of(replies[0]), []
+            for entry in [each for each in page.entries if readable.contains(each.key)]:
                 # Keys with the same cursor belong in one reply.
-                if count > 0 or cursor_of(stored_key(key)) < reached:
-                    count, reached = count - 1, cursor_of(stored_key(key)) + 1
-                    keys.append(key)
-            found.add([key for key in keys if pattern.matches(key)])
+                if count > 0 or cursor_of(stored_key(entry.key)) < reached:
+                    count, reached = count - 1, cursor_of(stored_key(entry.key)) + 1
+                    entries.append(entry)
+            found.add(_selected(entries, options))
             # A replica makes no progress while it builds its index.
             waits += int.from_bytes(page.next_key, "big") == lo
             if count <= 0 or waits == SCAN_PAGES_MAX:
@@ -363,8 +360,26 @@ def _slot_keys_rounds(client: RedisClient, slot: int, keys_max: int | None) -> F
 _FLAGS: Final = "readonly"
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
-    RedisCommand("scan", -2, _FLAGS, check=_check_patterns, serve=_scan, in_multi="between", needs=Needs.SOME_READ),
-    RedisCommand("keys", 2, _FLAGS, check=_check_patterns, serve=_keys, in_multi="between", needs=Needs.SOME_READ),
+    RedisCommand(
+        "scan",
+        -2,
+        _FLAGS,
+        run=in_steps(run_scan),
+        check=_check_patterns,
+        serve=_scan,
+        in_multi="between",
+        needs=Needs.SOME_READ,
+    ),
+    RedisCommand(
+        "keys",
+        2,
+        _FLAGS,
+        run=in_steps(run_keys),
+        check=_check_patterns,
+        serve=_keys,
+        in_multi="between",
+        needs=Needs.SOME_READ,
+    ),
     RedisCommand("randomkey", 1, _FLAGS, serve=_random_key, in_multi="between", needs=Needs.SOME_READ),
 ]
 SLOT_COMMANDS: Final[list[RedisCommand[RedisClient]]] = [

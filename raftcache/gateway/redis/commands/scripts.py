@@ -172,7 +172,7 @@ class _ScriptBridge:
             forbidden = rights.forbidden_on_channel(arguments[1])
         else:
             what = "run this command or subcommand"
-            forbidden = "" if command.needs is Needs.USER else "run this command in a script"
+            forbidden = "" if command.needs is Needs.USER or command.lists_keys else "run this command in a script"
         if forbidden:
             self._view.forbidden = forbidden
             raise CommandError(

@@ -47,7 +47,7 @@ from raftcache.gateway.redis.protocol.replies import (
     encode,
     refusal,
 )
-from raftcache.gateway.redis.state.multi import MultiState, execabort_error
+from raftcache.gateway.redis.state.multi import MultiState, divides_exec, execabort_error
 
 _OTHER_DATABASE: Final = "ERR the watched keys are in another database"
 _RIGHTS_CHANGED: Final = (
@@ -78,6 +78,10 @@ class _RunningExec:
         self._atomic = not transaction.why_not_atomic(with_watched=False)
         self._reply_limit = RedisReplyLimit(client.env.gateway.settings.batch_reply_bytes_max)
         self._watched = transaction.watched
+        self._lists_at_leader = transaction.has_key_commands or bool(transaction.watched)
+        """Whether KEYS, SCAN and DBSIZE of a pinned database run with the commands on keys. Without any, they run as they
+        do outside MULTI, where they can handle more keys.
+        """
         self._watches_pinned = transaction.watched_slot == WHOLE_DATABASE
         self._held_bytes = transaction.held_bytes
         self._replies = [b""] * len(self._calls)
@@ -122,14 +126,14 @@ class _RunningExec:
         `_local_commands`. A command that the user may no longer run gets its error instead.
         """
         while self._next < len(self._calls):
-            command = self._calls[self._next].command
+            call = self._calls[self._next]
             if not self._maybe_refuse(self._next):
-                if command.serve is None:
+                if call.command.serve is None or (self._lists_at_leader and call.pinned and call.command.lists_keys):
                     positions.append(self._next)
                 else:
                     self._local_commands.append(self._next)
             self._next += 1
-            if command.in_multi == "between":
+            if divides_exec(call):
                 break
             yield
         return None

@@ -143,16 +143,16 @@ class CallBatch:
         changes = view.changes()
         needs_stamps = bool(view.changed) or self.finished[0].call.is_retry
         if needs_stamps or changes or self.latch is not None:
-            return self.commit_of(view.seen(), changes, stamped=needs_stamps)
-        if not view.stored or (self.has_read_index and view.reader.is_snapshot):
+            return self.commit_of(view.seen(), changes, stamped=needs_stamps, key_set=view.key_set)
+        if not (view.stored or view.key_set) or (self.has_read_index and view.reader.is_snapshot):
             return None
-        return CheckUnchanged(view.seen(), self.namespace)
+        return CheckUnchanged(view.seen(), self.namespace, key_set=view.key_set)
 
     def commit_of(
-        self, seen: list[tuple[bytes, bytes]], changes: list[KeyOperation], *, stamped: bool
+        self, seen: list[tuple[bytes, bytes]], changes: list[KeyOperation], *, stamped: bool, key_set: bytes = b""
     ) -> OptimisticCommit:
-        """Returns the commit that applies `changes` if the keys in `seen` still have their version tags. If it is
-        `stamped`, it also carries the session stamp and the response of each finished call.
+        """Returns the commit that applies `changes` if the keys in `seen` still have their version tags, and the tag
+        of the namespace's set of keys still begins with `key_set`. If it is `stamped`, it also carries the session stamp and the response of each finished call.
 
         If no change adds data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.
         """
@@ -162,8 +162,8 @@ class CallBatch:
                 assert run.call.stamp is not None, "a command writes, and its flags do not say so"
                 replies.append((run.call.stamp, run.response))
         if changes and self.view is not None and self.view.grows:
-            return OptimisticCommit(self.slot, seen, changes, replies, self.namespace)
-        return DeleteOnlyCommit(self.slot, seen, changes, replies, self.namespace)
+            return OptimisticCommit(self.slot, seen, changes, replies, self.namespace, key_set)
+        return DeleteOnlyCommit(self.slot, seen, changes, replies, self.namespace, key_set)
 
     def refusal_commit(self, refusal: InvalidRequest) -> OptimisticCommit:
         """Finishes the batch's only call with `refusal` as its response, and returns the commit that carries that

@@ -212,7 +212,9 @@ class RedisCommand(Generic[AnyClient]):
         """Called on the client's node when the command has passed all checks, before it is queued or run."""
         self.serve = serve
         """Executes the command on the client's node, and returns its reply."""
-        self.on_keys: bool = serve is None or positions[0] > 0 or find_keys is not None
+        self.lists_keys: bool = run is not None and self.needs is Needs.SOME_READ
+        """Whether the command lists or counts keys, and can do so at the leader in a pinned database's transaction."""
+        self.on_keys: bool = serve is None or positions[0] > 0 or find_keys is not None or self.lists_keys
         """Whether the command uses keys or is a script, so that it matters whether the database is pinned."""
         self.in_multi = in_multi
         """When `serve` is called inside MULTI: `now`, without queueing; `after` the transaction's commands on keys; or

@@ -16,9 +16,9 @@ from raftcache.errors import BatchTooLarge, OutcomeUnknown, Overloaded
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.redis.protocol.replies import encode, encoded_bytes
 
-CALL_KEYS_MAX: Final = 5_000
+CALL_KEYS_MAX: Final = 10_000
 """The maximum number of distinct keys that one leader call may read, and that it may change. Every replica applies the
-call's commit in one step.
+call's commit in one step, which takes up to a tenth of a second.
 """
 CALL_PAGES_MAX: Final = 12_000
 """The maximum number of pages of collections that one leader call may change. It is enough to add 5,000 members to a
@@ -28,9 +28,9 @@ sorted set of any size, and each replica applies it in about a tenth of a second
 PAGE_READ_COST_BYTES: Final = 2048
 """What reading one page of a collection counts for against `COPIED_BYTES_MAX`, in addition to its length."""
 
-CALL_ARGUMENTS_MAX: Final = 50_000
+CALL_ARGUMENTS_MAX: Final = 65_536
 """The maximum number of arguments of all commands of one leader call, because a call is encoded and decoded in one
-step. That takes about a microsecond per argument.
+step. That takes about a microsecond per argument. It is enough for a SET and an EXPIRE of `CALL_KEYS_MAX` keys.
 """
 COPIED_BYTES_MAX: Final = 1 << 30
 """The maximum bytes of all values and replies that the commands of a leader call produce, including those that are
@@ -208,11 +208,13 @@ def check_call_size(*, keys: int = 0, arguments: int = 0) -> None:
     """
     if keys > CALL_KEYS_MAX:
         raise BatchTooLarge(
-            f"a command, script or transaction may use at most {CALL_KEYS_MAX} keys of one slot: split it"
+            f"a command, script or transaction may use at most {CALL_KEYS_MAX} keys of a pinned database, or of one slot of a "
+            "sharded one: split it"
         )
     if arguments > CALL_ARGUMENTS_MAX:
         raise BatchTooLarge(
-            f"the commands on one slot may have at most {CALL_ARGUMENTS_MAX} arguments together: split them"
+            f"the commands on a pinned database, or on one slot of a sharded one, may have at most {CALL_ARGUMENTS_MAX} "
+            "arguments together: split them"
         )
 
 

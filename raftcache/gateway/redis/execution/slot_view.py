@@ -30,9 +30,20 @@ from raftcache.statemachine.model.limits import KvLimits, check_key, check_value
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.results import RESULT_OVERHEAD_BYTES, ValueType
 from raftcache.statemachine.model.ttl import TIME_OF_DAY_MS_MAX, TIME_OF_DAY_MS_MIN, TTL_MS_MAX, TtlKind, needs_renewal
-from raftcache.statemachine.operations import Delete, KeyEntry, KeyOperation, Put, PutCollection, Touch
+from raftcache.statemachine.operations import (
+    Delete,
+    KeyEntry,
+    KeyOperation,
+    ListKeys,
+    Put,
+    PutCollection,
+    Scan,
+    ScanResult,
+    Touch,
+)
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
+from raftcache.statemachine.tables.namespaces import CREATIONS_TAG_BYTES
 
 PEEKED_KEYS_MAX: Final = 256
 """The most keys that a batch caches from `SlotView.peek` before a command reads them. No other limit counts their
@@ -117,6 +128,11 @@ class BatchView:
         """The new state of each key that a call has changed; None stands for a deleted key."""
         self.written: set[bytes] = set()
         """The changed keys that got a new value, and not just a new TTL."""
+        self.key_set = b""
+        """The start of the tag of the namespace's set of keys on which the replies of the calls depend, or b"" if no call
+        has listed or counted keys.
+        """
+        self._whole_key_set = b""
         self.grows = False
         """Whether the operations that `changes` has returned may add data. If not, a full disk accepts them."""
 
@@ -125,6 +141,14 @@ class BatchView:
         valid only while these tags are.
         """
         return [(key, version_tag_of(entry)) for key, entry in self.stored.items()]
+
+    def require_key_set(self, *, with_count: bool) -> int:
+        """Makes it a condition of the commit that no key is created in the pinned namespace and, `with_count`, that none
+        is removed. Returns the number of keys that the shard stored when this was first called.
+        """
+        tag = self._whole_key_set = self._whole_key_set or self.reader.key_set_tag(self.namespace)
+        self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
+        return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
 
     def changes(self) -> list[KeyOperation]:
         """Returns the net effect of the calls, as at most one operation for each key. It includes the renewal of the
@@ -281,6 +305,30 @@ class SlotView:
         if len(batch.peeked) < PEEKED_KEYS_MAX and (entry is None or len(entry.value) <= kept_bytes_max):
             batch.peeked[key] = entry
         return _item_of(entry)
+
+    def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult, int]:
+        """Returns a page of the keys that the shard stores of a pinned namespace, and the bytes of work that this took.
+        The commit then requires that no key has been created. Only `get` tells whether a listed key still exists.
+        """
+        self._batch.require_key_set(with_count=False)
+        page, work_bytes = self._batch.reader.list_keys(operation)
+        self.meter.count_page_read(work_bytes)
+        return page, work_bytes
+
+    def changed_keys(self) -> list[bytes]:
+        """Returns the keys that these commands or the earlier ones of their batch have written or deleted."""
+        return [*self._batch.changed, *self._changed]
+
+    def key_count(self) -> int:
+        """Returns the number of keys of a pinned namespace after the commands so far. As in DBSIZE, that includes
+        expired keys which are not removed yet. The commit then requires that no key has been created or removed.
+        """
+        batch = self._batch
+        count = batch.require_key_set(with_count=True)
+        for key, item in (batch.changed | self._changed).items():
+            self.meter.count_page_read(0)
+            count += int(item is not None) - int(batch.reader.is_stored(key, batch.namespace))
+        return count
 
     def look_up(self, key: bytes) -> ViewEntry | None:
         """Returns the key's value and expiry, or None if the key is absent, and counts a keyspace hit or miss

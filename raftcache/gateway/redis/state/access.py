@@ -56,8 +56,8 @@ class ClientAccess:
         self.checking = False
         """Whether a password that the client gave earlier is being checked. No command starts meanwhile."""
         self.script_rights = b""
-        """The encoded `KeyRights` that the user had when the client's last script was accepted. It is empty before the
-        first script.
+        """The encoded `KeyRights` that the user had when the client's last script, or command that lists keys, was accepted.
+        It is empty before the first.
         """
         self.script_user: int = 0
         """The id of the user as whom the client's last script was admitted."""
@@ -204,7 +204,7 @@ class ClientAccess:
         command = call.command
         needs = command.needs
         if self._unchecked:
-            if needs is Needs.EVAL:
+            if needs is Needs.EVAL or command.lists_keys:
                 self.script_user, self.script_rights, self._encoded_rights = self.permissions.user_id, UNCHECKED, None
         elif needs is Needs.KEYS:
             self._require_keys(call, namespace)
@@ -219,7 +219,7 @@ class ClientAccess:
             raise self.deny(
                 command.method, f"this user has no permissions to run the '{command.name}' command", forbidden
             )
-        elif needs is Needs.EVAL:
+        elif needs is Needs.EVAL or command.lists_keys:
             self._require_keys(call, namespace)
             rights = self._rights_in(namespace)
             if rights is not self._encoded_rights:

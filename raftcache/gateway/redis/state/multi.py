@@ -25,6 +25,8 @@ class MultiState:
         self.open = False
         """Whether the client has sent MULTI, so that its commands are queued."""
         self.queued: list[CommandCall] = []
+        self.has_key_commands = False
+        """Whether a command on keys or a script is queued."""
         self.refused = False
         """Whether a command was rejected instead of queued. EXEC then discards the transaction."""
         self.watched: dict[bytes, bytes] = {}
@@ -65,12 +67,20 @@ class MultiState:
         if size > QUEUED_BYTES_MAX:
             raise CommandError(f"ERR the commands of a MULTI may take at most {QUEUED_BYTES_MAX} bytes: split it")
         self.held_bytes = size
-        if self.queued and self.queued[-1].command.in_multi == "between":
+        if self.queued and divides_exec(self.queued[-1]):
             self.divider = self.divider or self.queued[-1].command.name
         self.queued.append(call)
         if call.command.serve is None:
+            self.has_key_commands = True
             yield from self.sizes.add(call)
         return None
+
+
+def divides_exec(call: CommandCall) -> bool:
+    """Returns whether a queued command, such as SELECT, must run on the client's node between the commands before it and
+    those behind it, so that these cannot be atomic together.
+    """
+    return call.command.in_multi == "between" and not (call.pinned and call.command.lists_keys)
 
 
 def execabort_error(error: CommandError | RaftCacheError, prefix: str = "") -> CommandError:

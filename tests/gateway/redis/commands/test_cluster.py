@@ -3,6 +3,7 @@
 from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
 from raftcache.ids import ShardId
+from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.gateway.redis_servers import RedisServers, Wire
 from tests.framework.nodes.cluster import InProcessNode
 
@@ -38,6 +39,22 @@ def test_clients_are_sent_to_the_leader() -> None:
     assert [b"OK", moved] == follower.pipeline("READWRITE", "GET a")
     assert 2 == follower.call("CLUSTER NODES").count(b"slave " + leader.call("CLUSTER MYID"))
     assert "ERR This instance has cluster support disabled" == servers.connect().call("CLUSTER SLOTS")
+
+
+def test_a_pinned_database_is_one_shard_with_all_slots() -> None:
+    """Every key is redirected to that shard's leader, wherever it goes, and keys of any slots go together."""
+    servers = RedisServers(shards=3, kind="pinned")
+    routes = servers.by_node[servers.nodes[1]].env.gateway.routes
+    shard, wires = routes.slot_owners()[pinned_slot(routes.namespace("redis-0"))], opened(servers, *servers.nodes)
+    for number, node in list(enumerate(servers.nodes))[:2]:
+        servers.nodes.make_leader(node, shard)
+        ((first, last, master, *replicas),) = wires[2].call("CLUSTER SLOTS")
+        assert (0, 16383, 7000 + number, 2) == (first, last, master[1], len(replicas))
+        assert [f"MOVED {slot} host:{7000 + number}" for slot in (15495, 3300)] == wires[2].pipeline(
+            "GET a", "MGET b a"
+        )
+        assert 1 == len(wires[number].call("CLUSTER SHARDS"))
+        assert [b"OK", 2, 1] == wires[number].pipeline("MSET a 1 b 1", "DBSIZE", "CLUSTER COUNTKEYSINSLOT 3300")
 
 
 def test_a_master_is_never_listed_as_a_replica() -> None:

@@ -23,9 +23,10 @@ def tables(servers: RedisServers) -> list[KeyTable]:
     return [each.machine.table for each in replicas if each.shard]
 
 
-def test_databases_are_separate_and_a_flush_frees_their_space() -> None:
+@BOTH_KINDS
+def test_databases_are_separate_and_a_flush_frees_their_space(kind: str) -> None:
     """No key remains under the old namespace numbers."""
-    servers = RedisServers(shards=2)
+    servers = RedisServers(shards=2, kind=kind)
     wire = servers.connect()
     fill(wire, 20)
     assert [0, None] == wire.pipeline("SELECT 3", "DBSIZE", "RANDOMKEY")[1:]
@@ -119,9 +120,10 @@ def test_without_a_majority_a_flush_is_refused_and_info_works() -> None:
 
 
 @pytest.mark.slow
-def test_a_scan_survives_other_nodes_writes_and_a_dead_leader() -> None:
+@BOTH_KINDS
+def test_a_scan_survives_other_nodes_writes_and_a_dead_leader(kind: str) -> None:
     """Each key that stays comes exactly once. A shard has more keys than one read collects."""
-    servers = RedisServers(shards=2)
+    servers = RedisServers(shards=2, kind=kind)
     leader = servers.nodes.lead()
     wires = [servers.connect(node) for node in servers.nodes if node is not leader]
     keys = fill(wires[0], 2200) + fill(wires[0], 200, "k{tag}")

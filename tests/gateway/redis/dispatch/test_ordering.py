@@ -4,7 +4,7 @@ import pytest
 
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
 from raftcache.gateway.redis.state.env import RedisSettings
-from tests.framework.gateway.redis_servers import RedisServers
+from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers
 
 
 @pytest.mark.parametrize(
@@ -17,9 +17,12 @@ from tests.framework.gateway.redis_servers import RedisServers
         (["MULTI", "INCR n", "GETDEL n", "EXEC"], [2, b"2"]),
     ],
 )
-def test_a_write_whose_leader_dies_before_it_responds_counts_once(commands: list[str], reply: object) -> None:
+@BOTH_KINDS
+def test_a_write_whose_leader_dies_before_it_responds_counts_once(
+    commands: list[str], reply: object, kind: str
+) -> None:
     """The retry gets the first attempt's reply, and leaves a later write alone."""
-    servers = RedisServers()
+    servers = RedisServers(kind=kind)
     wire, leader = servers.connect(), servers.nodes.lead()
     assert [b"OK", b"1"] == [wire.call("SET n 1"), wire.call("GETSET n 1")]  # Opens both sessions.
     servers.nodes.lose_answers = lambda call: call.target == leader.node
@@ -31,9 +34,10 @@ def test_a_write_whose_leader_dies_before_it_responds_counts_once(commands: list
     assert b"later" == wire.call("GET n")
 
 
-def test_pipelines_keep_their_order_across_a_failover() -> None:
+@BOTH_KINDS
+def test_pipelines_keep_their_order_across_a_failover(kind: str) -> None:
     """Three clients count one key up while its leader is cut off."""
-    servers = RedisServers()
+    servers = RedisServers(kind=kind)
     wires = [servers.connect(node) for node in servers.nodes]
     for wire in wires:
         wire.call("SET n 0")

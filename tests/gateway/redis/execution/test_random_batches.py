@@ -36,7 +36,7 @@ def exchange(way: str, key: bytes, element: bytes) -> Exchange:
     if way == "plain":
         return (yield [[b"APPEND", key, element]])[0]
     if way.endswith("script"):
-        call = {"script": "", "ordinary script": "redis.call('ping')", "refused script": "redis.call('keys', '*')"}[way]
+        call = {"script": "", "ordinary script": "redis.call('ping')", "refused script": "redis.call('select', 1)"}[way]
         return (yield [[b"EVAL", f"{APPEND} {call} return list".encode(), b"1", key, element]])[0]
     write = [b"APPEND", key, element]
     if way == "watch":

@@ -1,0 +1,212 @@
+"""KEYS, SCAN and DBSIZE as a part of a script or transaction in a pinned database. They run at the leader, and are
+atomic with the other commands. On their own, these commands run in `scan` and `databases`.
+
+Rules of this file:
+- A command first lists stored keys, and then looks at each match through the `SlotView`. So it sees the writes of the
+  earlier commands, and each match becomes a condition of the commit. `SlotView.list_keys` adds the condition that no
+  other key is created.
+- A command passes over a bounded number of keys, because it cannot pause in a script.
+- Replies and cursors depend only on the keys that the user may read.
+"""
+
+import re
+from collections.abc import Generator
+from dataclasses import dataclass
+from typing import Final
+
+from raftcache.auth.permissions import PrefixSet, prefix_end
+from raftcache.errors import BatchTooLarge
+from raftcache.gateway.redis.execution.command_table import Steps, parse_integer
+from raftcache.gateway.redis.execution.key_rights import UNCHECKED, decode_key_rights
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.protocol.patterns import GlobPattern
+from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, SYNTAX_ERROR, CommandError, keyword, refusal, text
+from raftcache.statemachine.indexes.slot_index import HASH_BITS, cursor_of
+from raftcache.statemachine.model.limits import KEY_BYTES_CEILING
+from raftcache.statemachine.model.long_keys import stored_key
+from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned
+from raftcache.statemachine.operations import ListKeys, Scan, ScanResult
+from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX, PAGE_KEYS_MAX
+
+CURSOR_END: Final = SLOT_COUNT << HASH_BITS
+"""A number above the cursor of every key."""
+SCAN_WINDOW_SLOTS: Final = 256
+"""The most slots that one SCAN covers for a user who may read only some keys. So it passes over at most a 64th of the
+other keys, and stops at a position that says nothing about them.
+"""
+PASSED_KEYS_MAX: Final = 20_000
+"""The most keys that one command passes over, which takes about 50 ms. Long keys and costly patterns count several
+times.
+"""
+PASSED_BYTES_MAX: Final = 64 << 20
+"""The most bytes of records that one command passes over. Each is verified, which takes about a millisecond per MiB."""
+
+_COUNTED_KEY_BYTES: Final = 256
+"""A key counts as one more passed key for each this many bytes."""
+
+
+@dataclass(slots=True)
+class ScanOptions:
+    """The arguments of one SCAN."""
+
+    cursor: int
+    pattern: GlobPattern
+    count: int
+    type_name: str | None
+    """The value of the option TYPE in lower case, or None if keys of all types are wanted."""
+
+    def wants(self, value_type: ValueType) -> bool:
+        """Returns whether keys that hold `value_type` belong in the reply."""
+        return self.type_name is None or self.type_name == value_type.name.lower()
+
+
+def parse_scan(arguments: list[bytes]) -> ScanOptions:
+    """Parses the cursor of SCAN and its options MATCH, COUNT and TYPE. Raises: `CommandError` if they are invalid."""
+    # Redis reads it with `strtoul`. Clients that keep a cursor in a signed integer send negative ones.
+    if not re.fullmatch(rb"([+-]?\d{1,20})?", arguments[1]) or abs(int(arguments[1] or b"0")) >> 64:
+        raise CommandError("ERR invalid cursor")
+    options = {b"MATCH": b"*", b"COUNT": b"10"}
+    for at in range(2, len(arguments), 2):
+        if keyword(arguments[at]) not in (b"MATCH", b"COUNT", b"TYPE") or at + 1 == len(arguments):
+            raise CommandError(SYNTAX_ERROR)
+        options[keyword(arguments[at])] = arguments[at + 1]
+        if parse_integer(options[b"COUNT"]) < 1:
+            raise CommandError(SYNTAX_ERROR)
+    type_name = text(options[b"TYPE"]).lower() if b"TYPE" in options else None
+    cursor = int(arguments[1] or b"0") % (1 << 64)
+    return ScanOptions(cursor, GlobPattern(options[b"MATCH"]), parse_integer(options[b"COUNT"]), type_name)
+
+
+class _Listing:
+    """The keys that one command has found so far: those that the user may read, and that `options` may select."""
+
+    def __init__(self, view: SlotView, name: bytes, options: ScanOptions) -> None:
+        """Begins the listing of the command `name`. Raises: `InvalidRequest` if the database is sharded."""
+        if not is_pinned(view.call.namespace):
+            raise refusal(f"ERR raftcache does not allow '{text(name).lower()}' in a script here. {SHARDED_HINT}")
+        rights = view.call.rights
+        self.readable = PrefixSet([b""]) if rights == UNCHECKED else decode_key_rights(rights).readable
+        self._view = view
+        self._options = options
+        self._candidates: dict[bytes, None] = {}
+        self._passed_keys = 0
+        self._passed_bytes = 0
+
+    def add_by_prefix(self, most: int) -> Generator[None, None, bool]:
+        """Adds all keys that begin like the pattern, and returns True. If more than `most` do, it adds none and returns
+        False.
+        """
+        prefix, keys = self._options.pattern.prefix[:KEY_BYTES_CEILING], []
+        for lo, hi in self.readable.intersect(prefix, prefix_end(prefix)):
+            start, more = b"", True
+            while more:
+                page = self._read(
+                    Scan(lo, hi, self._page_keys(), PAGE_KEY_BYTES_MAX, True, False, self._view.call.namespace, start)
+                )
+                keys += [entry.key for entry in page.entries]
+                if len(keys) > most:
+                    return False
+                start, more = page.next_key, page.more
+                yield
+        yield from self._add(keys + [key for key in self._view.changed_keys() if key.startswith(prefix)])
+        return True
+
+    def add_by_cursor(self) -> Generator[None, None, int]:
+        """Adds the next keys from the cursor on, and returns the cursor behind them, or 0 at the end. For a user who may
+        read only some keys, those are all keys of the next `SCAN_WINDOW_SLOTS` slots.
+        """
+        options, keys = self._options, []
+        lo = reached = min(max(1, options.cursor), CURSOR_END)
+        hi, page_keys = CURSOR_END, min(options.count, self._page_keys())
+        if not self.readable.everything:
+            hi, page_keys = min(hi, ((lo >> HASH_BITS) + SCAN_WINDOW_SLOTS) << HASH_BITS), self._page_keys()
+        while reached < hi:
+            page = self._read(ListKeys(reached, hi, page_keys, self._view.call.namespace))
+            if int.from_bytes(page.next_key, "big") == reached:
+                # The leader is building its index of cursors, a part with each call.
+                return lo
+            keys += [entry.key for entry in page.entries]
+            reached = int.from_bytes(page.next_key, "big")
+            yield
+            if self.readable.everything:
+                break
+        yield from self._add(
+            keys + [key for key in self._view.changed_keys() if lo <= cursor_of(stored_key(key)) < reached]
+        )
+        return reached % CURSOR_END
+
+    def selected(self) -> Generator[None, None, list[bytes]]:
+        """Returns those of the added keys that exist after the earlier commands, and have the wanted type."""
+        keys = []
+        for place, key in enumerate(self._candidates):
+            item = self._view.get(key)
+            if item is not None and self._options.wants(item.value_type):
+                keys.append(key)
+            if place % 16 == 15:
+                yield
+        return keys
+
+    def _add(self, keys: list[bytes]) -> Generator[None, None, None]:
+        """Adds those of `keys` that the user may read and that match the pattern."""
+        for place, key in enumerate(keys):
+            if self.readable.contains(key):
+                self._pass(1 + len(key) // _COUNTED_KEY_BYTES, 0)
+                if self._options.pattern.matches(key):
+                    self._candidates[key] = None
+            if place % 16 == 15:
+                yield
+
+    def _page_keys(self) -> int:
+        """Returns how many keys to read in one step."""
+        return max(1, PAGE_KEYS_MAX // self._options.pattern.match_cost)
+
+    def _read(self, operation: Scan | ListKeys) -> ScanResult:
+        """Reads one page of stored keys. Raises: `BatchTooLarge` if the command has passed over too much."""
+        page, work_bytes = self._view.list_keys(operation)
+        self._pass(0, work_bytes)
+        return page
+
+    def _pass(self, keys: int, work_bytes: int) -> None:
+        """Counts keys that are matched, and bytes of records that were read. Raises: `BatchTooLarge` beyond a limit."""
+        self._passed_keys += keys * self._options.pattern.match_cost
+        self._passed_bytes += work_bytes
+        if self._passed_keys > PASSED_KEYS_MAX or self._passed_bytes > PASSED_BYTES_MAX:
+            raise _too_many_keys()
+
+
+def _too_many_keys() -> BatchTooLarge:
+    """Returns the error for a command that would pass over too many keys."""
+    return BatchTooLarge(
+        f"in a script or transaction, one command may pass over at most {PASSED_KEYS_MAX} keys or {PASSED_BYTES_MAX} "
+        "bytes: begin the pattern with a longer literal prefix, or SCAN with a small COUNT"
+    )
+
+
+def _all_matches(listing: _Listing) -> Generator[None, None, list[bytes]]:
+    """Returns all keys that `listing` selects. Raises: `BatchTooLarge` if it would pass over too many."""
+    if not (yield from listing.add_by_prefix(PASSED_KEYS_MAX)):
+        raise _too_many_keys()
+    return (yield from listing.selected())
+
+
+def run_keys(view: SlotView, arguments: list[bytes]) -> Steps:
+    """Runs KEYS on `view`, and returns the keys that match the pattern."""
+    return (yield from _all_matches(_Listing(view, arguments[0], ScanOptions(0, GlobPattern(arguments[1]), 0, None))))
+
+
+def run_scan(view: SlotView, arguments: list[bytes]) -> Steps:
+    """Runs SCAN on `view`, and returns the next cursor and the keys found. A new scan returns all at once if at most a
+    page of keys begins like its pattern, so that it need not pass over a large database.
+    """
+    options = parse_scan(arguments)
+    listing, cursor = _Listing(view, arguments[0], options), 0
+    if options.cursor or not (yield from listing.add_by_prefix(PAGE_KEYS_MAX // options.pattern.match_cost)):
+        cursor = yield from listing.add_by_cursor()
+    return [b"%d" % cursor, (yield from listing.selected())]
+
+
+def run_dbsize(view: SlotView, arguments: list[bytes]) -> Steps:
+    """Runs DBSIZE on `view`, and returns the number of keys that the user may read."""
+    listing = _Listing(view, arguments[0], ScanOptions(0, GlobPattern(b"*"), 0, None))
+    return view.key_count() if listing.readable.everything else len((yield from _all_matches(listing)))
