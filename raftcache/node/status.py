@@ -203,7 +203,7 @@ def _replica_status(engine: Engine, replica: Replica) -> ReplicaStatus:
         learners=configuration.learners,
         voters_outgoing=configuration.voters_outgoing,
         can_lead=raft.promotable(),
-        keys=replica.machine.record_count if replica.machine is not None else -1,
+        keys=replica.machine.key_count if replica.machine is not None else -1,
         state_bytes=replica.space.state_bytes,
         pinned_bytes=_pinned_bytes(replica),
         requests_per_second=engine.load_reporter.request_rates.get(replica.replica_id, 0),

@@ -47,7 +47,7 @@ from raftcache.ids import NO_USER, Index, Revision, ShardId, Slot, Term, UserId
 from raftcache.statemachine.codec import MalformedBytes, PutRun, decode_batch, time_of_day_of
 from raftcache.statemachine.indexes.expiry import ExpiryIndex
 from raftcache.statemachine.indexes.memtable import Memtable
-from raftcache.statemachine.model.collection_records import wrong_type_error
+from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, wrong_type_error
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     FIRST_NAMED_NAMESPACE,
@@ -312,8 +312,13 @@ class StateMachine:
 
     @property
     def record_count(self) -> int:
-        """The number of stored keys in all namespaces, including expired keys that are not removed yet."""
+        """The number of stored keys and pages in all namespaces, including expired keys that are not removed yet."""
         return self._keys.hashes.record_count()
+
+    @property
+    def key_count(self) -> int:
+        """The `record_count` without the pages of collections and the lists of unused pages."""
+        return self.record_count - self.keys_in(PAGES) - self.keys_in(GARBAGE)
 
     def keys_in(self, namespace: int) -> int:
         """Returns the number of stored keys in `namespace`, including expired keys that are not removed yet."""

@@ -2327,12 +2327,18 @@ class RestoreKeysRequest(_message.Message):
     NAMESPACE_FIELD_NUMBER: _builtins.int
     FENCES_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
+    PAGES_FIELD_NUMBER: _builtins.int
+    GARBAGE_FIELD_NUMBER: _builtins.int
     backup: _builtins.int
     """The backup's number."""
     namespace: _builtins.str
     """The name of their namespace."""
     fences: _builtins.bool
     """Whether the keys are the backup's records of fencing tokens, which have no namespace."""
+    pages: _builtins.bool
+    """Whether the keys are the pages in which large collections keep their elements. They have no namespace."""
+    garbage: _builtins.bool
+    """Whether the keys are lists of pages that no collection uses. They have no namespace."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___SavedKey]:
         """The keys."""
@@ -2344,10 +2350,12 @@ class RestoreKeysRequest(_message.Message):
         namespace: _builtins.str = ...,
         fences: _builtins.bool = ...,
         keys: _abc.Iterable[Global___SavedKey] | None = ...,
+        pages: _builtins.bool = ...,
+        garbage: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "fences", b"fences", "keys", b"keys", "namespace", b"namespace"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup", "fences", b"fences", "garbage", b"garbage", "keys", b"keys", "namespace", b"namespace", "pages", b"pages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2364,6 +2372,7 @@ class SavedKey(_message.Message):
     VERSION_FIELD_NUMBER: _builtins.int
     EXPIRE_AT_MS_FIELD_NUMBER: _builtins.int
     SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
+    IS_ROOT_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     value: _builtins.bytes
@@ -2374,6 +2383,8 @@ class SavedKey(_message.Message):
     """When it expires, in milliseconds since 1970; 0: never."""
     sliding_ttl_ms: _builtins.int
     """The TTL that each read renews; 0 = none."""
+    is_root: _builtins.bool
+    """Whether `value` is the root of a collection, as the backup holds it."""
     def __init__(
         self,
         *,
@@ -2382,10 +2393,11 @@ class SavedKey(_message.Message):
         version: _builtins.int = ...,
         expire_at_ms: _builtins.int = ...,
         sliding_ttl_ms: _builtins.int = ...,
+        is_root: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "key", b"key", "sliding_ttl_ms", b"sliding_ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_at_ms", b"expire_at_ms", "is_root", b"is_root", "key", b"key", "sliding_ttl_ms", b"sliding_ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -227,7 +227,7 @@ def _print_backup(done: str, archive: "BackupArchive", manifest: "BackupManifest
         write_json("backup", document)
     else:
         click.echo(
-            f"{done} {archive.url}: {plural(manifest.records, 'record')}, {_format_size(document['plain_bytes'])} compressed to "
+            f"{done} {archive.url}: {plural(manifest.key_records, 'record')}, {_format_size(document['plain_bytes'])} compressed to "
             f"{_format_size(document['stored_bytes'])}; all shards as of {document['started']} "
             f"or up to {manifest.window_ms / 1000:.1f} s later; access control {document['access_control']}, "
             f"{plural(document['users'], 'user')}"
@@ -253,7 +253,7 @@ def _backup_document(archive: "BackupArchive", manifest: "BackupManifest") -> Do
         "users": auth.users if auth else 0,
         "roles": auth.roles if auth else 0,
         "tokens": auth.tokens if auth else 0,
-        "records": str(manifest.records),
+        "records": str(manifest.key_records),
         "plain_bytes": sum(part.plain_bytes for part in manifest.parts),
         "stored_bytes": sum(part.stored_bytes for part in manifest.parts),
     }

@@ -180,9 +180,10 @@ def _split_key(recovery: "UnsafeRecovery", key: bytes | None) -> tuple[str, byte
     """Returns the namespace's name and the user's key for a `key` as a state stores it, or None if it is no
     user's key.
     """
+    from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
     from raftcache.statemachine.model.layout import DATA_PREFIX_BYTES, TABLE_DATA, namespace_of
 
-    if key is None or not key.startswith(TABLE_DATA):
+    if key is None or not key.startswith(TABLE_DATA) or namespace_of(key) in PAGE_NAMESPACES:
         return None
     number, namespaces = namespace_of(key), recovery.metadata.namespaces.by_name.values()
     return next((each.name for each in namespaces if each.number == number), f"#{number}"), key[DATA_PREFIX_BYTES:]

@@ -5,7 +5,9 @@ Rules of this file:
 - The users go first, with the call that begins the restore. `raftcache.auth.restore` has the rules.
 - Namespaces get their limits last. A shard's share of a quota follows its usage, so the shard would evict keys while it
   is filled.
-- A namespace keeps its kind, and a pinned one its slot, under which its fencing tokens are stored.
+- A namespace keeps its kind, and a pinned one its slot, under which its fencing tokens and pages are stored.
+- All pages of collections are restored. Those of a key that is left out are listed as garbage, so nothing is kept in
+  memory to match pages with their keys.
 - Leases, locks and leased keys end with the old cluster. Fencing tokens are restored, so a token that was refused stays
   refused.
 """
@@ -22,12 +24,13 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
 from raftcache.errors import PermissionDenied, Unauthenticated
+from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, garbage_of_root, pages_ever_of
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot, slot_in
 from raftcache.storage.backup.archive import BackupArchive
 from raftcache.storage.backup.manifest import BackupManifest, SavedShard
-from raftcache.storage.backup.stream import BackupShardHeader, Columns
+from raftcache.storage.backup.stream import BLOCK_BYTES, BackupShardHeader, Columns
 
 THREADS = 4
 """The number of shards that are processed at once, so that decoding overlaps with waiting for the store and the
@@ -127,27 +130,65 @@ def restore_requests(
     """Yields the `RestoreKeys` requests that write one block of a backup's records (`columns`: their keys and their
     contents) into the new cluster, grouped by namespace.
 
-    It leaves out leased keys, slots that the shard did not own, and records of unknown or internal namespaces, except
-    those that keep the locks' fencing tokens. The new cluster drops expired keys by its own clocks.
+    A record that would make a request larger than a block gets a request of its own, because a page may be as large as a
+    node accepts.
     """
-    names = {namespace.number: namespace.name for namespace in manifest.namespaces} | {FENCES: ""}
-    requests: dict[int, admin_pb2.RestoreKeysRequest] = {}
+    names = {namespace.number: namespace.name for namespace in manifest.namespaces}
+    groups: dict[int, list[admin_pb2.SavedKey]] = {}
+    for number, saved in _records_to_restore(names, head, columns):
+        groups.setdefault(number, []).append(saved)
+    for number, group in groups.items():
+        for keys in _split_requests(group):
+            yield admin_pb2.RestoreKeysRequest(
+                backup=manifest.id,
+                namespace=names.get(number, ""),
+                keys=keys,
+                fences=number == FENCES,
+                pages=number == PAGES,
+                garbage=number == GARBAGE,
+            )
+
+
+def _records_to_restore(
+    names: dict[int, str], head: BackupShardHeader, columns: Columns
+) -> Iterator[tuple[int, admin_pb2.SavedKey]]:
+    """Yields the records of one block of a backup that the new cluster gets, each with the number of its namespace.
+    `names` has the numbers of the backup's namespaces.
+
+    It leaves out leased keys, slots that the shard did not own, and records of unknown or internal namespaces, except
+    fencing tokens and the pages of collections. The new cluster drops expired keys by its own clocks.
+    """
     for record_key, record in zip(*columns, strict=True):
         number, entry = namespace_of(record_key), decode_record(record_key, record)
         slot = slot_in(number, entry.key)
-        if number not in names or entry.lease or not any(lo <= slot < hi for lo, hi in head.ranges):
+        if not any(lo <= slot < hi for lo, hi in head.ranges):
             continue
-        if number not in requests:
-            requests[number] = admin_pb2.RestoreKeysRequest(
-                backup=manifest.id, namespace=names[number], fences=number == FENCES
+        if (number in names or number in (FENCES, PAGES, GARBAGE)) and not entry.lease:
+            saved = admin_pb2.SavedKey(
+                key=entry.key, value=entry.root or entry.value, version=entry.version, is_root=bool(entry.root)
             )
-        keys = requests[number].keys
-        saved = keys.add(key=entry.key, value=entry.value, version=entry.version)
-        if entry.expiry_ms:
-            saved.expire_at_ms, saved.sliding_ttl_ms = max(1, entry.expiry_ms + head.day_offset_ms), entry.sliding_ms
-        if len(keys) == REQUEST_KEYS_MAX:
-            yield requests.pop(number)
-    yield from requests.values()
+            if entry.expiry_ms:
+                saved.expire_at_ms, saved.sliding_ttl_ms = (
+                    max(1, entry.expiry_ms + head.day_offset_ms),
+                    entry.sliding_ms,
+                )
+            yield number, saved
+        elif entry.root and pages_ever_of(entry.root):
+            key, ranges = garbage_of_root(slot, entry.root)
+            yield GARBAGE, admin_pb2.SavedKey(key=key, value=ranges, version=1)
+
+
+def _split_requests(keys: list[admin_pb2.SavedKey]) -> Iterator[list[admin_pb2.SavedKey]]:
+    """Splits `keys` into lists of at most `REQUEST_KEYS_MAX` keys and `BLOCK_BYTES` bytes, or of a single key."""
+    part: list[admin_pb2.SavedKey] = []
+    size = 0
+    for saved in keys:
+        size += saved.ByteSize()
+        if part and (len(part) == REQUEST_KEYS_MAX or size > BLOCK_BYTES):
+            yield part
+            part, size = [], saved.ByteSize()
+        part.append(saved)
+    yield part
 
 
 def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:

@@ -166,6 +166,9 @@ class _SaveAttempt:
         progress bar and rate limit.
         """
         for block in blocks_of(self._read_chunks(admin, request)):
+            if block.plain_bytes and not block.records:
+                # The shard's header. The total of the progress bar has counted only keys so far.
+                self._progress.expect_more(records=block.head().page_records)
             self._progress.advance(records=block.records, size=block.plain_bytes)
             yield block
 

@@ -40,6 +40,11 @@ class TransferProgress:
                 self._stopped.set()
                 pool.shutdown(cancel_futures=True)
 
+    def expect_more(self, *, records: int) -> None:
+        """Adds `records` to the expected total."""
+        with self._lock:
+            self._bar.length = (self._bar.length or 0) + records
+
     def advance(self, *, records: int, size: int = 0) -> None:
         """Counts `records` and `size` bytes as transferred, and sleeps as long as the rate limit requires. Raises:
         `CancelledError` once the transfer is stopped.

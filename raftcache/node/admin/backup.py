@@ -44,7 +44,7 @@ from raftcache.shard.rpc.messages import (
     ReleaseCopyRequest,
 )
 from raftcache.shard.settings import MS
-from raftcache.statemachine.model.lease_records import FENCES, LEASES
+from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.restore_revisions import LOADING_REVISIONS, first_revision
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.operations import (
@@ -211,9 +211,9 @@ class BackupAdmin:
                 )
             await asyncio.sleep(POLL_SECONDS)
 
-    async def restore(self, backup: int, namespace: str | None, keys: list[SavedKey]) -> None:
-        """Writes a batch of a backup's keys into `namespace`. If that is None, the keys are the backup's records of
-        fencing tokens.
+    async def restore(self, backup: int, namespace: str | int, keys: list[SavedKey]) -> None:
+        """Writes a batch of a backup's keys into the namespace with the name `namespace`. A number names an internal
+        namespace instead, such as that of the fencing tokens.
 
         Raises: `PreconditionFailed` if the restore of this backup is not in progress; `InvalidRequest`; any error of a
         write.
@@ -225,11 +225,11 @@ class BackupAdmin:
             job is None
             or not job.is_open
             or job.spec == RESTORE_AWAITED
-            or (namespace is not None and namespace not in metadata.namespaces.by_name)
+            or (isinstance(namespace, str) and namespace not in metadata.namespaces.by_name)
         ):
             metadata = await self._peers.read_metadata()
         revision = _restore_spec(metadata, backup).revision
-        number = FENCES if namespace is None else metadata.namespaces.named(namespace).number
+        number = namespace if isinstance(namespace, int) else metadata.namespaces.named(namespace).number
         by_shard: dict[ShardId, list[SavedKey]] = {}
         for saved in keys:
             by_shard.setdefault(engine.owner(slot_in(number, saved.key)), []).append(saved)

@@ -11,6 +11,8 @@ is certain are executed. Every key that another command may have written is dele
 A key is *known* unless it is named as lost, had a lease, or is absent from a slot that lacks keys. A put without
 conditions makes it known again, though its version starts from 1.
 
+A collection that lacks a page is deleted as a whole, and named as lost.
+
 Caveat: a write that the shard refused only because its session had cached too many bytes of replies may be executed.
 """
 
@@ -20,9 +22,11 @@ from dataclasses import replace
 from raftcache.errors import SessionExpired, SessionWindow
 from raftcache.ids import Index, Term
 from raftcache.raft.messages import EntryKind, LogEntry
+from raftcache.server.offline.collection_check import check_collections
 from raftcache.server.offline.salvage import SalvagedState
 from raftcache.statemachine.codec import PutRun, decode_batch, encode_batch, time_of_day_of
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
     TABLE_DATA,
@@ -39,6 +43,7 @@ from raftcache.statemachine.model.slots import SHARD_WIDE
 from raftcache.statemachine.operations import (
     Append,
     CloseSession,
+    CollectGarbage,
     Command,
     CompareAndSwap,
     ConditionKind,
@@ -107,7 +112,9 @@ def replay(records: LmdbRecords, state: SalvagedState, entries: Iterable[LogEntr
             stored = records.scan(TABLE_DATA, table_end(TABLE_DATA))
             partial.lose([_whole_key(key, record) for key, record in stored if expiry_of(record)])
             machine.flush()
-        state.loss.keys = sorted(partial.lost)
+        partial.lose(check_collections(machine.table))
+        machine.flush()
+        state.loss.keys = sorted(key for key in partial.lost if namespace_of(key) not in PAGE_NAMESPACES)
         replace(AppliedState.load(records), applied_index=index).store(records)
 
 
@@ -186,7 +193,7 @@ class _PartialReplay:
         """Returns whether replaying `operation` on this incomplete state is certain to do what it did on the replicas.
         `written` lists the stored keys that it may write.
         """
-        if isinstance(operation, (SystemOperation, Expire, Renew, Purge)):
+        if isinstance(operation, (SystemOperation, Expire, Renew, Purge, CollectGarbage)):
             return True
         if isinstance(operation, Delete) and not operation.conditions:
             return True
@@ -238,7 +245,7 @@ def _written_keys(operation: Operation, table: KeyTable) -> list[bytes]:
     """Returns the stored keys that `operation` may change, except for leases, leased keys and keys that have
     expired. A long key is returned whole; `table` has it if the operation names only its folded form.
     """
-    if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge)):
+    if isinstance(operation, (SystemOperation, LeaseOperation, Expire, Renew, Purge, CollectGarbage)):
         return []
     prefix = data_prefix(getattr(operation, "namespace"))  # noqa: B009 - only the subclasses declare it
     if isinstance(operation, Evict):

@@ -28,11 +28,13 @@ from raftcache.ids import Revision, ShardId, Slot
 from raftcache.server.offline.stopped_node import StateFile
 from raftcache.shard.raft_groups.bootstrap import FIRST_INDEX
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.layout import (
     TABLE_DATA,
     TABLE_HASHES,
     TABLE_META,
     TABLE_SESSIONS,
+    data_prefix,
     hash_of,
     lease_of,
     namespace_of,
@@ -241,7 +243,7 @@ class _CheckpointCopy:
         """
         records, checkpoint, deficits = self._records, self._checkpoint, self.deficits()
         slots = [slot for slot in range(SLOT_COUNT) if self._group(slot) in deficits]
-        unproven = sum(self._found.of(Slot(slot))[0] for slot in slots)
+        unproven = sum(self._found.of(Slot(slot))[0] for slot in slots) - self._pages_in(set(slots))
         loss = KeyLoss(sum(count for count, _ in deficits.values()), slots, self._key_gaps() if slots else [], unproven)
         stored = self._applied_state()
         has_sessions = stored is not None and self._has_sessions(stored)
@@ -270,10 +272,16 @@ class _CheckpointCopy:
         limits.store(records)
         ShardUsage(usage.time_of_day_ms, ShardUsage.load(records).usage).store(records)
         if stored is not None:
+            loss.count = max(0, loss.count - (usage.page_records() - ShardUsage.load(records).page_records()))
             counted = AppliedState.load(records)
             kept = stored if has_sessions else replace(stored, session_count=0, session_hash=0)
             replace(kept, record_count=counted.record_count, state_hash=counted.state_hash).store(records)
         return result
+
+    def _pages_in(self, slots: set[int]) -> int:
+        """Returns how many of the copied records in `slots` are pages of collections, or lists of unused pages."""
+        pages = self._records.scan(data_prefix(PAGES), data_prefix(GARBAGE + 1)) if slots else ()
+        return sum(slot_of_record(key) in slots for key, _ in pages)
 
     def _applied_state(self) -> AppliedState | None:
         """Returns the checkpoint's record of its position, clock and totals, or None if any metadata record is lost."""

@@ -37,7 +37,7 @@ from raftcache.server.offline.stopped_node import DISK, ReplicaRemains, StateFil
 from raftcache.server.offline.stored_metadata import newest_metadata
 from raftcache.statemachine.codec import time_of_day_of
 from raftcache.statemachine.model.records import Records
-from raftcache.statemachine.tables.meta import AppliedState, StoredConfiguration
+from raftcache.statemachine.tables.meta import AppliedState, ShardUsage, StoredConfiguration
 from raftcache.storage import quarantine
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from raftcache.storage.wal.inspection import entries_after
@@ -222,7 +222,7 @@ def _rebuild_from(
             missing="; ".join(filter(None, missing)),
             index=index,
             unconfirmed_entries=max(0, index - max([checkpoint.index, *(piece.committed for piece in pieces)])),
-            keys=applied.record_count,
+            keys=applied.record_count - ShardUsage.load(records).page_records(),
             lost=lost,
             refused=state.refused,
         )

@@ -2,6 +2,8 @@
 
 Removing a collection's key only notes its pages as garbage, which takes constant time and frees its quota at once. The
 pages are then deleted through the log, one entry at a time in each shard. A new leader continues with what is left.
+
+No page is deleted while a backup is being restored, because a repeated step of the restore could write it again.
 """
 
 from functools import partial
@@ -42,6 +44,8 @@ class PageGc:
 
     def tick(self) -> None:
         """Proposes a deletion of pages in each shard that this node leads and that has garbage."""
+        if self._registry.restoring:
+            return
         for replica in self._registry.to_visit():
             self._delete_some(replica)
 

@@ -23,14 +23,16 @@ Invariant: every stored page is either reachable from a root or listed in a garb
 from struct import Struct
 from typing import Final
 
-from raftcache.errors import WrongType
+from raftcache.errors import InvalidRequest, WrongType
 from raftcache.statemachine.model.layout import COLLECTION, value_offset
 from raftcache.statemachine.model.lease_records import tag_of
 from raftcache.statemachine.model.limits import describe_key
-from raftcache.statemachine.model.results import KeyEntry
+from raftcache.statemachine.model.results import VALUE_TYPES, KeyEntry
 
 PAGES: Final = 6
 GARBAGE: Final = 7
+PAGE_NAMESPACES: Final = (PAGES, GARBAGE)
+"""The namespaces whose records belong to collections, and do not count as keys."""
 
 ID_BYTES: Final = 16
 ROOT_HEAD: Final = Struct(">BQ16sQ")
@@ -77,6 +79,19 @@ def pages_ever_of(root: bytes) -> int:
     """Returns the highest page number that the collection with this encoded root has used, or 0 if it never had a page."""
     number: int = ROOT_HEAD.unpack_from(root)[3]
     return number
+
+
+def check_root(root: bytes) -> None:
+    """Raises `InvalidRequest` unless `root` begins with the head of a collection of a known type."""
+    if len(root) < ROOT_HEAD.size or not 0 < root[0] < len(VALUE_TYPES):
+        raise InvalidRequest("the root of the collection is malformed")
+
+
+def garbage_of_root(slot: int, root: bytes) -> tuple[bytes, bytes]:
+    """Returns the key and the value of the garbage record that lists all pages of the collection in `slot` with this
+    encoded root.
+    """
+    return page_record_key(page_prefix(slot, id_of_root(root)), 0), encode_ranges([(0, pages_ever_of(root) + 1)])
 
 
 def encode_ranges(ranges: list[PageRange]) -> bytes:

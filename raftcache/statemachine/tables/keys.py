@@ -31,8 +31,8 @@ from raftcache.statemachine.model.collection_records import (
     PAGES,
     PageRange,
     encode_ranges,
+    garbage_of_root,
     id_of_root,
-    page_prefix,
     page_record_key,
     pages_ever_of,
     root_head_of,
@@ -704,8 +704,13 @@ class KeyTable:
         collection_id = id_of_root(head)
         if collection_id in self._written_collections or collection_id == id_of_root(root_head_of(new)):
             return
-        if pages := pages_ever_of(head):
-            self.add_garbage(page_prefix(slot, collection_id), [(0, pages + 1)])
+        self.release_pages(slot, head)
+
+    def release_pages(self, slot: int, root: bytes) -> None:
+        """Marks all pages of the collection in `slot` with this encoded root as garbage."""
+        if pages_ever_of(root):
+            key, ranges = garbage_of_root(slot, root)
+            self.put_record(key, GARBAGE, ranges)
 
     def add_garbage(self, prefix: bytes, ranges: list[PageRange]) -> None:
         """Notes that some pages of the collection with this `page_prefix` are to be deleted. `ranges` are their

@@ -17,6 +17,7 @@ from struct import error as struct_error
 
 from raftcache.errors import Corruption
 from raftcache.ids import Index, Revision, ShardId, Slot, Term
+from raftcache.statemachine.model.collection_records import PAGE_NAMESPACES
 from raftcache.statemachine.model.footprint import record_footprint
 from raftcache.statemachine.model.layout import (
     DATA_PREFIX_BYTES,
@@ -275,6 +276,10 @@ class ShardUsage:
     """
     usage: dict[int, NamespaceUsage]
     """The keys and bytes of each namespace, by namespace number."""
+
+    def page_records(self) -> int:
+        """Returns how many of the shard's records are pages of collections, or lists of unused pages."""
+        return sum([used.keys for namespace, used in self.usage.items() if namespace in PAGE_NAMESPACES])
 
     def encode(self) -> bytes:
         """Returns the shard's wall-clock time and the key and byte counts of each non-empty namespace as bytes, in

@@ -11,8 +11,10 @@ from raftcache.statemachine.model.slots import SLOT_COUNT
 from raftcache.statemachine.tables.namespaces import Namespace
 from raftcache.storage.backup.stream import BackupShardHeader
 
-FORMAT = 2
-"""The format version of a backup, which covers its manifest, its shard streams and its users."""
+FORMAT = 3
+"""The format version of a backup, which covers its manifest, its shard streams and its users. Version 2 added the
+users, and version 3 collections, long keys and pinned namespaces.
+"""
 FORMAT_WITHOUT_USERS = 1
 """The format version of release 0.3.0, which had no access control. Only such backups may lack the file of users."""
 
@@ -91,8 +93,18 @@ class BackupManifest:
 
     @property
     def records(self) -> int:
-        """The number of saved records: keys, and the internal records of leases, locks and fences."""
+        """The number of saved records, including the pages of collections."""
         return sum(part.records for part in self.parts)
+
+    @property
+    def key_records(self) -> int:
+        """The number of saved keys, and of the internal records of leases, locks and fences. A collection counts once.
+        In an unfinished backup it may be too low.
+        """
+        return sum(
+            max(0, sum(part.records for part in shard.parts) - shard.head.page_records)
+            for shard in self.shards.values()
+        )
 
     @property
     def window_ms(self) -> int:

@@ -65,6 +65,8 @@ class BackupShardHeader:
     """
     namespaces_epoch: int
     namespaces: list[Namespace]
+    page_records: int = 0
+    """How many of the `records` are pages of collections, or lists of unused pages."""
 
     @staticmethod
     def of(records: Records) -> "BackupShardHeader":
@@ -85,6 +87,7 @@ class BackupShardHeader:
             day_offset_ms=inventory.time_of_day_ms - state.clock_ms if inventory.time_of_day_ms else 0,
             namespaces_epoch=namespaces.allocation.epoch,
             namespaces=[share.namespace for share in namespaces.allocation.shares],
+            page_records=inventory.page_records(),
         )
 
 

@@ -17,15 +17,20 @@ from raftcache.server.offline.partial_replay import replay
 from raftcache.server.offline.salvage import KeyLoss, salvage
 from raftcache.server.offline.stopped_node import StateFile, search_states
 from raftcache.statemachine.codec import encode_batch
+from raftcache.statemachine.collections.collection import new_collection
+from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.collection_records import GARBAGE
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, data_prefix, decode_record
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.long_keys import stored_key
 from raftcache.statemachine.model.records import Records
+from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import PINNED, slot_of
 from raftcache.statemachine.operations import (
     Append,
+    CollectGarbage,
     Command,
     CompareAndSwap,
     Condition,
@@ -36,7 +41,9 @@ from raftcache.statemachine.operations import (
     Increment,
     OpenSession,
     Operation,
+    OptimisticCommit,
     Put,
+    PutCollection,
     PutMany,
     RevokeLease,
     SessionStamp,
@@ -50,6 +57,7 @@ from raftcache.storage.lmdb.damaged_file import TreeRoot
 from raftcache.storage.lmdb.pages import FORMAT, HEADER_BYTES, MetaPage
 from raftcache.storage.lmdb.records import LmdbConfig, LmdbRecords
 from raftcache.storage.state.manifest import DATA_FILE, Checkpoint
+from tests.framework.statemachine.collections import StoredCollection, check_pages
 from tests.framework.statemachine.shard import ALL_SLOTS, TERM, slot_for
 
 CONFIG = LmdbConfig(map_bytes_min=1 << 26)
@@ -105,6 +113,7 @@ class Replica:
             salvaged = salvage(state, others, records, SHARD, ClusterMetadata(ClusterId(1), 0))
             clock = self.log[0] if knows_time else None
             replay(records, salvaged, [entry for entry in self.log if entry.index > index], clock=clock)
+            check_pages(StateMachine(records, KvLimits()))
             report, saved, loss = verify(records), values_in(records), salvaged.loss
         assert ([], self.machine.applied_index) == (report.problems, report.applied_index)
         self.machine.flush()
@@ -413,3 +422,28 @@ def test_write_that_was_refused_because_nothing_could_be_evicted_does_not_appear
     flip_in(state, b"<fills it>")
     replica.run(Evict(TERM, [], 16), Put(b"refused", b"1", namespace=16))
     assert [data_prefix(16) + b"refused"] == replica.recover(state)[1].keys
+
+
+def put_hash(replica: Replica, key: bytes) -> None:
+    """Stores a hash of several pages, whose values begin with `key`."""
+    collection = new_collection(ValueType.HASH, key.ljust(16, b"."), StoredCollection(ValueType.HASH, 256), 256)
+    for number in range(40):
+        FieldMap(collection).put(b"%d" % number, b"%s holds <%d>" % (key, number))
+    encoded = collection.encode()
+    replica.run(OptimisticCommit(slot_of(key), [], [PutCollection(key, encoded.root, encoded.spliced)], []))
+
+
+@pytest.mark.parametrize(("damaged", "lost"), [(b"broken holds <7>", 0), (DEFAULT_PREFIX + b"broken", 1)])
+def test_a_collection_that_lacks_a_record_is_left_out_whole(replica: Replica, damaged: bytes, lost: int) -> None:
+    """A lost page is reported as its collection's key. The other pages become garbage, also if the root is lost. The log
+    after the checkpoint may delete unused pages.
+    """
+    for key in (b"broken", b"whole", b"deleted"):
+        put_hash(replica, key)
+    replica.run(Delete(b"deleted"))
+    state = replica.checkpoint()
+    replica.run(CollectGarbage(TERM, replica.machine.first_keys(GARBAGE, 10), 100))
+    overwrite(state, Path(state.path).read_bytes().rindex(damaged) + len(damaged) + 2, b"\xff")
+    saved, loss = replica.recover(state)
+    assert {b"whole"} == saved.keys() - set(KEYS)
+    assert (lost, [] if lost else stored(b"broken"), 1 - lost) == (loss.count, loss.keys, loss.unproven_keys)

@@ -10,6 +10,8 @@ from raftcache.catalog.restore import RestoreStage
 from raftcache.ids import NodeId, ShardId
 from raftcache.node.admin.auth.caller import AdminCaller
 from raftcache.node.admin.cluster import ClusterAdmin
+from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
+from raftcache.statemachine.model.lease_records import FENCES
 from raftcache.statemachine.operations.internal.restore import SavedKey
 
 
@@ -71,11 +73,15 @@ class BackupService:
         )
 
     async def restore_keys(self, request: admin_pb2.RestoreKeysRequest) -> admin_pb2.RestoreKeysResponse:
-        """Writes one batch of a backup's keys, or of its records of fencing tokens, into the cluster that is being
-        restored.
+        """Writes one batch of a backup's keys, or of its internal records such as fencing tokens, into the cluster that
+        is being restored.
         """
-        keys = [SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms) for of in request.keys]
-        await self._admin.backups.restore(request.backup, None if request.fences else request.namespace, keys)
+        keys = [
+            SavedKey(of.key, of.value, of.version, of.expire_at_ms, of.sliding_ttl_ms, of.is_root)
+            for of in request.keys
+        ]
+        internal = FENCES if request.fences else PAGES if request.pages else GARBAGE if request.garbage else None
+        await self._admin.backups.restore(request.backup, internal or request.namespace, keys)
         return admin_pb2.RestoreKeysResponse()
 
     async def finish_restore(self, request: admin_pb2.FinishRestoreRequest) -> admin_pb2.FinishRestoreResponse:

@@ -1,10 +1,15 @@
-"""`Restore` raises a shard's revision and writes keys of a backup. Clients cannot send it."""
+"""`Restore` raises a shard's revision and writes keys of a backup. Clients cannot send it.
+
+The roots and the pages of collections may arrive in any order, and repeatedly. That is safe because leaders delete no
+page until the restore is over.
+"""
 
 from dataclasses import dataclass
 from struct import Struct
 
 from raftcache.errors import InvalidRequest
 from raftcache.ids import Revision, Slot
+from raftcache.statemachine.model.collection_records import GARBAGE, PAGE_NAMESPACES, check_root, garbage_of_root
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.lease_records import FENCE_TOKEN_BYTES, FENCES
 from raftcache.statemachine.model.limits import KvLimits, check_integer, check_key, check_namespace, check_value
@@ -14,13 +19,14 @@ from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in
 from raftcache.statemachine.model.ttl import FOREVER, Lifetime, TtlKind, check_ttl
 from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, Operation
+from raftcache.statemachine.tables.changes import ChangeKind
 from raftcache.statemachine.tables.keys import KeyTable
 
 _HEAD = Struct(">QI")
 """The head of an encoded `Restore`: its revision and the number of keys."""
-_KEY = Struct(">IIQQQ")
-"""The head of an encoded `SavedKey`: key length, value length, version, expiry and sliding TTL. Key and value
-follow.
+_KEY = Struct(">IIQQQ?")
+"""The head of an encoded `SavedKey`: key length, value length, version, expiry, sliding TTL, and whether the
+value is a root. Key and value follow.
 """
 
 
@@ -34,6 +40,12 @@ class SavedKey:
     expire_at_ms: int = 0
     """The wall-clock time at which the key expires, in milliseconds since 1970, or 0 if it has no TTL."""
     sliding_ms: int = 0
+    is_root: bool = False
+    """Whether `value` is the root of a collection, whose pages are restored as keys of their own."""
+
+    def has_expired(self, time_of_day_ms: int) -> bool:
+        """Returns whether the key has expired by this wall-clock time, in milliseconds since 1970."""
+        return 0 < self.expire_at_ms <= time_of_day_ms
 
 
 @dataclass(slots=True)
@@ -60,17 +72,36 @@ class Restore(Operation):
             return WriteResult(table.revision, succeeded=False)
         if table.revision < self.revision:
             table.revision = table.compacted_revision = Revision(self.revision)
-        alive = [saved for saved in self.keys if not 0 < saved.expire_at_ms <= table.time_of_day_ms]
-        if alive:
+        relevant = [saved for saved in self.keys if saved.is_root or not saved.has_expired(table.time_of_day_ms)]
+        if relevant:
             table.next_revision()
-        for saved in alive:
+        for saved in relevant:
+            if saved.has_expired(table.time_of_day_ms):
+                self._drop_collection(table, saved)
+                continue
+            if saved.is_root:
+                self._keep_pages(table, saved)
             lifetime = FOREVER
             if saved.expire_at_ms:
                 lifetime = Lifetime(table.clock_ms + saved.expire_at_ms - table.time_of_day_ms, saved.sliding_ms)
             # A fence loses the number of its namespace, which is another one in the restored cluster.
             value = saved.value[:FENCE_TOKEN_BYTES] if self.namespace == FENCES else saved.value
-            table.put_record(saved.key, self.namespace, value, lifetime, saved.version)
+            table.put_record(saved.key, self.namespace, value, lifetime, saved.version, is_root=saved.is_root)
         return WriteResult(table.revision)
+
+    def _drop_collection(self, table: KeyTable, saved: SavedKey) -> None:
+        """Marks the pages of an expired collection as garbage, and removes its key if an earlier attempt has written it."""
+        if table.stored(saved.key, self.namespace) is not None:
+            table.discard(saved.key, self.namespace, ChangeKind.EXPIRED)
+        table.release_pages(slot_in(self.namespace, saved.key), saved.value)
+
+    def _keep_pages(self, table: KeyTable, saved: SavedKey) -> None:
+        """Takes back that the pages of a collection are garbage. They are if an earlier attempt has written its key, and
+        the shard's time has let it expire sooner than the wall clock does.
+        """
+        key, _ = garbage_of_root(slot_in(self.namespace, saved.key), saved.value)
+        if table.stored(key, GARBAGE) is not None:
+            table.discard(key, GARBAGE, ChangeKind.DELETED)
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Validates the revision, the namespace and the keys that are restored from a backup, and returns `SHARD_WIDE`
@@ -82,11 +113,15 @@ class Restore(Operation):
             raise InvalidRequest("Restore is a command of the cluster itself; clients cannot send it")
         if not 0 < self.revision <= RESTORED_MAX + LOADING_REVISIONS:
             raise InvalidRequest(f"no restore begins at revision {self.revision}")
-        if self.namespace != FENCES:
+        if self.namespace != FENCES and self.namespace not in PAGE_NAMESPACES:
             check_namespace(self.namespace, internal=False)
         for saved in self.keys:
-            check_key(saved.key, limits)
-            check_value(saved.value, limits)
+            if saved.is_root:
+                check_root(saved.value)
+            # A page may hold several values of the largest size. Only the size of the request limits it.
+            if self.namespace not in PAGE_NAMESPACES:
+                check_key(saved.key, limits)
+                check_value(b"" if saved.is_root else saved.value, limits)
             check_integer("version", saved.version, lo=1)
             check_integer("expire_at_ms", saved.expire_at_ms, lo=0)
             check_ttl(saved.sliding_ms, TtlKind.FIXED)
@@ -106,7 +141,9 @@ class Restore(Operation):
         """
         body = [_HEAD.pack(self.revision, len(self.keys))]
         for saved in self.keys:
-            numbers = _KEY.pack(len(saved.key), len(saved.value), saved.version, saved.expire_at_ms, saved.sliding_ms)
+            numbers = _KEY.pack(
+                len(saved.key), len(saved.value), saved.version, saved.expire_at_ms, saved.sliding_ms, saved.is_root
+            )
             body += (numbers, saved.key, saved.value)
         writer.write(body=body, namespace=self.namespace)
 
@@ -120,6 +157,8 @@ class Restore(Operation):
         revision, count = reader.unpack(_HEAD)
         keys = []
         for _ in range(count):
-            key_bytes, value_bytes, version, expire_at_ms, sliding_ms = reader.unpack(_KEY)
-            keys.append(SavedKey(reader.take(key_bytes), reader.take(value_bytes), version, expire_at_ms, sliding_ms))
+            key_bytes, value_bytes, version, expire_at_ms, sliding_ms, is_root = reader.unpack(_KEY)
+            keys.append(
+                SavedKey(reader.take(key_bytes), reader.take(value_bytes), version, expire_at_ms, sliding_ms, is_root)
+            )
         return Restore(revision, keys, reader.namespace)

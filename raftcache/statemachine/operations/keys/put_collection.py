@@ -3,12 +3,11 @@
 from dataclasses import dataclass, field
 from struct import Struct, pack, unpack_from
 
-from raftcache.errors import InvalidRequest
 from raftcache.ids import Slot
-from raftcache.statemachine.model.collection_records import ROOT_HEAD
+from raftcache.statemachine.model.collection_records import check_root
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.model.results import VALUE_TYPES, WriteResult
+from raftcache.statemachine.model.results import WriteResult
 from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 from raftcache.statemachine.operations.fields import EXTENDED, KEY, TTL, VALUE, FieldReader, FieldWriter
 from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyOperation
@@ -45,8 +44,7 @@ class PutCollection(KeyOperation):
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Validates the key, the TTL and the head of the root, and returns the key's slot. Raises: `InvalidRequest`."""
-        if len(self.root) < ROOT_HEAD.size or not 0 < self.root[0] < len(VALUE_TYPES):
-            raise InvalidRequest("the root of the collection is malformed")
+        check_root(self.root)
         check_ttl(self.ttl_ms, self.ttl_kind)
         return self.check_key(limits, internal=internal)
 

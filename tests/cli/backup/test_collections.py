@@ -1,0 +1,87 @@
+"""A restore brings back each collection whole or not at all, and leaves no page without an owner."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftcache.auth.table import AuthTable
+from raftcache.cli.backup import restore
+from raftcache.ids import ShardId
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
+from raftcache.statemachine.model.limits import KvLimits
+from raftcache.storage.backup.archive import BackupArchive
+from tests.framework.cli.in_process_admin import serve_admin_calls
+from tests.framework.cli.shell import Run
+from tests.framework.gateway.redis_servers import BOTH_KINDS, LIMITS, LONG_DEADLINE, RedisServers
+from tests.framework.statemachine.collections import check_pages
+
+SMALL = replace(KvLimits(), collection_page_bytes=128, value_bytes_max=2000), LIMITS[1]
+FIELDS = {b"field%d" % number: b"value%d" % number for number in range(60)} | {b"f" * 2000: b"v" * 2000}
+"""Enough for several levels of pages, of which one exceeds the limit on values."""
+PAIRS = [word for pair in FIELDS.items() for word in pair]
+
+
+def machines(servers: RedisServers, shards: int) -> list[StateMachine]:
+    return [servers.nodes[1].replica(ShardId(shard + 1)).machine for shard in range(shards)]
+
+
+def save(location: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Saves two hashes that stay, two that expire, a deleted one and a flushed one whose pages are all still stored."""
+    old = RedisServers(1, shards=2, kind=kind, limits=SMALL)
+    wire = old.connect(old.nodes[1])
+    names = b"kept", b"long" * 200, b"brief", b"short", b"deleted"
+    wire.pipeline(*([b"HSET", name, *PAIRS] for name in names), "HSET small a 1", "EXPIRE kept 9000")
+    wire.pipeline("EXPIRE brief 5", "EXPIRE short 100", "SELECT 1", [b"HSET", b"flushed", *PAIRS])
+    with monkeypatch.context() as patch:
+        patch.setattr(old.nodes[1].engine.page_gc, "_delete_some", lambda _: None)
+        patch.setattr(old.nodes[1].engine.namespace_gc, "_remove_some", lambda _: None)
+        wire.pipeline("FLUSHDB", "SELECT 0", "DEL deleted")
+    states = machines(old, 2)
+    assert sum(machine.keys_in(GARBAGE) for machine in states)
+    for machine in states:
+        machine.flush()
+    records = [machine.table.records.stored for machine in states]
+    BackupArchive(str(location), "one").save_states(records, cluster=1, settings={}, auth=AuthTable(), now_ms=0)
+
+
+@pytest.mark.interpreted
+@BOTH_KINDS
+def test_collections_survive_an_interrupted_restore(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    """One collection has expired before the restore, and one expires between two attempts. Clients see nothing until the
+    end. Afterwards the pages of all collections but the two that stay are deleted, and only keys are counted.
+    """
+    save(tmp_path, kind, monkeypatch)
+    assert "6 records" in run("backup", "verify", str(tmp_path)).stdout
+    new = RedisServers(1, shards=3, limits=SMALL, settings=replace(LONG_DEADLINE, deadline_ms=200))
+    clock, wire = new.nodes[1].clock, new.connect(new.nodes[1])
+    clock.advance_ns(30 * 10**9)
+
+    def interrupt(request: Any) -> None:
+        if request.DESCRIPTOR.name == "FinishRestoreRequest":
+            raise KeyboardInterrupt
+
+    monkeypatch.setattr(restore, "THREADS", 1)
+    serve_admin_calls(new, monkeypatch, interrupt)
+    assert run("backup", "restore", str(tmp_path)).exit_code
+    assert wire.call("HLEN kept").startswith("TRYAGAIN")
+    clock.advance_ns(100 * 10**9)
+    serve_admin_calls(new, monkeypatch)
+    result = run("backup", "restore", str(tmp_path))
+    assert 0 == result.exit_code, result.output
+    states = machines(new, 3)
+    new.until(lambda: not any(machine.keys_in(GARBAGE) for machine in states))
+    assert [3, 1, 0] == wire.pipeline("DBSIZE", "HLEN small", "EXISTS brief short deleted")
+    assert 8000 < wire.call("TTL kept") <= 9000
+    for name in (b"kept", b"long" * 200):
+        reply = wire.call([b"HGETALL", name])
+        assert FIELDS == dict(zip(reply[::2], reply[1::2], strict=True))
+    assert 1 == wire.call("HSET kept new 1")
+    assert sum(map(check_pages, states)) > 10
+    assert 3 == sum(machine.key_count for machine in states)
+    wire.call([b"DEL", b"kept", b"long" * 200])
+    new.until(lambda: not any(machine.keys_in(PAGES) for machine in states))
