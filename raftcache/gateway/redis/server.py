@@ -19,6 +19,7 @@ from raftcache.gateway.redis.commands import (
     transactions,
 )
 from raftcache.gateway.redis.commands.collections import hashes, lists, sets, streams
+from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog
 from raftcache.gateway.redis.commands.server.info import InfoCommand
@@ -79,6 +80,10 @@ class RedisServer:
             *hashes.COMMANDS,
             *lists.COMMANDS,
             *sets.COMMANDS,
+            *members.COMMANDS,
+            *ranges.COMMANDS,
+            *pops.COMMANDS,
+            *algebra.COMMANDS,
             *streams.COMMANDS,
             *databases.COMMANDS,
             *scan.COMMANDS,

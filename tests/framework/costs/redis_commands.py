@@ -104,6 +104,41 @@ TEMPLATES = {
     "sunionstore": "{t}other [{t}set]...",
     "sdiffstore": "{t}other [{t}set]...",
     "sintercard": "2 {t}set {t}set [LIMIT 0]...",
+    "zadd": "{t}zset CH [number word]...",
+    "zincrby": "{t}zset 1 value",
+    "zrem": "{t}zset [word]...",
+    "zcard": "{t}zset",
+    "zscore": "{t}zset value",
+    "zmscore": "{t}zset [word]...",
+    "zrank": "{t}zset value",
+    "zrevrank": "{t}zset value",
+    "zrandmember": "{t}zset -1000000000 WITHSCORES",
+    "zscan": "{t}zset 0 COUNT 1000000 [MATCH pattern]...",
+    "zrange": "{t}zset 0 -1 [WITHSCORES]...",
+    "zrevrange": "{t}zset 0 -1 [WITHSCORES]...",
+    "zrangebyscore": "{t}zset -INF INF [LIMIT 0 -1]...",
+    "zrevrangebyscore": "{t}zset INF -INF [LIMIT 0 -1]...",
+    "zrangebylex": "{t}zset - + [LIMIT 0 -1]...",
+    "zrevrangebylex": "{t}zset + - [LIMIT 0 -1]...",
+    "zrangestore": "{t}other {t}zset - + BYLEX [LIMIT 0 -1]...",
+    "zcount": "{t}zset float float",
+    "zlexcount": "{t}zset - +",
+    "zremrangebyrank": "{t}zset 1 -2",
+    "zremrangebyscore": "{t}zset 1 INF",
+    "zremrangebylex": "{t}zset (1 +",
+    "zpopmin": "{t}zset 1000000000",
+    "zpopmax": "{t}zset 1000000000",
+    "zmpop": "1 {t}zset MIN COUNT 1000000000",
+    "bzpopmin": "[key]...",
+    "bzpopmax": "[key]...",
+    "bzmpop": "0.001 1 {t}zset MIN COUNT 1000000000",
+    "zunion": "count [{t}zset]...",
+    "zinter": "count [{t}zset]...",
+    "zdiff": "count [{t}zset]...",
+    "zintercard": "count [{t}zset]...",
+    "zunionstore": "{t}other count [{t}zset]...",
+    "zinterstore": "{t}other count [{t}zset]...",
+    "zdiffstore": "{t}other count [{t}zset]...",
     "xadd": "{t}stream * [word value]...",
     "xtrim": "{t}stream MAXLEN ~ 0 [LIMIT 0]...",
     "xdel": "{t}stream [number]...",
@@ -220,7 +255,7 @@ END = b"the end of the load"
 """The last reply to every load, unless the node closes the connection."""
 
 _CLUSTER_PORT = ("cluster|", "readonly", "readwrite", "asking")
-_TIMEOUT_LAST = ("blpop", "brpop")
+_TIMEOUT_LAST = ("blpop", "brpop", "bzpopmin", "bzpopmax")
 _SCRIPT = b"return redis.call('mget', unpack(KEYS, 1, math.min(#KEYS, 7990)))"
 _LOOP = b"local last for i = 1, ARGV[1] do last = redis.pcall(unpack(ARGV, 2)) end return last"
 
@@ -396,7 +431,8 @@ def command_of(name: str, sizes: Sizes, shape: str, count: int) -> Command:
     if name in _TIMEOUT_LAST:
         command[max(2, len(command) - 1) :] = [b"0.001"]
     if b"count" in command:
-        command[2] = b"%d" % (len(command) - 3)
+        at = command.index(b"count")
+        command[at] = b"%d" % (len(command) - at - 1)
     return command
 
 

@@ -7,13 +7,10 @@ earlier writes stay.
 from typing import Final
 
 _NAMES: Final = """
-bgrewriteaof bgsave bzmpop bzpopmax bzpopmin debug dump failover fcall fcall_ro function geoadd geodist geohash geopos
-georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore lastsave latency lcs lolwut
-migrate module monitor move pfdebug pfselftest psync replconf replicaof restore restore-asking save shutdown slaveof
-sort sort_ro swapdb sync xack xautoclaim xclaim xgroup xpending xreadgroup zadd zcard zcount zdiff zdiffstore zincrby
-zinter zintercard zinterstore zlexcount zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore
-zrangestore zrank zrem zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore
-zrevrank zscan zscore zunion zunionstore
+bgrewriteaof bgsave debug dump failover fcall fcall_ro function geoadd geodist geohash geopos georadius georadius_ro
+georadiusbymember georadiusbymember_ro geosearch geosearchstore lastsave latency lcs lolwut migrate module monitor move
+pfdebug pfselftest psync replconf replicaof restore restore-asking save shutdown slaveof sort sort_ro swapdb sync xack
+xautoclaim xclaim xgroup xpending xreadgroup
 """
 
 UNSUPPORTED: Final[frozenset[str]] = frozenset(_NAMES.split())

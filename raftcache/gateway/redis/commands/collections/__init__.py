@@ -7,6 +7,7 @@ something. A command whose work grows with its collection or its arguments is a 
 - `hashes`: HSET, HGET, HGETALL and the other commands on hashes.
 - `lists`: LPUSH, RPOP, LRANGE, BLPOP and the other commands on lists.
 - `sets`: SADD, SMEMBERS, SINTER and the other commands on sets.
+- `sorted_sets`: ZADD, ZRANGE, ZUNION and the other commands on sorted sets.
 - `streams`: XADD, XRANGE, XREAD and the other commands on streams.
 - `stream_arguments`: parses their ids and options.
 - `unordered`: what hashes, sets and sorted sets share: their SCAN commands and random choice.

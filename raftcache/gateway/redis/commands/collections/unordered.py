@@ -32,6 +32,12 @@ about a tenth of a second.
 SORTED_INTEGERS_MAX: Final = 512
 """A set of at most this many integers is returned sorted, and scanned at once. It is Redis' `set-max-intset-entries`."""
 
+ORDERED_MEMBERS_MAX: Final = 128
+"""A sorted set of at most this many members is scanned at once and in order. It is Redis' `zset-max-listpack-entries`."""
+
+ORDERED_BYTES_MAX: Final = 128 << 10
+"""The most bytes that a sorted set which is scanned at once may count for in a quota. Members of 64 bytes always fit."""
+
 ValueFormat = Callable[[bytes], Any]
 """A function that turns the stored value of a field into its form in a reply, such as a score into its text."""
 
@@ -46,11 +52,9 @@ def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, s
         return [b"0", []]
     count, pattern = _scan_options(arguments[3:])
     reply, bytes_left = ReplyBuilder(view), SCAN_BYTES_MAX
-    integers = _sorted_integers(fields) if value_type is ValueType.SET else []
+    whole = _all_in_order(fields)
     while True:
-        cursor, names, values = (
-            (0, integers, integers) if integers else fields.scan(cursor, min(count, SCAN_COUNT_MAX), bytes_left)
-        )
+        cursor, names, values = (0, *whole) if whole else fields.scan(cursor, min(count, SCAN_COUNT_MAX), bytes_left)
         for at, name in enumerate(names):
             bytes_left -= len(name) + len(values[at])
             if pattern is None or _matches(pattern, name):
@@ -60,6 +64,23 @@ def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, s
         count -= len(names)
         if not cursor or count <= 0 or bytes_left <= 0:
             return [b"%d" % cursor, reply.finish()]
+
+
+def _all_in_order(fields: FieldMap) -> Chunk | None:
+    """Returns all fields and values of a collection that Redis scans at once and in order: a small set of integers, or a
+    small sorted set. For any other it returns None.
+    """
+    collection = fields.collection
+    if collection.value_type is ValueType.SET and (integers := _sorted_integers(fields)):
+        return integers, integers
+    if (
+        collection.value_type is ValueType.ZSET
+        and fields.length() <= ORDERED_MEMBERS_MAX
+        and collection.stored_footprint <= ORDERED_BYTES_MAX
+    ):
+        pairs = sorted(pair for names, scores in fields.chunks() for pair in zip(scores, names, strict=True))
+        return [name for _, name in pairs], [score for score, _ in pairs]
+    return None
 
 
 def _sorted_integers(members: FieldMap) -> list[bytes]:

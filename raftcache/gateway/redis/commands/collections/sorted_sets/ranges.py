@@ -1,0 +1,267 @@
+"""The commands on ranges of a sorted set: ZRANGE and its older forms, ZRANGESTORE, ZCOUNT, ZLEXCOUNT and ZREMRANGEBY*.
+
+Every range, whether it is given by rank, by score or by member, is first turned into ranks. So counting it, or skipping
+to the offset of a LIMIT, takes O(log n).
+"""
+
+from collections.abc import Callable, Generator, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, rank_range
+from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
+from raftcache.gateway.redis.commands.collections.sorted_sets.members import sorted_set_to_read, sorted_set_to_write
+from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score_bound
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import (
+    ONE_KEY,
+    TWO_KEYS,
+    RedisCommand,
+    Steps,
+    in_steps,
+    parse_integer,
+)
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.statemachine.collections.sorted_set import ScoredChunk, SortedSet
+from raftcache.statemachine.model.results import ValueType
+
+REBUILT_PAGES_MIN: Final = 64
+"""A sorted set smaller than this many pages is never rebuilt to remove a range, because removing in place is cheap."""
+
+MEMBER_OVERHEAD_BYTES: Final = 32
+"""The bytes that the two trees of a sorted set take for a member, besides one copy of it in each."""
+
+INSERTION_COST_BYTES: Final = 4096
+"""What adding one member to a new sorted set counts for in `CostMeter.count_scan`."""
+
+RankFinder = Callable[[SortedSet], tuple[int, int]]
+"""A parsed range. It returns the ranks `[lo, hi)` that the range covers in a sorted set, with `lo <= hi`."""
+
+
+def _by_rank(start: bytes, stop: bytes) -> RankFinder:
+    """Parses a range between two inclusive indexes. A negative one counts from the end. Raises: `CommandError`."""
+    first, last = parse_integer(start), parse_integer(stop)
+    return lambda members: rank_range(first, last, members.length())
+
+
+def _by_score(low: bytes, high: bytes) -> RankFinder:
+    """Parses a range between two scores, such as `(1` and `+inf`. Raises: `CommandError`."""
+    (lowest, skips_lowest), (highest, skips_highest) = parse_score_bound(low), parse_score_bound(high)
+
+    def find(members: SortedSet) -> tuple[int, int]:
+        lo = members.count_below_score(lowest, or_equal=skips_lowest)
+        return lo, max(lo, members.count_below_score(highest, or_equal=not skips_highest))
+
+    return find
+
+
+def _by_member(low: bytes, high: bytes) -> RankFinder:
+    """Parses a lexicographical range, whose ends are `[included`, `(excluded`, `-` or `+`. Raises: `CommandError`."""
+    if not all(bound in (b"-", b"+") or bound.startswith((b"[", b"(")) for bound in (low, high)):
+        raise CommandError("ERR min or max not valid string range item")
+
+    def rank_of(members: SortedSet, bound: bytes, *, behind: bytes) -> int:
+        if bound in (b"-", b"+"):
+            return 0 if bound == b"-" else members.length()
+        # A zero byte makes the least string that is greater.
+        return members.count_below_member(bound[1:] + b"\0" if bound.startswith(behind) else bound[1:])
+
+    def find(members: SortedSet) -> tuple[int, int]:
+        lo = rank_of(members, low, behind=b"(")
+        return lo, max(lo, rank_of(members, high, behind=b"["))
+
+    return find
+
+
+_RANGE_PARSERS: Final = {b"BYRANK": _by_rank, b"BYSCORE": _by_score, b"BYLEX": _by_member}
+
+
+@dataclass(slots=True)
+class _RangeQuery:
+    """The options of ZRANGE or ZRANGESTORE. The name of an older command, such as ZREVRANGEBYLEX, fixes the first two."""
+
+    by: bytes | None = None
+    """The kind of the range, as a key of `_RANGE_PARSERS`, or None until an option says it."""
+    reverse: bool | None = None
+    with_scores: bool = False
+    offset: int = 0
+    count: int = -1
+    """The most members to return. A negative number means all."""
+
+    def parse(self, words: list[bytes], *, stores: bool) -> RankFinder:
+        """Reads the options from `words`, which begin with the two ends of the range, and returns the range without its
+        LIMIT. `stores` says that the command is ZRANGESTORE. Raises: `CommandError`.
+        """
+        at = 2
+        while at < len(words):
+            word = keyword(words[at])
+            if word == b"WITHSCORES" and not stores:
+                self.with_scores = True
+            elif word == b"LIMIT" and at + 2 < len(words):
+                self.offset, self.count = parse_integer(words[at + 1]), parse_integer(words[at + 2])
+                at += 2
+            elif word == b"REV" and self.reverse is None:
+                self.reverse = True
+            elif word in (b"BYSCORE", b"BYLEX") and self.by is None:
+                self.by = word
+            else:
+                raise CommandError(SYNTAX_ERROR)
+            at += 1
+        self.by = self.by or b"BYRANK"
+        if self.by == b"BYRANK" and self.count != -1:
+            raise CommandError("ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+        if self.by == b"BYLEX" and self.with_scores:
+            raise CommandError("ERR syntax error, WITHSCORES not supported in combination with BYLEX")
+        parse_range = _RANGE_PARSERS[self.by]
+        return parse_range(words[1], words[0]) if self.reverse and self.by != b"BYRANK" else parse_range(*words[:2])
+
+    def chunks(self, members: SortedSet, find: RankFinder) -> Iterator[ScoredChunk]:
+        """Returns the members that these options select from the range `find`, in the order of the reply."""
+        lo, hi = find(members)
+        if self.by == b"BYRANK":
+            if self.reverse:
+                lo, hi = members.length() - hi, members.length() - lo
+        elif self.offset < 0:
+            hi = lo
+        else:
+            left = max(0, hi - lo - self.offset)
+            taken = left if self.count < 0 else min(left, self.count)
+            lo = lo + left - taken if self.reverse else hi - left
+            hi = lo + taken
+        return members.chunks(lo, hi, reverse=bool(self.reverse))
+
+
+def _zrange(view: SlotView, arguments: list[bytes], *, by: bytes | None = None, reverse: bool | None = None) -> Steps:
+    """Runs ZRANGE, or an older form whose name fixes `by` and `reverse`. Returns the members of a range in order."""
+    query = _RangeQuery(by, reverse)
+    find = query.parse(arguments[2:], stores=False)
+    chunks = query.chunks(sorted_set_to_read(view, arguments[1]), find)
+    return reply_of_members(view, chunks, with_scores=query.with_scores)
+
+
+def _zrangestore(view: SlotView, arguments: list[bytes]) -> Steps:
+    """Runs ZRANGESTORE, which replaces its first key by a range of its second. Returns the number of members."""
+    query = _RangeQuery()
+    find = query.parse(arguments[3:], stores=True)
+    chunks = query.chunks(sorted_set_to_read(view, arguments[2]), find)
+    return store_members(view, arguments[1], chunks, b"zrangestore")
+
+
+def _count(view: SlotView, arguments: list[bytes], *, by: bytes) -> object:
+    """Runs ZCOUNT or ZLEXCOUNT. Returns the number of members in a range of the kind `by`."""
+    find = _RANGE_PARSERS[by](arguments[2], arguments[3])
+    lo, hi = find(sorted_set_to_read(view, arguments[1]))
+    return hi - lo
+
+
+def _zremrange(view: SlotView, arguments: list[bytes], *, by: bytes) -> Steps:
+    """Runs ZREMRANGEBYRANK, ZREMRANGEBYSCORE or ZREMRANGEBYLEX. Returns the number of members that it has removed."""
+    find = _RANGE_PARSERS[by](arguments[2], arguments[3])
+    members = sorted_set_to_write(view, arguments[1])
+    lo, hi = find(members)
+    yield from remove_ranks(view, arguments[1], members, (lo, hi), arguments[0].lower())
+    return hi - lo
+
+
+def reply_of_members(view: SlotView, chunks: Iterable[ScoredChunk], *, with_scores: bool) -> Steps:
+    """Returns the reply that lists the members of `chunks`, each with its score if `with_scores` is set."""
+    reply = ReplyBuilder(view)
+    for members, scores in chunks:
+        if with_scores:
+            reply.add_pairs(members, scores)
+        else:
+            reply.add(members)
+        yield
+    return reply.finish()
+
+
+def store_members(view: SlotView, key: bytes, chunks: Iterable[ScoredChunk], event: bytes) -> Steps:
+    """Replaces whatever `key` holds by a sorted set of the members of `chunks`, or deletes the key if there are none.
+    Returns their number. `event` is the name of the keyspace event.
+    """
+    stored = SortedSet(view.new_collection(ValueType.ZSET))
+    yield from _fill(view, stored, chunks)
+    view.save(key, stored.collection, event)
+    return stored.length()
+
+
+def remove_ranks(
+    view: SlotView, key: bytes, members: SortedSet, ranks: tuple[int, int], event: bytes
+) -> Iterator[None]:
+    """Removes the members with the `ranks` `[lo, hi)` from the sorted set under `key`, and saves it with the keyspace
+    event `event`.
+
+    Each removed member may change a page, and a command may change only so many. So if little is kept of a large set,
+    that is copied to a new collection instead, and the old one is deleted in constant time.
+    """
+    (lo, hi), length = ranks, members.length()
+    if lo == hi:
+        return
+    if hi - lo == length:
+        view.delete(key)
+    elif 2 * (hi - lo) > length and (yield from _is_rest_small(view, members, ranks)):
+        item, rest = view.get(key), SortedSet(view.new_collection(ValueType.ZSET))
+        assert item is not None, "a sorted set with members has no key"
+        # With the old footprint the write counts as a removal, which a full disk accepts.
+        rest.collection.stored_footprint = members.collection.stored_footprint
+        rest.collection.events = members.collection.events.copy()
+        yield from _fill(view, rest, _chunks_outside(members, ranks))
+        view.save(key, rest.collection, event, item.expiry)
+    else:
+        yield from members.remove_range(lo, hi)
+        view.save(key, members.collection, event)
+
+
+def _is_rest_small(view: SlotView, members: SortedSet, ranks: tuple[int, int]) -> Generator[None, None, bool]:
+    """Returns whether a sorted set is large, and its members outside `ranks` are small enough to be written again."""
+    footprint = members.collection.stored_footprint
+    if footprint < REBUILT_PAGES_MIN * view.limits.collection_page_bytes:
+        return False
+    # Pages count for about twice their bytes, so a copy of a quarter needs less quota than the set had. A quarter of the
+    # commit is left for inner pages and for other commands.
+    bytes_left = min(footprint, 3 * view.limits.transaction_bytes_max) // 4
+    for names, _ in _chunks_outside(members, ranks):
+        bytes_left -= MEMBER_OVERHEAD_BYTES * len(names) + 2 * sum(map(len, names))
+        if bytes_left < 0:
+            return False
+        yield
+    return True
+
+
+def _chunks_outside(members: SortedSet, ranks: tuple[int, int]) -> Iterator[ScoredChunk]:
+    """Yields the members whose ranks are not among `ranks`, which are `[lo, hi)`, with their scores."""
+    yield from members.chunks(0, ranks[0])
+    yield from members.chunks(ranks[1], members.length())
+
+
+def _fill(view: SlotView, target: SortedSet, chunks: Iterable[ScoredChunk]) -> Iterator[None]:
+    """Adds the members of `chunks` to `target`, and yields after every few."""
+    for members, scores in chunks:
+        view.meter.count_scan(INSERTION_COST_BYTES * len(members))
+        for at, member in enumerate(members):
+            target.put(member, scores[at])
+            if not target.length() % ELEMENTS_PER_STEP:
+                yield
+
+
+def _older_range(name: str, by: bytes, *, reverse: bool) -> RedisCommand[RedisClient]:
+    """Returns the definition of a form of ZRANGE whose `name` fixes the kind of its range and its direction."""
+    return RedisCommand(name, -4, "readonly", ONE_KEY, in_steps(partial(_zrange, by=by, reverse=reverse)))
+
+
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand("zrange", -4, "readonly", ONE_KEY, in_steps(_zrange)),
+    _older_range("zrevrange", b"BYRANK", reverse=True),
+    _older_range("zrangebyscore", b"BYSCORE", reverse=False),
+    _older_range("zrevrangebyscore", b"BYSCORE", reverse=True),
+    _older_range("zrangebylex", b"BYLEX", reverse=False),
+    _older_range("zrevrangebylex", b"BYLEX", reverse=True),
+    RedisCommand("zrangestore", -5, "write denyoom", TWO_KEYS, in_steps(_zrangestore), access="w r"),
+    RedisCommand("zcount", 4, "readonly fast", ONE_KEY, partial(_count, by=b"BYSCORE")),
+    RedisCommand("zlexcount", 4, "readonly fast", ONE_KEY, partial(_count, by=b"BYLEX")),
+    RedisCommand("zremrangebyrank", 4, "write", ONE_KEY, in_steps(partial(_zremrange, by=b"BYRANK"))),
+    RedisCommand("zremrangebyscore", 4, "write", ONE_KEY, in_steps(partial(_zremrange, by=b"BYSCORE"))),
+    RedisCommand("zremrangebylex", 4, "write", ONE_KEY, in_steps(partial(_zremrange, by=b"BYLEX"))),
+]

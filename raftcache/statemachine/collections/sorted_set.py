@@ -1,0 +1,136 @@
+"""A sorted set: members, which are byte strings, in the order of their scores. Equal scores are ordered by member.
+
+    tree 0   a `FieldMap` of each member to its encoded score
+    tree 1   the encoded score followed by the member as the key, with an empty value
+
+An encoded score is the 8 bytes of an IEEE 754 double in big-endian order, with all bits inverted if it is negative and
+only the sign bit otherwise. So the bytes sort as the numbers do. No score is NaN, and -0 is stored as 0. Backups contain
+these bytes, so every release must read them.
+"""
+
+from collections.abc import Iterator
+from struct import Struct
+from typing import Final
+
+from raftcache.statemachine.collections.collection import Collection
+from raftcache.statemachine.collections.field_map import FieldMap
+
+_SCORE_BYTES: Final = 8
+_pack_double: Final = Struct(">d").pack
+_unpack_double: Final = Struct(">d").unpack
+_INVERTED: Final = bytes(range(255, -1, -1))
+"""The table with which `bytes.translate` inverts all bits."""
+
+_REMOVALS_PER_STEP: Final = 8
+
+ScoredChunk = tuple[list[bytes], list[float]]
+"""Some members of a sorted set and their scores, as two lists of equal length."""
+
+
+class SortedSet:
+    """The two trees of a collection, used as a sorted set. The *rank* of a member is its position, from 0.
+
+    Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
+    """
+
+    def __init__(self, collection: Collection) -> None:
+        self.collection = collection
+        self._scores = FieldMap(collection)
+        self._order = collection.trees[1]
+
+    def length(self) -> int:
+        """Returns the number of members."""
+        return self._order.count
+
+    def score(self, member: bytes) -> float | None:
+        """Returns the score of `member`, or None if the set does not have it."""
+        encoded = self._scores.get(member)
+        return None if encoded is None else decode_score(encoded)
+
+    def put(self, member: bytes, score: float) -> bool:
+        """Adds `member` or changes its score, which must not be NaN. Returns whether that has changed the set."""
+        encoded = encode_score(score)
+        old = self._scores.put(member, encoded)
+        if old is not None:
+            if old == encoded:
+                return False
+            self._order.remove(old + member)
+        self._order.put(encoded + member, b"")
+        return True
+
+    def remove(self, member: bytes) -> None:
+        """Removes `member` if the set has it."""
+        old = self._scores.remove(member)
+        if old is not None:
+            self._order.remove(old + member)
+
+    def rank(self, member: bytes) -> int | None:
+        """Returns the rank of `member`, or None if the set does not have it."""
+        encoded = self._scores.get(member)
+        return None if encoded is None else self._order.rank(encoded + member)
+
+    def count_below_score(self, score: float, *, or_equal: bool) -> int:
+        """Returns the number of members whose scores are less than `score`, or with `or_equal` not greater."""
+        encoded = encode_score(score)
+        if or_equal:
+            encoded = (int.from_bytes(encoded, "big") + 1).to_bytes(_SCORE_BYTES, "big")
+        return self._order.rank(encoded)
+
+    def count_below_member(self, bound: bytes) -> int:
+        """Returns the number of members that are less than `bound`, byte by byte. It requires that the order of the
+        members agrees with that of their scores, as it does if all scores are equal. Otherwise it returns any rank.
+        """
+        order = self._order
+        if not order.count:
+            return 0
+        lowest = order.item_at(0)[0][:_SCORE_BYTES]
+        if order.item_at(order.count - 1)[0].startswith(lowest):
+            return order.rank(lowest + bound)
+        lo, hi = 0, order.count
+        while lo < hi:
+            middle = (lo + hi) >> 1
+            if order.item_at(middle)[0][_SCORE_BYTES:] < bound:
+                lo = middle + 1
+            else:
+                hi = middle
+        return lo
+
+    def chunks(self, lo: int, hi: int, *, reverse: bool = False) -> Iterator[ScoredChunk]:
+        """Yields the members with the ranks `[lo, hi)` and their scores, a page at a time. With `reverse` they come from
+        the last to the first. The set must not change meanwhile.
+        """
+        for keys, _ in self._order.chunks(lo, hi, reverse=reverse):
+            yield [key[_SCORE_BYTES:] for key in keys], [decode_score(key[:_SCORE_BYTES]) for key in keys]
+
+    def remove_range(self, lo: int, hi: int) -> Iterator[None]:
+        """Removes the members with the ranks `[lo, hi)`, and yields after every few. Each may change a page, because the
+        first tree has them in another order.
+        """
+        if hi - lo == 1:
+            self._scores.remove(self._order.remove_at(lo)[0][_SCORE_BYTES:])
+            return
+        for keys, _ in self._order.chunks(lo, hi):
+            for at, key in enumerate(keys):
+                self._scores.remove(key[_SCORE_BYTES:])
+                if not at % _REMOVALS_PER_STEP:
+                    yield
+        self._order.remove_range(lo, hi)
+
+
+def encode_score(score: float) -> bytes:
+    """Returns the 8 bytes that stand for `score`, which must not be NaN. They sort as the scores do."""
+    if score < 0:
+        negative: bytes = _pack_double(score)
+        return negative.translate(_INVERTED)
+    # Negating sets the sign bit.
+    encoded: bytes = _pack_double(-abs(score))
+    return encoded
+
+
+def decode_score(encoded: bytes) -> float:
+    """Returns the score for which `encode_score` has returned `encoded`."""
+    if encoded[0] < 0x80:
+        negative: float = _unpack_double(encoded.translate(_INVERTED))[0]
+        return negative
+    negated: float = _unpack_double(encoded)[0]
+    return -negated
