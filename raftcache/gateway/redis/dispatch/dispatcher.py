@@ -4,6 +4,7 @@ most once.
 Rules of this file:
 - The requests of one event-loop iteration are submitted to the node as one list. Consecutive plain puts to a shard
   become one `PutMany`.
+- A merged request of only plain puts is one `PutMany` too, and is retried as a whole, which keeps its order.
 - Each write has a sequence number in a session of this node. Once the outcome of an attempt is unknown, the write is
   *in doubt*: it keeps its number, and only a result from the log ends the doubt. If none comes by the deadline, the
   client gets UNCERTAIN.
@@ -168,7 +169,7 @@ class Dispatcher:
                     slot_request, DeadlineExpired("the deadline passed while the command waited for other slots")
                 )
                 continue
-            slot_request.operation = None
+            slot_request.operation = slot_request.puts = None
             try:
                 if slot_request.client.namespace != name:
                     self._env.relay.require_cluster()
@@ -200,6 +201,8 @@ class Dispatcher:
         if slot_request.native_op is None:
             # Each command has at least one argument. This refuses a huge call before anything walks through it.
             check_call_size(arguments=len(slot_request.commands))
+            if slot_request.parts is not None:
+                slot_request.puts = _as_puts(slot_request.parts, slot_request.namespace)
             return
         operation = slot_request.native_op.operation(slot_request.commands[0])
         if operation is not None:
@@ -215,7 +218,9 @@ class Dispatcher:
         them up.
         """
         operation, limits = slot_request.operation, self._gateway.kv_limits
-        if operation is None:
+        if slot_request.puts is not None:
+            slot_request.size, slot_request.small_reply = slot_request.puts.request_bytes(), True
+        elif operation is None:
             slot_request.size, slot_request.small_reply = commands_memory(slot_request.commands), False
         else:
             slot_request.size = operation.request_bytes()
@@ -304,6 +309,11 @@ class Dispatcher:
             slot_request.client,
         )
         slot_request.oldest_unacked = stamp is not None and stamp.sequence == stamp.first_unacked
+        if slot_request.puts is not None:
+            self._submit(
+                Request(slot_request, slot_request.puts, SHARD_WIDE, deadline_ns, shard, stamp, ordered=True), shard
+            )
+            return
         if slot_request.operation is not None:
             consistency = Consistency.LINEARIZABLE if slot_request.writes else client.consistency
             self._submit(
@@ -365,6 +375,9 @@ class Dispatcher:
         the result into the command's Redis reply, or handles the error.
         """
         result = reply.result
+        if slot_request.puts is not None:
+            self._on_merged_puts_reply(slot_request, slot_request.puts, reply)
+            return
         if isinstance(result, (Failure, RaftCacheError)):
             self._on_error(slot_request, _error_of(reply))
             return
@@ -397,6 +410,27 @@ class Dispatcher:
             error = OutcomeUnknown("the result of the write is not available")
         for slot_request in slot_requests:
             self._on_error(slot_request, error)
+
+    def _on_merged_puts_reply(self, merged: SlotRequest, puts: PutMany, reply: Reply) -> None:
+        """Handles the reply to a merged request that was sent as `puts`. If the puts had different results, each part
+        takes over its sequence number, and is sent again in order to learn its own.
+        """
+        error, session, parts = failure_of(reply), merged.session, merged.parts
+        if isinstance(reply.result, PutManyResult) and not reply.result.refused:
+            self._succeed(merged, [OK] * len(puts.keys))
+        elif error is not None and error.metadata != RETRY_PUTS_SINGLY:
+            self._on_error(merged, error)
+        else:
+            assert session is not None, "puts in flight have no session"
+            assert parts is not None, "only a merged request has puts"
+            session.in_flight_bytes -= merged.size
+            for place, part in enumerate(parts):
+                part.operation = Put(puts.keys[place], puts.values[place], ttl_ms=puts.ttl_ms, namespace=puts.namespace)
+                part.namespace, part.routed_slot, part.begun_ns = merged.namespace, merged.routed_slot, merged.begun_ns
+                part.session, part.sequence, part.size = session, merged.sequence + place, 0
+                part.small_reply = part.in_doubt = True
+            merged.owner.requeue_unmerged(parts)
+            merged.owner.on_finished(merged.slot)
 
     def _on_session_reply(self, queue: WriteQueue, reply: Reply) -> None:
         """Handles a shard's reply to the opening of a session, which deduplicates retried writes. It gives the session
@@ -462,7 +496,9 @@ class Dispatcher:
                 queue.record_reply_size(self._gateway.kv_limits.session_reply_bytes_max)
             if not error.definite:
                 slot_request.in_doubt = True
-            elif native and isinstance(error, (InvalidRequest, QuotaExceeded, NamespaceNotFound)):
+            elif (native or slot_request.puts is not None) and isinstance(
+                error, (InvalidRequest, QuotaExceeded, NamespaceNotFound)
+            ):
                 # The session stores these errors as results, so every attempt is refused alike.
                 slot_request.in_doubt = False
             elif isinstance(error, SessionWindow) and slot_request.oldest_unacked:
@@ -510,6 +546,26 @@ class Dispatcher:
         slot_request.owner.on_finished(slot_request.slot)
 
 
+def _as_puts(parts: list[SlotRequest], namespace: int) -> PutMany | None:
+    """Returns the requests `parts` as one operation in `namespace`, or None unless all are unconditional puts with the
+    same TTL.
+    """
+    puts = PutMany([], [], 0, namespace)
+    for part in parts:
+        if part.native_op is None or not part.writes:
+            return None
+        try:
+            put = part.native_op.operation(part.commands[0])
+        except CommandError:
+            return None
+        if not isinstance(put, Put) or not put.is_plain() or (puts.keys and put.ttl_ms != puts.ttl_ms):
+            return None
+        puts.ttl_ms = put.ttl_ms
+        puts.keys.append(put.key)
+        puts.values.append(put.value)
+    return puts
+
+
 def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
     """Addresses a request to the namespace with this number, which now stores its database.
 
@@ -531,7 +587,7 @@ def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
     if isinstance(error, SessionExpired):
         return not slot_request.in_doubt
     if error.metadata == CONTENDED:
-        return slot_request.in_doubt or not slot_request.merged
+        return slot_request.in_doubt or slot_request.parts is None
     if isinstance(error, (StorageFull, Overloaded)):
         return slot_request.in_doubt
     return error.retryable or isinstance(error, (OutcomeUnknown, DeadlineExpired, SessionWindow))

@@ -43,14 +43,12 @@ class _MergedRequest(SlotRequest):
         super().__init__(
             parts[0].client, queues, parts[0].slot, commands, None, writes=any(part.writes for part in parts)
         )
-        self.merged = True
-        self.parts = parts
-        self._queues = queues
+        self.parts = self._parts = parts
 
     def succeed(self, replies: list[bytes]) -> None:
         """Splits the replies of the combined request, and gives each original request those of its own commands."""
         at = 0
-        for part in self.parts:
+        for part in self._parts:
             part.succeed(replies[at : at + len(part.commands)])
             at += len(part.commands)
 
@@ -59,9 +57,9 @@ class _MergedRequest(SlotRequest):
         effect, they are queued again to run one by one. Otherwise each of them fails.
         """
         if error.definite and not isinstance(error, DeadlineExpired):
-            self._queues.requeue_unmerged(self.parts)
+            self.owner.requeue_unmerged(self._parts)
             return
-        for part in self.parts:
+        for part in self._parts:
             part.fail(error if part.writes else DeadlineExpired(error.message))
 
 

@@ -9,7 +9,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.execution.command_table import NativeOp
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.ids import ShardId, Slot
-from raftcache.statemachine.operations import KeyOperation
+from raftcache.statemachine.operations import KeyOperation, PutMany
 
 
 class GatewaySession:
@@ -30,10 +30,10 @@ class GatewaySession:
 
     def assign_sequence(self, request: "SlotRequest") -> None:
         """Gives the write `request` the session's next sequence number, by which the shard recognises its retries, and
-        counts its bytes as in flight.
+        counts its bytes as in flight. A request with `puts` takes a number for each.
         """
         request.session, request.sequence = self, self.next_sequence
-        self.next_sequence += 1
+        self.next_sequence += request.sequence_count()
         self.in_flight_bytes += request.size
 
     def release_sequence(self, request: "SlotRequest") -> None:
@@ -42,10 +42,12 @@ class GatewaySession:
         """
         sequence, request.session = request.sequence, None
         self.in_flight_bytes -= request.size
+        count = request.sequence_count()
         if sequence != self.first_unacked:
-            self._released.add(sequence)
+            for each in range(sequence, sequence + count):
+                self._released.add(each)
             return
-        self.first_unacked += 1
+        self.first_unacked += count
         while self._released and self.first_unacked in self._released:
             self._released.remove(self.first_unacked)
             self.first_unacked += 1
@@ -60,6 +62,10 @@ class RequestOwner:
 
     def on_finished(self, slot: Slot) -> None:
         """Notes that the request in flight for `slot` has succeeded or failed."""
+        raise NotImplementedError
+
+    def requeue_unmerged(self, requests: list["SlotRequest"]) -> None:
+        """Puts the parts of a merged request at the head of their slot's queue, to be sent one by one."""
         raise NotImplementedError
 
     def time_out_overflow(self) -> None:
@@ -102,8 +108,8 @@ class SlotRequest:
         """
         self.unmergeable = False
         """Whether the request must be sent by itself, and not merged with other requests for its slot."""
-        self.merged = False
-        """Whether the request consists of several queued requests, which could also run one by one."""
+        self.parts: list[SlotRequest] | None = None
+        """The queued requests of which this one consists, and which could also run one by one, or None."""
         self.timed_out = False
         """Whether the request must fail without being sent, because another request of its client has reached its
         deadline.
@@ -118,6 +124,8 @@ class SlotRequest:
         """The native operation that `native_op` has built, or None if the commands are sent to the leader as a
         `LeaderCall`.
         """
+        self.puts: PutMany | None = None
+        """The operation that is sent instead of a `LeaderCall` if all `parts` are unconditional puts, or None."""
         self.size = 0
         """The approximate bytes that a write takes on its way to the leader."""
         self.small_reply = False
@@ -128,6 +136,10 @@ class SlotRequest:
         """Whether the last attempt had the session's lowest unacknowledged sequence number."""
         self.in_doubt = False
         """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
+
+    def sequence_count(self) -> int:
+        """Returns how many consecutive sequence numbers the write takes in its session."""
+        return 1 if self.puts is None else len(self.puts.keys)
 
     def succeed(self, replies: list[bytes]) -> None:
         """Receives the encoded reply of each of the request's commands, in order."""

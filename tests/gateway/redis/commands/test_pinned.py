@@ -19,6 +19,7 @@ from raftcache.statemachine.tables.namespaces import NamespaceTable
 from tests.framework.auth import prefix_role
 from tests.framework.fakes.records import MemoryRecords
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers, Wire, script
+from tests.framework.nodes.cluster import SHARD
 
 SCAN_ALL = """
 local cursor, found = '0', {}
@@ -91,6 +92,24 @@ def test_a_pipeline_keeps_its_order_across_a_flush(servers: RedisServers, wire: 
     for call in held:
         nodes.let_go(call)
     assert ([1, b"OK"], [b"x", b"1", None]) == (wire.replies(2), other.call("MGET data flag session"))
+
+
+@pytest.mark.parametrize(("quota", "written"), [(0, 20), (10_000, 5)])
+def test_a_pipeline_of_sets_is_applied_once_when_its_leader_dies(quota: int, written: int) -> None:
+    """It travels as one operation. The retry leaves a later write alone, and gets each SET's own reply."""
+    servers = RedisServers(kind="pinned")
+    wire, leader = servers.connect(), servers.nodes.lead()
+    wire.pipeline(f"CONFIG SET maxmemory {quota}", "SET 0 0")
+    servers.nodes.lose_answers = lambda call: call.target == leader.node
+    servers.nodes.hold_calls = lambda call: TOPIC in call.payload and call.target == leader.node
+    wire.send(*[f"SET {number} {'v' * 1000}" for number in range(20)])
+    servers.nodes.run()
+    assert [written, b"OK"] == servers.connect(leader).pipeline("DBSIZE", "SET 0 later")
+    leader.crash()
+    assert [b"OK"] * written + ["OOM"] * (20 - written) == [reply.split()[0] for reply in wire.replies(20)]
+    assert (b"later", written) == (wire.call("GET 0"), wire.call("DBSIZE"))
+    session = wire.connection.client.slot_queues._dispatcher._write_queues[SHARD, True].session
+    assert (session.next_sequence, 0) == (session.first_unacked, session.in_flight_bytes)
 
 
 def pinned_slot_of(wire: Wire) -> int:
