@@ -32,8 +32,8 @@ class Attempt:
 
     def __init__(self, owner: object, shard: ShardId, leader: NodeId | None, silence_ns: int) -> None:
         self.owner = owner
-        """The dispatcher's object to which the response belongs: a slot request, a group of puts, or a write queue that
-        opens a session.
+        """The dispatcher's object to which the response belongs: a slot request, a group of puts or reads, or a write
+        queue that opens a session.
         """
         self.shard = shard
         self.leader = leader

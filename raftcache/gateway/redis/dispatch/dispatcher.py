@@ -5,6 +5,8 @@ Rules of this file:
 - The requests of one event-loop iteration are submitted to the node as one list. Consecutive plain puts to a shard
   become one `PutMany`.
 - A merged request of only plain puts is one `PutMany` too, and is retried as a whole, which keeps its order.
+- A merged request of only native reads is first sent as those reads, all at once, so that a follower can serve it. If
+  one fails, or their revisions show that they were served out of order, it is sent to the leader instead.
 - Each write has a sequence number in a session of this node. Once the outcome of an attempt is unknown, the write is
   *in doubt*: it keeps its number, and only a result from the log ends the doubt. If none comes by the deadline, the
   client gets UNCERTAIN.
@@ -52,6 +54,8 @@ from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
 from raftcache.statemachine.operations import (
     Failure,
+    GetResult,
+    KeyOperation,
     OpenSession,
     Put,
     PutMany,
@@ -82,6 +86,17 @@ class _PutGroup:
         self.slot_requests: list[SlotRequest] = []
         self.operation = PutMany([], [], first.ttl_ms, first.namespace)
         self.size = 0
+
+
+class _ReadGroup:
+    """The reads of one merged request, which are in flight at the same time."""
+
+    def __init__(self, merged: SlotRequest, parts: list[SlotRequest]) -> None:
+        self.merged = merged
+        self.parts = parts
+        self.attempts: list[Attempt] = []
+        """The attempt of each part."""
+        self.results: dict[Attempt, object] = {}
 
 
 class Dispatcher:
@@ -189,7 +204,7 @@ class Dispatcher:
             else:
                 if slot_request.writes:
                     self._queue_write(slot_request, shard)
-                else:
+                elif slot_request.parts is None or not self._send_reads(slot_request, slot_request.parts, shard):
                     self._send_attempt(slot_request, shard)
 
     def _prepare(self, slot_request: SlotRequest) -> None:
@@ -211,6 +226,26 @@ class Dispatcher:
             if slot_request.writes and type(operation) is not Put:
                 operation.check(self._gateway.kv_limits)
             slot_request.operation = operation
+
+    def _send_reads(self, merged: SlotRequest, parts: list[SlotRequest], shard: ShardId) -> bool:
+        """Sends the `parts` of a merged request that only reads as one operation each, and returns True. It returns False
+        and sends nothing unless each has such a fast path, and that has not been tried yet.
+        """
+        if merged.reads_failed:
+            return False
+        operations: list[KeyOperation] = []
+        for part in parts:
+            operation = None if part.native_op is None else part.native_op.operation(part.commands[0])
+            if operation is None:
+                return False
+            operation.namespace = merged.namespace  # type: ignore[misc] # a field of each subclass
+            operations.append(operation)
+        group, deadline_ns = _ReadGroup(merged, parts), merged.begun_ns + self._timeout_ns
+        for place, each in enumerate(operations):
+            parts[place].operation = each
+            request = Request(group, each, merged.routed_slot, deadline_ns, shard, ordered=True)
+            group.attempts.append(self._submit(request, shard))
+        return True
 
     def _queue_write(self, slot_request: SlotRequest, shard: ShardId) -> None:
         """Queues a write until it gets a sequence number, by which `shard` deduplicates its retries. Writes whose
@@ -283,9 +318,9 @@ class Dispatcher:
             Request(puts, puts.operation, SHARD_WIDE, deadline_ns, shard, _session_stamp(first), ordered=True), shard
         )
 
-    def _submit(self, request: Request, shard: ShardId) -> None:
+    def _submit(self, request: Request, shard: ShardId) -> Attempt:
         """Queues a request for `shard`, and starts tracking it as an `Attempt`, so that it is abandoned if the leader
-        changes or is silent.
+        changes or is silent. Returns the attempt.
 
         It replaces `request.token`, which identifies the reply, with the attempt. The original token is kept in
         `Attempt.owner`.
@@ -293,6 +328,7 @@ class Dispatcher:
         attempt = self._attempts.begin(request.token, shard, self._waited_ns(request.deadline_ns))
         request.token, attempt.request = attempt, request
         self._requests.append(request)
+        return attempt
 
     def _waited_ns(self, deadline_ns: int) -> int:
         """Returns how long a request with this deadline has been in progress."""
@@ -363,6 +399,10 @@ class Dispatcher:
             self._attempts.end(attempt, responded=not isinstance(result, RaftCacheError))
             if isinstance(token, _PutGroup):
                 self._on_puts_reply(token.slot_requests, reply)
+            elif isinstance(token, _ReadGroup):
+                token.results[attempt] = result
+                if len(token.results) == len(token.attempts):
+                    self._on_reads_done(token)
             elif isinstance(token, WriteQueue):
                 self._on_session_reply(token, reply)
             else:
@@ -397,6 +437,24 @@ class Dispatcher:
         """
         if slot_request.session is not None:
             self._write_queues[slot_request.session.shard, slot_request.small_reply].record_reply_size(size)
+
+    def _on_reads_done(self, group: _ReadGroup) -> None:
+        """Completes a merged request whose reads all have their results, or sends it to the leader if they cannot be used."""
+        results: list[GetResult] = []
+        for attempt in group.attempts:
+            result = group.results[attempt]
+            if not isinstance(result, GetResult) or (results and result.revision < results[-1].revision):
+                group.merged.reads_failed = True
+                self.send(group.merged)
+                return
+            results.append(result)
+        replies: list[bytes] = []
+        for place, part in enumerate(group.parts):
+            assert part.native_op is not None, "only native operations are submitted to the node"
+            assert part.operation is not None, "only native operations are submitted to the node"
+            self._env.stats.count_lookup(part.operation, results[place])
+            replies.append(encode(part.native_op.reply(part.operation, results[place]), part.client.protocol))
+        self._succeed(group.merged, replies)
 
     def _on_puts_reply(self, slot_requests: list[SlotRequest], reply: Reply) -> None:
         """Replies OK to each put of a `PutMany` that has succeeded. Otherwise it handles the error for each put."""
