@@ -126,9 +126,7 @@ class LeaderTransfers:
 
         Raises: `PreconditionFailed` if `to` cannot lead.
         """
-        if replica.transfer.term != replica.raft.term:
-            replica.transfer.term, replica.transfer.by_target = replica.raft.term, {}
-        attempts = replica.transfer.by_target
+        attempts = _attempts_in_term(replica)
         if to == NO_REPLICA:
             candidates = [
                 (-attempts.get(peer, 0), not self._is_drained(self._registry.node_of(peer)), progress.match, -peer)
@@ -308,8 +306,12 @@ class LeaderTransfers:
         offered: Counter[NodeId] = Counter()
         for replica in self._registry.replicas.values():
             if replica.is_leader and replica.raft.lead_transferee == NO_REPLICA:
-                # Rotate the first choice, or the node that responds first would get all leaderships.
-                candidates = sorted(self._candidates(replica), key=lambda candidate: offered[candidate[0]])
+                # Voters that have failed to take over come last: one may need a snapshot from the disk that hangs. Rotate
+                # the first choice among the others, or the node that responds first would get all leaderships.
+                attempts = _attempts_in_term(replica)
+                candidates = sorted(
+                    self._candidates(replica), key=lambda each: (attempts.get(each[1], 0), offered[each[0]])
+                )
                 offered.update([node for node, _ in candidates[:1]])
                 self._offer_leadership(replica, candidates)
 
@@ -398,3 +400,12 @@ class LeaderTransfers:
             not space_guard.write_refusal,
             not space_guard.refuses_deletes,
         )
+
+
+def _attempts_in_term(replica: Replica) -> dict[ReplicaId, int]:
+    """Returns how often the leader `replica` has told each voter to take over in its current term, all without success.
+    The caller may add to the counts.
+    """
+    if replica.transfer.term != replica.raft.term:
+        replica.transfer.term, replica.transfer.by_target = replica.raft.term, {}
+    return replica.transfer.by_target

@@ -4,6 +4,8 @@ import pytest
 
 from raftcache.catalog.jobs import DrainSpec
 from raftcache.errors import OutcomeUnknown
+from raftcache.ids import NodeId, ShardId
+from raftcache.raft.messages import Message, TimeoutNow
 from raftcache.shard.raft_groups.log_latency import (
     SLOW_NS,
     WORST_WINDOW_NS,
@@ -47,6 +49,25 @@ def test_leader_whose_disk_hangs_gives_way_within_an_election_timeout() -> None:
     for shard in SHARDS:
         assert terms[shard] + 1 == nodes.lead(shard).replica(shard).raft.term, "handed over, and not elected by silence"
     assert isinstance(nodes.put(hung, b"k").result, WriteResult), "its gateway goes on"
+
+
+@pytest.mark.parametrize("which", [0, 1])
+def test_leader_whose_disk_hangs_tries_another_voter_after_a_failed_transfer(
+    which: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A voter that never takes over, such as one that needs a snapshot from the hanging disk, is not chosen for ever."""
+    nodes, hung = cluster()
+    unable, send = [node for node in nodes if node is not hung][which], hung.network.send
+
+    def send_but_timeout_now(node: NodeId, shard: ShardId, message: Message) -> None:
+        if node != unable.node or not isinstance(message, TimeoutNow):
+            send(node, shard, message)
+
+    monkeypatch.setattr(hung.network, "send", send_but_timeout_now)
+    hung.scheduler.hold = True
+    nodes.put(hung, b"k")
+    nodes.tick(3 * SETTINGS.election_timeout_ticks)
+    assert not any(hung.leads(shard) for shard in SHARDS)
 
 
 def test_leaders_return_to_the_preferred_node_when_the_disk_has_been_sound_for_a_while() -> None:
