@@ -324,6 +324,7 @@ class CommandTable:
                     raise refusal(
                         f"CROSSSLOT The script uses '{text(key)}', which is not in the slot of its KEYS. {SHARDED_HINT}"
                     )
+            view.may_add = command.creates_keys
             return command.run(view, arguments)
         except CommandError as error:
             return error

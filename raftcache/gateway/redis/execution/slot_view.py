@@ -210,6 +210,10 @@ class SlotView:
         self.misses = 0
         self.forbidden = ""
         """The missing right, in words, of the last script command that was refused, or "" if none was."""
+        self.may_add = False
+        """Whether the running command may add data, as its flag `denyoom` says."""
+        self._has_added = False
+        """Whether such a command has changed a collection, even if that has not grown."""
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
         """The keys that these commands were the first of their batch to read from the shard; None stands for an absent
@@ -386,6 +390,8 @@ class SlotView:
             return
         if expiry is None:
             expiry = item.expiry if item is not None and item.collection is collection else DEFAULT_EXPIRY
+        # An overwrite fills the log as an insertion does, and must leave a full disk's reserve to the deletes.
+        self._has_added = self._has_added or self.may_add
         if event not in collection.events:
             collection.events.append(event)
         self._write(key, ViewEntry(b"", self._resolved(expiry), collection.value_type, collection))
@@ -460,5 +466,6 @@ class SlotView:
         batch = self._batch
         batch.stored.update(self._stored)
         batch.changed.update(self._changed)
+        batch.grows = batch.grows or self._has_added
         for key in self._written:
             batch.written.add(key)
