@@ -86,7 +86,7 @@ def _sample_replica(replica: Replica) -> ShardSample:
         proposals_failed=replica.writes.failed,
         proposals_pending=len(replica.writes),
         follower_lag_entries=max(lags, default=0) if replica.is_leader else 0,
-        records=replica.machine.record_count if replica.machine is not None else 0,
+        records=replica.machine.key_count if replica.machine is not None else 0,
         state_bytes=replica.space.state_bytes,
         full=bool(replica.space.local_refusal),
     )

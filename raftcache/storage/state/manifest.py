@@ -87,7 +87,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     def _summary(self) -> str:
         """Returns the log position, key count and hash of this state, for an error message."""
-        return f"entry {self.index} of term {self.term} with {self.record_count} keys and the hash {self.state_hash}"
+        return f"entry {self.index} of term {self.term} with {self.record_count} records and the hash {self.state_hash}"
 
 
 class CheckpointManifest(msgspec.Struct, frozen=True):
