@@ -171,10 +171,13 @@ class Evictor:
         if progress.in_flight or not due:
             return behind
 
-        mean_bytes = 1 + used.record_bytes // max(1, used.keys)
+        mean_bytes, needed = 1 + used.record_bytes // max(1, used.keys), excess
+        if 0 < 4 * (victim_bytes := namespaces.stats[namespace].victim_bytes) < mean_bytes:
+            # One huge collection can raise the mean far above the size of the keys that are evicted.
+            mean_bytes, needed = victim_bytes, max(excess, (used.record_bytes - share.bytes_max) // victim_bytes)
         grown = max(0, grown_keys, grown_bytes // mean_bytes)
         # More than the excess, because victims may be smaller than the mean. Those that are not needed stay.
-        wanted = min(excess + excess // 8, grown + BACKLOG_VICTIMS, VICTIMS_MAX, 1 + VICTIMS_BYTES_MAX // mean_bytes)
+        wanted = min(needed + needed // 8, grown + BACKLOG_VICTIMS, VICTIMS_MAX, 1 + VICTIMS_BYTES_MAX // mean_bytes)
         keys, knows_all = _choose_victims(table, namespace, wanted, urgent=behind and at_once)
         progress.evict_again = (len(keys) < excess or not replica.writes.has_queued) and not exhausted
         progress.lacked_victims = knows_all and len(keys) < min(wanted, excess)

@@ -128,8 +128,7 @@ class KeyExpirer:
             expire.namespace = LEASES if LEASES in due else due[removal.entries % len(due)]
             # Entries grow with the budget, because under load only a few of them fit into a tick.
             most = min(removal.budget_keys, max(KEYS_PER_ENTRY, min(removal.budget_keys // 8, 16 * KEYS_PER_ENTRY)))
-            used = machine.namespaces.usage(expire.namespace)
-            most = min(most, used.keys_within(BYTES_PER_ENTRY))
+            most = min(most, machine.namespaces.keys_within(expire.namespace, BYTES_PER_ENTRY))
             expire.keys = machine.expiries.of(expire.namespace).first(now_ms, most)
         elif now_ms - machine.clock_ms < PROPOSE_TIME_EVERY_MS or (
             replica.is_quiesced and self._log_time_of_day_is_current(replica, machine)

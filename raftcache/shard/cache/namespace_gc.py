@@ -51,8 +51,7 @@ class NamespaceGc:
         leftovers = machine.namespaces.dropped_with_keys()
         if not leftovers or self._budget_keys <= 0 or self._space.delete_refusal(replica):
             return
-        used = machine.namespaces.usage(leftovers[0])
-        most = min(KEYS_PER_ENTRY, used.keys_within(BYTES_PER_ENTRY))
+        most = min(KEYS_PER_ENTRY, machine.namespaces.keys_within(leftovers[0], BYTES_PER_ENTRY))
         try:
             keys = machine.first_keys(leftovers[0], most)
         except Exception as error:  # noqa: BLE001 - the supervisor of replicas

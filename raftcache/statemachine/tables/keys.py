@@ -389,6 +389,7 @@ class KeyTable:
                 kind = ChangeKind.EXPIRED if 0 < expiry_ms <= self.clock_ms else ChangeKind.EVICTED
                 self._replace(kind, namespace, key, record_key, slot_in(namespace, key), old, None)
                 size = record_footprint(len(key), old)
+                self.namespaces.stats[namespace].record_victim(size)
                 if size > share.bytes_max or not share.keys_max:
                     # Quota shares follow usage, and a key above the share is evicted too soon to count. So record its
                     # demand.

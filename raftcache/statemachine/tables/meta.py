@@ -261,10 +261,6 @@ class NamespaceUsage:
         if expiry_of(record):
             self.expiring += 1
 
-    def keys_within(self, bytes_max: int) -> int:
-        """Returns how many keys of this namespace's mean size fit into `bytes_max`, but at least 1."""
-        return max(1, bytes_max * self.keys // max(1, self.record_bytes))
-
 
 @dataclass(slots=True)
 class ShardUsage:

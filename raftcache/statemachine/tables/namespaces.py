@@ -19,6 +19,7 @@ from struct import error as struct_error
 from typing import Final
 
 from raftcache.errors import NamespaceNotFound, QuotaExceeded, Unavailable
+from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.layout import (
     DEFAULT_NAMESPACE,
     FIRST_NAMED_NAMESPACE,
@@ -166,6 +167,12 @@ class NamespaceStats:
 
     `wanted_bytes` and `wanted_keys` say how much, until a write finds it.
     """
+    victim_bytes: int = 0
+    """The moving average of the bytes that the last evicted keys counted for, or 0. It decides no state."""
+
+    def record_victim(self, size: int) -> None:
+        """Adds an evicted key that counted for `size` bytes to the average `victim_bytes`."""
+        self.victim_bytes = (7 * self.victim_bytes + size) >> 3 if self.victim_bytes else size
 
     def record_demand(self, *, size: int, keys: int, now_ms: int) -> None:
         """Records that a write needed `size` bytes and `keys` keys of quota, so that the cluster's controller can give
@@ -233,6 +240,17 @@ class NamespaceTable:
         """
         stats = self.stats.get(number)
         return _KEY_SET_TAG.pack(0 if stats is None else stats.creations, self.usage(number).keys)
+
+    def keys_within(self, number: int, bytes_max: int) -> int:
+        """Estimates how many keys of the namespace `number` have `bytes_max` bytes of records, and returns at least 1.
+
+        The pages of collections are left out, because removing a key reads none. They are not counted by namespace, so
+        the estimate is too high if another namespace has many.
+        """
+        used = self.usage(number)
+        # A page counts for up to a half more in its collection's quota than as a record.
+        own_bytes = used.record_bytes - 3 * self.usage(PAGES).record_bytes // 2
+        return max(1, bytes_max * used.keys // max(1, own_bytes))
 
     def excess(self, number: int) -> tuple[int, int]:
         """Returns the bytes and the keys that an existing namespace holds beyond this shard's quota share (its part of
