@@ -5,10 +5,13 @@ from dataclasses import replace
 from hypothesis import strategies as st
 
 from raftcache.ids import Revision, Slot, UserId
+from raftcache.statemachine.model.collection_records import ROOT_HEAD
+from raftcache.statemachine.model.splices import splices_between
 from raftcache.statemachine.operations import (
     Append,
     CheckUnchanged,
     CloseSession,
+    CollectGarbage,
     Command,
     CompareAndSwap,
     Comparison,
@@ -37,6 +40,7 @@ from raftcache.statemachine.operations import (
     OptimisticCommit,
     PickKey,
     Put,
+    PutCollection,
     PutMany,
     PutManyResult,
     Renew,
@@ -94,6 +98,7 @@ INCREMENTS = st.builds(Increment, KEYS, I64, I64, NAMESPACES, RESERVED, TTL_KIND
 APPENDS = st.builds(Append, KEYS, VALUES, RESERVED, TTL_KINDS, NAMESPACES, st.integers(0, 2**24))
 TOUCHES = st.builds(Touch, KEYS, RESERVED, TTL_KINDS, st.booleans(), NAMESPACES)
 MAINTENANCE = st.one_of(st.builds(kind, RESERVED, st.lists(KEYS, max_size=3), NAMESPACES) for kind in (Expire, Renew))
+MAINTENANCE |= st.builds(CollectGarbage, RESERVED, st.lists(KEYS, max_size=3), st.integers(0, 65535))
 MANY_DELETES = st.builds(DeleteMany, st.lists(KEYS, max_size=3), REVISIONS, NAMESPACES)
 PICKS = (
     st.builds(PickKey, U64, NAMESPACES, st.binary(max_size=8), st.none() | st.binary(min_size=1, max_size=8))
@@ -119,7 +124,12 @@ SYSTEM = (
 SAVED_KEYS = st.builds(SavedKey, KEYS, VALUES, U64, RESERVED, RESERVED)
 SYSTEM |= st.builds(Restore, U64, st.lists(SAVED_KEYS, max_size=3), NAMESPACES)
 SEEN = st.lists(st.tuples(KEYS, st.binary(min_size=16, max_size=16)), max_size=3)
-CHANGES = st.lists(PUTS | DELETES | TOUCHES, max_size=3)
+PAGE_NUMBERS = st.integers(0, 3) | U64
+ROOTS = VALUES | st.builds(ROOT_HEAD.pack, st.integers(0, 6), RESERVED, st.just(bytes(16)), PAGE_NUMBERS)
+SPLICED = st.lists(st.tuples(PAGE_NUMBERS, VALUES | st.builds(splices_between, st.just(b""), VALUES)), max_size=3)
+FREED = st.lists(PAGE_NUMBERS, max_size=3)
+COLLECTION_PUTS = st.builds(PutCollection, KEYS, ROOTS, SPLICED, FREED, RESERVED, TTL_KINDS, NAMESPACES)
+CHANGES = st.lists(PUTS | DELETES | TOUCHES | COLLECTION_PUTS, max_size=3)
 STAMPS = st.builds(SessionStamp, U64, U64, U64, USERS)
 REPLIES = st.lists(st.tuples(STAMPS, VALUES), max_size=3)
 TRANSACTIONS |= st.one_of(

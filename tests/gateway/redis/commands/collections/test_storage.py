@@ -6,12 +6,15 @@ import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import WrongType
+from raftcache.node.status import _replica_status
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
+from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.limits import KvLimits
-from raftcache.statemachine.operations import Get
+from raftcache.statemachine.operations import CollectGarbage, Get
 from raftcache.statemachine.tables.pages import DELETED_AT_ONCE_MAX
 from tests.framework.gateway.redis_comparison import TINY_PAGES, check_pages_of
 from tests.framework.gateway.redis_servers import LIMITS, LONG_DEADLINE, RedisServers, Wire
+from tests.framework.nodes.cluster import SHARD
 
 
 def fill(wire: Wire, key: bytes, count: int, value: bytes = b"value") -> object:
@@ -146,3 +149,146 @@ def test_limits_refuse_a_command_whole() -> None:
     assert "limits.transaction_bytes_max" in wire.call("COPY h copy")
     assert [7, 0] == wire.pipeline("HLEN h", "EXISTS copy")
     check_pages_of(servers)
+
+
+def test_collections_swap_their_keys_in_one_batch(servers: RedisServers) -> None:
+    """Calls that rename, change, overwrite and delete collections commit together, and each key ends with the right pages."""
+    wire = servers.connect()
+    for key, count in [(b"a", 30), (b"b", 40), (b"c", 50), (b"d", 60)]:
+        fill(wire, key, count)
+    swap = ["MULTI", "RENAME a t", "RENAME b a", "HDEL t 1 2 3", "RENAME t b", "EXEC"]
+    servers.together(swap, ["HSET a new 1"], ["RENAME c d"], ["COPY d c"], ["HDEL d 7"], ["EXPIRE b 99 NX"])
+    assert [41, 27, 50, 49, 4] == wire.pipeline("HLEN a", "HLEN b", "HLEN c", "HLEN d", "DBSIZE")
+    servers.together(["HDEL a 1 2 3"], ["RENAME a b"], ["RENAME b c"], ["DEL c d"])
+    assert 0 == check_pages_of(servers)
+
+
+def test_operators_see_no_page_as_a_key(servers: RedisServers) -> None:
+    """The status of a replica counts a collection as one key, and a deleted one as none."""
+    wire, node = servers.connect(), servers.nodes.lead()
+    before = _replica_status(node.engine, node.replica()).keys
+    fill(wire, b"h", 100)
+    assert before + 1 == _replica_status(node.engine, node.replica()).keys
+    wire.call("DEL h")
+    assert before == _replica_status(node.engine, node.replica()).keys
+
+
+def test_a_full_disk_accepts_only_what_removes() -> None:
+    """Pops and deletes go on. An overwrite of equal size is refused, or it could use up the log's reserve for deletes."""
+    servers = RedisServers(limits=TINY_PAGES)
+    wire = servers.connect()
+    fill(wire, b"h", 100)
+    wire.pipeline("RPUSH l a b c", "XADD s 1 f v", "XADD s 2 f v")
+    for node in servers.nodes:
+        node.disk_free = node.settings.disk_free_bytes_min - 1
+    servers.nodes.tick(3)
+    refused = ["HSET h new 1", "HSET h 1 other", "LSET l 0 x", "XADD s MAXLEN 1 3 f v"]
+    refused.append([b"EVAL", b"redis.call('rpop', 'l') redis.call('hset', 'h', '2', 'other')", b"0"])
+    assert ["OOM"] * 5 == [str(wire.call(command))[:3] for command in refused]
+    replies = servers.together(["LPOP l"], ["RPUSH l d"], ["HDEL h 1 2"], ["XTRIM s MAXLEN 1"], ["RENAME h g"])
+    assert [b"a", "OOM", 2, 1, b"OK"] == [replies[0], replies[1][:3], *replies[2:]]
+    assert ([[b"b", b"c"], 1], 0) == (wire.pipeline("LRANGE l 0 -1", "DEL g"), check_pages_of(servers))
+
+
+def test_a_full_quota_undoes_a_whole_script() -> None:
+    """A script whose pushes do not fit has not popped either."""
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    wire.pipeline("RPUSH waiting job", "CONFIG SET maxmemory 5000")
+    servers.until(lambda: bool(servers.nodes[1].replica().machine.namespaces.limited))
+    move = b"redis.call('lpop', 'waiting') for i = 1, 9 do redis.call('rpush', 'active', ('x'):rep(900)) end"
+    assert wire.call([b"EVAL", move, b"0"]).startswith("OOM")
+    assert [1, 0] == wire.pipeline("LLEN waiting", "EXISTS active")
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-ttl"])
+def test_eviction_takes_whole_collections(policy: str) -> None:
+    """Under every policy the collections that remain are complete and fit the quota, and the others leave no page."""
+    servers = RedisServers(1)
+    wire, machine = servers.connect(servers.nodes[1]), servers.nodes[1].replica().machine
+    assert b"OK" == wire.call(f"CONFIG SET maxmemory 50000 maxmemory-policy {policy}")
+    servers.until(lambda: bool(machine.namespaces.evicting))
+    keys = [b"%d" % number for number in range(10)]
+    for key in keys:
+        wire.pipeline("MULTI", [b"RPUSH", key, *[bytes(500)] * 12], [b"EXPIRE", key, b"999"], "EXEC")
+    servers.until(lambda: not machine.namespaces.is_over_share(*machine.namespaces.evicting))
+    lengths = wire.pipeline(*[[b"LLEN", key] for key in keys])
+    assert ({0, 12}, 12 * 4) == (set(lengths), sum(lengths))
+    assert 12 * 4 == check_pages_of(servers)
+
+
+@pytest.mark.parametrize("removal", ["expiry", "flush"])
+def test_a_huge_collection_does_not_slow_the_removal_of_other_keys(removal: str) -> None:
+    """Its pages raise the mean size of its database's keys, but small keys still go many to a log entry."""
+    servers = RedisServers(1)
+    wire, machine = servers.connect(servers.nodes[1]), servers.nodes[1].replica().machine
+    assert 3 == wire.call([b"RPUSH", b"z", *[bytes(1 << 20)] * 3])
+    wire.pipeline("MULTI", *[f"SET {number} v PX 500" for number in range(60)], "EXEC")
+    namespace = servers.by_node[servers.nodes[1]].services.databases.existing()[0].number
+    counts = {61}
+    if removal == "flush":
+        wire.send("FLUSHDB")
+    while machine.keys_in(namespace) > 1:
+        if not servers.nodes[1].scheduler.step():
+            servers.nodes[1].clock.advance_ns(servers.nodes.settings.tick_ns)
+            servers.nodes[1].engine.tick()
+        counts.add(machine.keys_in(namespace))
+    assert 2 == len(counts)
+
+
+@pytest.mark.slow
+def test_garbage_is_deleted_across_snapshots_and_restarts() -> None:
+    """A replica that gets a snapshot with garbage in it, and restarts, deletes that garbage when it leads."""
+    servers = RedisServers(limits=TINY_PAGES)
+    nodes, leader = servers.nodes, servers.nodes.lead()
+    late, wire = next(node for node in nodes if node is not leader), servers.connect(leader)
+    nodes.away(late)
+    fill(wire, b"kept", 50)
+    pages = leader.replica().machine.keys_in(PAGES)
+    fill(wire, b"gone", 3 * DELETED_AT_ONCE_MAX)
+    leader.engine.page_gc._in_flight.add(leader.replica())
+    wire.call("DEL gone")
+    garbage = leader.replica().machine.first_keys(GARBAGE, 1)
+    nodes.ask(leader, CollectGarbage(leader.replica().raft.term, garbage, 100), shard=SHARD)
+    leader.engine.checkpointer.begin(leader.replica())
+    nodes.tick(12)
+    late.start()
+    nodes.until(nodes.caught_up, "the snapshot")
+    late.crash()
+    late.start()
+    servers.attach(late)
+    nodes.until(nodes.caught_up, "the restart")
+    assert (True, 1) == (bool(nodes.transfers), late.replica().machine.keys_in(GARBAGE))
+    nodes.make_leader(late)
+    assert (pages, 50) == (check_pages_of(servers), len(servers.connect(late).call("HVALS kept")))
+
+
+@pytest.mark.slow
+def test_a_damaged_page_is_repaired_and_never_served() -> None:
+    """A leader that reads a damaged page gives up its state and gets a sound one, and the client gets the whole hash."""
+    servers = RedisServers(limits=TINY_PAGES)
+    wire, leader = servers.connect(), servers.nodes.lead()
+    fill(wire, b"h", 50)
+    machine = leader.replica().machine
+    records, key = machine.table.records, data_prefix(PAGES) + machine.first_keys(PAGES, 1)[0]
+    records.set(key, records.get(key).replace(b"value", b"wrong"))
+    assert [b"value"] * 50 == wire.call("HVALS h")
+    servers.until(lambda: leader.replica().machine is not machine and servers.nodes.caught_up())
+    assert check_pages_of(servers) > 10
+
+
+def test_a_huge_collection_does_not_starve_eviction() -> None:
+    """Small keys are evicted in few log entries, although the mean size of the database's keys is far above theirs."""
+    servers = RedisServers(1)
+    wire, machine = servers.connect(servers.nodes[1]), servers.nodes[1].replica().machine
+    wire.call([b"RPUSH", b"z", *[bytes(1 << 20)] * 3])
+    quota = wire.call("MEMORY USAGE z") + 5000
+    wire.call([b"MSET", *[b"%d" % (number // 2) for number in range(1000)]])
+    wire.pipeline("MULTI", *[f"EXPIRE {number} 999" for number in range(500)], "EXEC")
+    before = machine.applied_index
+    wire.call(f"CONFIG SET maxmemory {quota} maxmemory-policy volatile-ttl")
+    servers.until(
+        lambda: machine.key_count < 100 and not machine.namespaces.is_over_share(*machine.namespaces.evicting)
+    )
+    assert machine.applied_index - before < 20
+    assert 3 == wire.call("LLEN z")

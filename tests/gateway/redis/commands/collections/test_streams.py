@@ -123,3 +123,14 @@ def test_an_entry_is_bounded_as_a_whole() -> None:
         [b"XADD", b"s", b"2", b"a", bytes(499), b"b", bytes(500)]
     )
     assert 1 == wire.call("XLEN s")
+
+
+def test_keyspace_events_are_those_of_redis() -> None:
+    """XADD also publishes `xtrim` if it has trimmed, and a command that changes nothing publishes nothing."""
+    servers = RedisServers(1)
+    listener, wire = servers.connect(servers.nodes[1]), servers.connect(servers.nodes[1])
+    wire.call("CONFIG SET notify-keyspace-events Kt")
+    listener.call("SUBSCRIBE __keyspace@0__:s")
+    for command in ["XADD s MAXLEN 1 1 f v", "XADD s MAXLEN 1 2 f v", "XDEL s 1", "XTRIM s MAXLEN 1", "XSETID s 3"]:
+        wire.call(command)
+    assert [b"xadd", b"xadd", b"xtrim", b"xsetid"] == [message[2] for message in listener.replies(4)]
