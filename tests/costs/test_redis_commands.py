@@ -51,6 +51,7 @@ SCALED = {
     "QUEUED_BYTES_MAX": (64 << 20) // SCALE,
     "COPIED_BYTES_MAX": (1 << 30) // SCALE,
     "BACKLOG_BYTES_MAX": (32 << 20) // SCALE,
+    "READ_STREAMS_MAX": 1000 // SCALE,
     # The sizes of batches.
     "STEP_ARGUMENTS": 16,
     "AT_ONCE_MAX": 8,

@@ -6,13 +6,16 @@ from typing import Final
 
 from raftcache.errors import ValueTooLarge
 from raftcache.gateway.redis.execution.command_table import parse_integer
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword
+from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
 from raftcache.statemachine.collections.stream import MAX_ID, STREAM_ID_BYTES, ZERO_ID
 from raftcache.statemachine.model.limits import KvLimits
 
 ID_PARTS: Final = Struct(">QQ")
 """The two parts of the id of a stream's entry: a Unix time in milliseconds, and a sequence number."""
 ID_PART_MAX: Final = (1 << 64) - 1
+
+READ_STREAMS_MAX: Final = 1000
+"""The most streams of one XREAD, which looks up all of them in one step. That takes about 20 ms."""
 
 _ID: Final = re.compile(rb"\s*\+?(\d+)(?:-\s*\+?(\d+))?")
 _ID_TEXT_BYTES_MAX: Final = 127
@@ -184,8 +187,14 @@ def _is_noack(arguments: list[bytes], at: int) -> bool:
 
 
 def keys_of_xread(arguments: list[bytes]) -> list[bytes]:
-    """Returns the keys of an XREAD, or none if its options are invalid. As in Redis, it then fails only when it runs."""
+    """Returns the keys of an XREAD, or none if its options are invalid. As in Redis, it then fails only when it runs.
+
+    Raises: `InvalidRequest` if there are more than `READ_STREAMS_MAX`.
+    """
     try:
-        return ReadOptions(arguments).keys
+        keys = ReadOptions(arguments).keys
     except CommandError:
         return []
+    if len(keys) > READ_STREAMS_MAX:
+        raise refusal(f"ERR XREAD may name at most {READ_STREAMS_MAX} streams: split it")
+    return keys

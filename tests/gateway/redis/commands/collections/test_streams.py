@@ -125,6 +125,15 @@ def test_an_entry_is_bounded_as_a_whole() -> None:
     assert 1 == wire.call("XLEN s")
 
 
+def test_xread_takes_a_bounded_number_of_streams() -> None:
+    """More than 1,000 streams are refused with the limit, and COMMAND GETKEYS finds the keys of fewer."""
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    assert [b"a", b"b"] == wire.call("COMMAND GETKEYS XREAD COUNT 1 STREAMS a b 0 0")
+    for prefix in ("", "COMMAND GETKEYS "):
+        assert "at most 1000 streams" in wire.call(prefix + "XREAD STREAMS" + " 1" * 2002)
+
+
 def test_keyspace_events_are_those_of_redis() -> None:
     """XADD also publishes `xtrim` if it has trimmed, and a command that changes nothing publishes nothing."""
     servers = RedisServers(1)
