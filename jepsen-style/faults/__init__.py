@@ -5,6 +5,7 @@ recorded.
 - `matrix`: runs many combinations of workload and nemesis within a time budget.
 - `runner`: one run, from the start of the cluster to the verdict.
 - `workloads`: what the clients do.
+- `scenarios`: what Redis clients do to collections. The simulator runs them too.
 - `clients`: the clients, which record every operation.
 - `history`: the recorded operations, and their file format.
 - `nemeses`: the faults. A nemesis injects one kind of fault and heals it.

@@ -26,7 +26,9 @@ from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 from redis.exceptions import OutOfMemoryError, RedisError, TryAgainError, WatchError
 
+from faults.checkers.collections.queues import CONNECTION, OWN_NODE
 from faults.history import Json, Op, Status
+from faults.scenarios.exchange import Exchange
 from raftcache.admin.v1 import admin_pb2_grpc
 from raftcache.client.transport.grpcio_pool import failure_from_call
 from raftcache.v1 import kv_pb2, kv_pb2_grpc, types_pb2
@@ -39,6 +41,10 @@ CONNECT_SECONDS = 0.4
 REDIS_SECONDS = 5.0
 """The timeout of a Redis command. It exceeds `redis.deadline_ms`, so that the gateway's own timeout errors are checked
 too.
+"""
+EXCHANGE_SECONDS = 15.0
+"""The timeout of an `Exchange`. It outlasts an election on a slow machine, because a client that hangs up during a BRPOP
+may lose an element.
 """
 HOME_SHARE = 0.75
 """The share of a client's calls that go to its preferred gateway."""
@@ -94,6 +100,8 @@ class Gateway:
     """How often the node has started. None if it may lack a replica, and so may forward stale reads."""
     redis_address: str
     """The address of the proxy for the node's Redis port."""
+    process: int
+    """How often the node has started, which tells its processes apart."""
 
 
 @dataclass(slots=True)
@@ -133,6 +141,8 @@ class Client:
         self._home = random.randrange(1_000)
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._redis: dict[tuple[str, int], Redis] = {}
+        self._streams: dict[tuple[str, int], tuple[asyncio.StreamReader, asyncio.StreamWriter]] = {}
+        """The idle connections for exchanges, by node and process."""
 
     async def attempt(
         self,
@@ -195,6 +205,41 @@ class Client:
         self._record(invocation, gateway, start_ns, "ok", result=result)
         return Outcome("ok", "", result, result)
 
+    async def attempt_exchange(self, exchange: Exchange) -> Outcome:
+        """Runs `exchange` once through a Redis port, and records it, with the nodes that have died meanwhile."""
+        reached = await self._reach()
+        if reached is None:
+            return Outcome(None, "nobody was reached")
+        gateway, before = reached[0], self._processes()
+        process, (host, _, port) = (gateway.name, gateway.process), gateway.redis_address.rpartition(":")
+        idle = self._streams.pop(process, None)
+        try:
+            reader, writer = idle or await asyncio.open_connection(host, port)
+        except OSError:
+            return Outcome(None, "nobody was reached")
+        if reader.at_eof() or writer.is_closing():
+            writer.close()
+            return Outcome(None, "the connection had ended")
+        start_ns = time.monotonic_ns()
+        with contextlib.suppress(OSError):  # A timeout is one too.
+            async with asyncio.timeout(EXCHANGE_SECONDS):
+                writer.write(exchange.begin())
+                while exchange.status is None and (data := await reader.read(1 << 16)):
+                    writer.write(exchange.receive(data))
+        end_ns, after = time.monotonic_ns(), self._processes()
+        if exchange.status is None:
+            exchange.end("info", CONNECTION if process in after else OWN_NODE)
+        if died := sorted(name for name, _ in before - after):
+            exchange.extra["died"] = died
+        op = exchange.record(client=self.number, node=gateway.name, start_ns=start_ns, end_ns=end_ns)
+        reason = str(op.extra.get("reason", ""))
+        self._add(op, reason)
+        if op.ok:
+            self._streams[process] = reader, writer
+        else:
+            writer.close()
+        return Outcome(op.status, reason, exchange if exchange.is_conclusive else None, op.result)
+
     async def listen(
         self, invocation: Invocation, method: str, request: Any, result_of: Callable[[Any], Json]
     ) -> Outcome:
@@ -251,8 +296,11 @@ class Client:
             revision=header.revision if header is not None else None,
             extra=extra,
         )
+        self._add(op, reason)
+
+    def _add(self, op: Op, reason: str) -> None:
         self.recorder.add(op, reason)
-        if status == "info":
+        if op.status == "info":
             self.number = self.recorder.new_client()
 
     async def call(self, method: str, request: Any) -> Any:
@@ -302,7 +350,13 @@ class Client:
     def _incarnation(self, name: str) -> int | None:
         return next((each.incarnation for each in self._gateways() if each.name == name), None)
 
+    def _processes(self) -> set[tuple[str, int]]:
+        """Returns the name and the process number of each node that runs."""
+        return {(each.name, each.process) for each in self._gateways()}
+
     async def close(self) -> None:
+        for _, writer in self._streams.values():
+            writer.close()
         for channel in self._channels.values():
             await channel.close()
         for redis in self._redis.values():

@@ -106,6 +106,7 @@ def settings_of(seed: int) -> dict[str, object]:
         "raft.append_bytes_max": random.choice(["4KiB", "1MiB"]),
         "grpc.server": random.choice(GRPC_SERVERS),
         "redis.deadline_ms": random.choice(["1500ms", "4s"]),
+        "limits.collection_page_bytes": random.choice(["64", "200", "900"]),
     }
 
 
@@ -195,6 +196,7 @@ class Run:
                 network.client_address(node.name),
                 node.starts if own else None,
                 network.client_address(node.name, REDIS_CLIENTS),
+                node.starts,
             )
             for node in self._context.nodes
             if node.listening or node.paused
@@ -293,6 +295,8 @@ class Run:
             context.problems.append(f"the cluster did not come back: {error}")
             return
         self._verdicts.append(await compare_replicas(context.cluster))
+        if self.workload.has_collections:
+            self._verdicts.append(await inspect_pages(context.cluster))
 
     def _judge(self) -> RunFacts:
         plan, context = self.plan, self._context
@@ -310,6 +314,7 @@ class Run:
             "operations": len(history),
             **{status: self.recorder.statuses[status] for status in ("ok", "fail", "info")},
             **dict(sorted(context.counts.items())),
+            **self.workload.count(history),
         }
         logs = [node.log for node in everybody]
         facts = RunFacts(
@@ -396,6 +401,26 @@ async def compare_replicas(cluster: Cluster) -> Verdict:
                 )
         await asyncio.sleep(0.2)
     return Verdict("unknown", "replicas", f"they did not catch up in {CATCH_UP_SECONDS:.0f} s: {said}")
+
+
+async def inspect_pages(cluster: Cluster) -> Verdict:
+    """Checks that no replica lacks a page of a collection or has an orphaned one, and that unused pages get deleted."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + CATCH_UP_SECONDS
+    verdict = Verdict("unknown", "pages", "nobody was asked")
+    while loop.time() < deadline:
+        try:
+            replicas = [each for node in cluster.nodes for each in (await node.send_command("pages"))["pages"]]
+        except CommandFailed as error:
+            verdict = Verdict("unknown", "pages", str(error))
+        else:
+            if problems := [each["problem"] for each in replicas if each["problem"]]:
+                return Verdict("violation", "pages", problems[0])
+            if not any(each["garbage"] for each in replicas):
+                return Verdict("ok", "pages", "every page of a collection belongs to a key")
+            verdict = Verdict("violation", "pages", f"unused pages were not deleted in {CATCH_UP_SECONDS:.0f} s")
+        await asyncio.sleep(0.2)
+    return verdict
 
 
 def _state(replica: dict[str, Any]) -> str:

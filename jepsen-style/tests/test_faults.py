@@ -75,6 +75,9 @@ def test_every_workload_has_its_name() -> None:
         "evict",
         "redis",
         "redis-sharded",
+        "queue",
+        "pop",
+        "hash",
     } == {*WORKLOADS}
 
 

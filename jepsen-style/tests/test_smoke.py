@@ -4,6 +4,7 @@ from pathlib import Path
 
 import pytest
 
+from faults.checkers.collections.queues import LOST
 from faults.checkers.linearizability.models import expectation
 from faults.history import read_history
 from faults.runner import Plan, outcome, run
@@ -65,6 +66,33 @@ def test_redis_clients_see_each_write_once(tmp_path: Path, nemesis: str, bug: st
     assert kind == outcome(facts).kind, outcome(facts).reason
     assert [kind] == [each.kind for each in facts.verdicts if each.checker == "list"]
     assert {*WAYS} <= {op.extra.get("way") for op in facts.history if op.ok}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("workload", ["queue", "pop", "hash"])
+def test_collections_lose_nothing_when_leaders_die(tmp_path: Path, workload: str) -> None:
+    """Every checker says ok, that of the pages too. BRPOP loses no element of a client whose own node lives."""
+    facts = run(Plan(workload, "kill-leader", SEED, 2 * SECONDS, tmp_path / "run"), lambda text: None)
+    assert "ok" == outcome(facts).kind, outcome(facts).reason
+    assert "pages" in [each.checker for each in facts.verdicts]
+    assert workload != "pop" or 0 == facts.counts[f"{LOST}: own node lived"]
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("workload", "nemesis", "bug", "checker"),
+    [
+        ("queue", "kill-leader", "move_in_two_commits", "queue"),
+        ("pop", "flaky-links", "retried_pop_applied_twice", "queue"),
+        ("hash", "kill-leader", "page_write_lost", "hash"),
+        ("hash", "none", "pages_orphaned", "pages"),
+    ],
+)
+def test_broken_collections_are_caught(tmp_path: Path, workload: str, nemesis: str, bug: str, checker: str) -> None:
+    """The suite reports a violation for each deliberate bug in collections."""
+    facts = run(Plan(workload, nemesis, SEED, 3 * SECONDS, tmp_path / "run", bug=bug), lambda text: None)
+    assert checker in [each.checker for each in facts.verdicts if each.kind == "violation"]
 
 
 @pytest.mark.long

@@ -8,6 +8,7 @@
 - `shrink`: reduces a violation to few operations.
 - `counter`: each increment counts exactly once.
 - `sets`: added elements stay.
+- `collections`: Redis queues lose nothing, and Redis hashes are linearizable.
 - `bank`: transfers keep the total.
 - `sessions`: a retried write takes effect once.
 - `stale`: stale reads return past states and never go back.

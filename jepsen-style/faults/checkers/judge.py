@@ -4,6 +4,9 @@ from collections.abc import Callable, Sequence
 from typing import Literal, TypeAlias
 
 from faults.checkers.bank import check_bank
+from faults.checkers.collections.hashes import check_hashes
+from faults.checkers.collections.queues import check_queues
+from faults.checkers.collections.replies import check_replies
 from faults.checkers.counter import check_counter
 from faults.checkers.eviction import check_eviction
 from faults.checkers.expiry import check_expiry
@@ -48,6 +51,10 @@ def judge(history: Sequence[Op], *, budget: Budget | None = None) -> list[Verdic
         return [*verdicts, check_leases(history)]
     if any(op.op == "lock" for op in history):
         return [*verdicts, check_locks(history)]
+    if any(op.op == "push" for op in history):
+        return [*verdicts, check_replies(history), check_queues(history)]
+    if any(op.op in ("hset", "hincrby") for op in history):
+        return [*verdicts, check_replies(history), check_hashes(history)]
     claimed = any(op.ok and (op.index is not None or op.revision is not None) for op in history)
     types = object_types(history)
     if claimed and set(types.values()) - {"set"}:

@@ -122,6 +122,8 @@ class FaultHooks:
                 self.set_routes(request["routes"])
             case "states":
                 return {"states": self._on_loop(self._states)}
+            case "pages":
+                return {"pages": self._on_loop(self._pages)}
             case "follower reads":
                 engine = self.node.engine if self.node is not None else None
                 return {"count": engine.pending.read_counts.by_follower if engine is not None else 0}
@@ -164,6 +166,20 @@ class FaultHooks:
                 "hash": f"{replica.machine.state_hash:032x}",
             }
             for replica in self.node.engine.replicas.values()
+            if replica.machine is not None and not replica.stopped
+        ]
+
+    def _pages(self) -> list[dict[str, Any]]:
+        """Returns for each running replica what is wrong with the pages of its collections, if anything, and how many
+        records list pages that are still to be deleted. It must run on the node's event loop.
+        """
+        from raftcache.statemachine.model.collection_records import GARBAGE
+        from tests.framework.statemachine.collections import page_problem
+
+        engine = self.node.engine if self.node is not None else None
+        return [
+            {"problem": page_problem(replica.machine), "garbage": replica.machine.keys_in(GARBAGE)}
+            for replica in (engine.replicas.values() if engine is not None else ())
             if replica.machine is not None and not replica.stopped
         ]
 

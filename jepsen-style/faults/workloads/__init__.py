@@ -6,6 +6,7 @@
 - `numbers`: counters.
 - `lists`: lists that grow by compare-and-swap.
 - `redis_lists`: lists that grow through the Redis port.
+- `redis_collections`: Redis queues and hashes.
 - `sets`: sets that are read by scans.
 - `bank`: transfers by transactions.
 - `expiring`: keys with a TTL.
@@ -20,6 +21,7 @@ from faults.workloads.expiring import Expiring
 from faults.workloads.leases import Leases, Locks
 from faults.workloads.lists import Lists
 from faults.workloads.numbers import Counter
+from faults.workloads.redis_collections import RedisHashes, RedisPops, RedisQueues
 from faults.workloads.redis_lists import RedisLists, ShardedRedisLists
 from faults.workloads.registers import Registers, Sessions, StaleReads
 from faults.workloads.sets import Sets
@@ -41,4 +43,7 @@ WORKLOADS: dict[str, type[Workload]] = {
     "lock": Locks,
     "redis": RedisLists,
     "redis-sharded": ShardedRedisLists,
+    "queue": RedisQueues,
+    "pop": RedisPops,
+    "hash": RedisHashes,
 }

@@ -2,7 +2,7 @@
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from random import Random
 
@@ -27,6 +27,8 @@ class Workload(ABC):
     ops_per_key = 200
     """How often a key is used before a new one replaces it. This keeps the search over one key's history short."""
     keys_at_once = 4
+    has_collections = False
+    """Whether the workload stores Redis collections, whose pages are then checked at the end."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -47,6 +49,10 @@ class Workload(ABC):
     @abstractmethod
     def check(self, history: Sequence[Op]) -> list[Verdict]:
         """Returns the verdicts of all checkers that apply to this workload."""
+
+    def count(self, history: Sequence[Op]) -> Mapping[str, int]:
+        """Returns the figures that this workload measures, by name. The report and the summary show them."""
+        return {}
 
     async def prepare(self, client: Client) -> None:
         """Sets up the workload's data before the first fault."""

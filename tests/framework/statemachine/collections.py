@@ -107,3 +107,12 @@ def check_pages(machine: StateMachine) -> int:
         listed = [number for number in stored if any(lo <= number < hi for lo, hi in garbage.get(prefix, []))]
         assert sorted(stored) == sorted(used + listed), f"the pages of the collection {prefix!r}"
     return sum(map(len, pages.values()))
+
+
+def page_problem(machine: StateMachine) -> str:
+    """Returns what `check_pages` finds wrong with a shard's pages, or "" if it finds nothing."""
+    try:
+        check_pages(machine)
+    except (AssertionError, KeyError) as error:
+        return f"shard {machine.shard} has a page that is wrong, missing or orphaned: {error!r}"
+    return ""

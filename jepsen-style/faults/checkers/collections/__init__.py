@@ -1,0 +1,6 @@
+"""Checks histories of Redis collections. The simulator uses these checkers too.
+
+- `queues`: each element of a queue is in exactly one of its lists, and elements keep their order.
+- `hashes`: each field of a hash is linearizable, and fields that are written together are read together.
+- `replies`: the server sent no reply that a correct one never sends.
+"""
