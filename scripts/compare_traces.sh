@@ -6,8 +6,9 @@
 set -euo pipefail
 python=$PWD/$1
 
+# Four of these seeds run the Redis server, with queues or hashes.
 traces() {
-    (cd "$1" && PYTHONPATH=$PWD "$python" -m tests.simulation --hashes 12 --first 20260101)
+    (cd "$1" && PYTHONPATH=$PWD "$python" -m tests.simulation --hashes 12 --first 1798300007)
 }
 
 echo "compare-traces: the same seeds must give the same traces here and in $2"

@@ -15,3 +15,9 @@ simulated cluster that runs a plan.
 - `zoo_run`: measures how soon each of those bugs is caught.
 - `seeds`: the tests, which run chosen seeds.
 """
+
+import sys
+from pathlib import Path
+
+# The Redis workloads share their scenarios and checkers with the fault suite, whose folder is not a package.
+sys.path.append(str(Path(__file__).resolve().parents[2] / "jepsen-style"))

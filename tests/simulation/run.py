@@ -127,6 +127,11 @@ class _Actors:
         """Returns what the cluster has still to do before it counts as converged."""
         return not_converged(self.world) or [each for feature in self.features for each in feature.unfinished()]
 
+    def check_features(self) -> None:
+        """Lets each feature workload judge what its clients have recorded."""
+        for feature in self.features:
+            feature.check()
+
     def miscounted(self) -> list[str]:
         """Returns the differences between what clients with sessions were told and what the cluster holds."""
         return miscounted(self.world, self.counters) + [each for pipe in self.pipelines for each in pipe.problems()]
@@ -172,6 +177,7 @@ def _phases(world: World, actors: _Actors, verdict: Verdict) -> None:
     ):
         if found:
             world.fail(kind, f"{found[0]} ({len(found)} in all)")
+    actors.check_features()
     world.checker.compare()
 
 
@@ -188,6 +194,7 @@ def _hope(world: World, actors: _Actors) -> None:
     world.run_until(world.now_ns + world.plan.client_timeout_ms * MS)
     if not world.problems and (found := violations(actors.history)):
         world.fail("linearizability", f"{found[0]} ({len(found)} in all)")
+    actors.check_features()
     world.checker.compare()
 
 

@@ -20,6 +20,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial, wraps
 from typing import Any
+from zlib import crc32
 
 import msgspec
 
@@ -28,7 +29,13 @@ from raftcache.catalog.metadata import NodeMetadata
 from raftcache.catalog.placement import Locality
 from raftcache.controller import node_replacement, quota_allocator, quota_shares
 from raftcache.controller.balancer import planner, score
+from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
+from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
+from raftcache.gateway.redis.execution.batch import CallBatch
+from raftcache.gateway.redis.execution.executor import LeaderExecutor
 from raftcache.ids import NO_REPLICA, Index, ReplicaId, ShardId, Slot, Term
+from raftcache.node.leader_reader import LeaderReader
 from raftcache.raft import configuration, core, log_repair
 from raftcache.raft.configuration import ConfigurationChange, is_voter
 from raftcache.raft.core import Raft, RaftConfig
@@ -60,7 +67,7 @@ from raftcache.shard.replica import reads as node_reads
 from raftcache.shard.replica.pending_requests import PendingRequests
 from raftcache.shard.replica.reads import PendingReads
 from raftcache.shard.replica.replica import Replica
-from raftcache.shard.request import Consistency, Request
+from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.shard.state.checkpoints import Checkpointer
 from raftcache.shard.state.flusher import Flusher
 from raftcache.shard.state.snapshots import SnapshotTransfers
@@ -69,12 +76,14 @@ from raftcache.shard.watch.feed import ShardFeed
 from raftcache.shard.watch.watcher import WatchCursor, WatchEvents
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model import layout
+from raftcache.statemachine.model.collection_records import PAGES
 from raftcache.statemachine.model.lease_records import LEASES
 from raftcache.statemachine.model.records import Records
 from raftcache.statemachine.model.ttl import Lifetime
-from raftcache.statemachine.operations import SessionStamp
-from raftcache.statemachine.tables import leases, sessions
+from raftcache.statemachine.operations import KeyEntry, Operation, OptimisticCommit, SessionStamp, WriteResult
+from raftcache.statemachine.tables import leases, sessions, write_set
 from raftcache.statemachine.tables.keys import NO_PAUSE, KeyTable
+from raftcache.statemachine.tables.pages import PageUpdate
 from raftcache.statemachine.tables.sessions import SessionTable, ShardSession
 from raftcache.storage.boot_ids import BootHistory
 from raftcache.storage.fs.disk import OsFile
@@ -127,8 +136,8 @@ class Bug:
     habitat: str | None = None
     """Where `make zoo` looks for the bug: "model" in `tests/framework/raft/vote_floor_model.py`, "planner" in worlds
     with the balancer, "leases", "followers" and "checkpoints" in the worlds for lease reads, reads at followers and
-    checkpoints, a damage budget's name in worlds with that budget, and None in any world. "tests" means that a test
-    catches it by name, and `make zoo` leaves it out.
+    checkpoints, "queue", "pop" and "hash" in worlds with that Redis workload, a damage budget's name in worlds with that
+    budget, and None in any world. "tests" means that a test catches it by name, and `make zoo` leaves it out.
     """
 
 
@@ -892,12 +901,21 @@ def writes_untold(patch: Patches) -> None:
         together: bool = False,
         slots: Sequence[Slot] | None = None,
         pause_at: int = NO_PAUSE,
+        collections: set[bytes] | None = None,
     ) -> int:
         changes = self.changes
         if together:
             self.changes = None
         written = original(
-            self, keys, values, namespace, lifetimes=lifetimes, together=together, slots=slots, pause_at=pause_at
+            self,
+            keys,
+            values,
+            namespace,
+            lifetimes=lifetimes,
+            together=together,
+            slots=slots,
+            pause_at=pause_at,
+            collections=collections,
         )
         self.changes = changes
         return written
@@ -1041,6 +1059,67 @@ def truncated_configuration_stays(patch: Patches) -> None:
 @_bug("a shard borrows quota before its lender has given it up", "shares add up to the limit at most")
 def share_lent_twice(patch: Patches) -> None:
     patch.set(quota_allocator, "next_shares", quota_shares.ideal_shares)
+
+
+# --- Redis collections ------------------------------------------------------------------------------------------------
+
+
+@_bug("a move commits its pop and its push separately", "RPOP and LPUSH in place of RPOPLPUSH", "queue")
+def move_in_two_commits(patch: Patches) -> None:
+    second_halves: dict[CallBatch, Operation] = {}
+
+    def request(self: LeaderExecutor, batch: CallBatch, operation: Operation) -> None:
+        second_halves.pop(batch, None)
+        if isinstance(operation, OptimisticCommit) and len(operation.changes) == 2:
+            second_halves[batch] = replace(operation, seen=[], changes=operation.changes[1:], replies=[])
+            operation = replace(operation, changes=operation.changes[:1])
+        original_request(self, batch, operation)
+
+    def on_reply(self: LeaderExecutor, batch: CallBatch, reply: Reply) -> bool:
+        second, result = second_halves.pop(batch, None), reply.result
+        if second is None or not isinstance(result, WriteResult) or not result.succeeded or result.previous:
+            return original_on_reply(self, batch, reply)
+        original_request(self, batch, second)
+        return False
+
+    original_request = patch.set(LeaderExecutor, "_request", request)
+    original_on_reply = patch.set(LeaderExecutor, "_on_reply", on_reply)
+
+
+@_bug("a command whose leader did not respond is sent again as a new one", "thesis §6.3", "pop")
+def retried_pop_applied_twice(patch: Patches) -> None:
+    def on_error(self: Dispatcher, slot_request: SlotRequest, error: RaftCacheError) -> None:
+        original(self, slot_request, error if error.definite else Unavailable(error.message))
+
+    original = patch.set(Dispatcher, "_on_error", on_error)
+
+
+@_bug("a commit does not check that its collections are the versions that it has read", "a lost update", "hash")
+def commit_ignores_versions(patch: Patches) -> None:
+    original = patch.set(OptimisticCommit, "evaluate", lambda self, state: original(replace(self, seen=[]), state))
+
+
+@_bug("one write of a page in a hundred is lost, on all replicas alike", "state hashes cannot reveal it", "hash")
+def page_write_lost(patch: Patches) -> None:
+    def apply_page_updates(table: KeyTable, updates: list[PageUpdate]) -> None:
+        kept = [replace(each, written=[page for page in each.written if crc32(page[1]) % 100]) for each in updates]
+        original(table, kept)
+
+    original = patch.set(write_set, "apply_page_updates", apply_page_updates)
+
+
+@_bug("a command that pauses reads the remaining pages of a newer version", "a read without a snapshot", "hash")
+def pages_of_two_versions(patch: Patches) -> None:
+    def page(self: LeaderReader, owner: KeyEntry, namespace: int, page_key: bytes) -> bytes | None:
+        found = self._machine.table.stored(page_key, PAGES)
+        return None if found is None else found.value
+
+    patch.set(LeaderReader, "page", page)
+
+
+@_bug("the pages of a deleted collection are never deleted", "each page has a key or is garbage", "hash")
+def pages_orphaned(patch: Patches) -> None:
+    patch.set(KeyTable, "add_garbage", lambda self, prefix, ranges: None)
 
 
 # --- Healing and balance ----------------------------------------------------------------------------------------------

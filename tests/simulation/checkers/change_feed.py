@@ -6,7 +6,8 @@ from __future__ import annotations
 
 from raftcache.ids import Index
 from raftcache.statemachine.machine import StateMachine
-from raftcache.statemachine.model.layout import TABLE_DATA, data_prefix, decode_record, table_end
+from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
+from raftcache.statemachine.model.layout import TABLE_DATA, data_prefix, decode_record, namespace_of, table_end
 from raftcache.statemachine.model.lease_records import MEMBERS
 from raftcache.statemachine.tables.changes import ChangeList
 
@@ -49,8 +50,8 @@ class ChangeFeedCopy:
 def _stored(machine: StateMachine) -> dict[bytes, tuple[int, bytes]]:
     keys = {}
     for key, record in machine._keys.records.scan(TABLE_DATA, table_end(TABLE_DATA)):
-        # A lease's member records are derived from the keys, and have no notifications.
-        if key.startswith(data_prefix(MEMBERS)):
+        # A lease's member records and the pages of collections belong to other keys, and have no notifications.
+        if namespace_of(key) in (MEMBERS, PAGES, GARBAGE):
             continue
         entry = decode_record(key, record)
         keys[key] = entry.mod_revision, entry.value

@@ -154,7 +154,7 @@ class Plan:
     births_ms: tuple[int, ...] = ()
     """The times at which new shards are added."""
     features: tuple[str, ...] | None = None
-    """The feature workloads to run, as names in `features.FEATURES`. None lets the seed decide."""
+    """The feature workloads to run, by their names in `workloads.features`. None lets the seed decide."""
     budget: str = ""
     """How much damage disks may do: see `damage_budget.py`."""
     planner: bool = False

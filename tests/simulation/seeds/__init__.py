@@ -11,5 +11,6 @@
 - `test_leases`: leases and locks.
 - `test_quiescence`: groups that quiesce.
 - `test_quotas`: namespaces with quotas.
+- `test_redis_collections`: Redis queues and hashes.
 - `test_watches`: watchers.
 """

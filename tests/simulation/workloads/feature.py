@@ -42,6 +42,9 @@ class Feature:
         """
         return []
 
+    def check(self) -> None:
+        """Judges what the clients have recorded. It is called once, at the end of a run."""
+
     def later(self, most_ms: int, function: Callable[[], None]) -> None:
         """Calls `function` after a random pause of up to `most_ms`, unless the clients have stopped by then."""
         pause_ns = self.random.randint(1, most_ms) * MS

@@ -10,6 +10,7 @@ from tests.simulation.workloads.feature import Feature
 from tests.simulation.workloads.jobs import JobWorkload
 from tests.simulation.workloads.leases import LeaseWorkload, LockWorkload
 from tests.simulation.workloads.quotas import QuotaWorkload
+from tests.simulation.workloads.redis_collections import HashWorkload, PopWorkload, QueueWorkload
 from tests.simulation.workloads.watches import WatchWorkload
 
 FEATURES: dict[str, type[Feature]] = {
@@ -23,6 +24,10 @@ FEATURES: dict[str, type[Feature]] = {
 FIRST_SEED = 1040
 """The lowest seed that runs feature workloads. Tests name lower seeds, and those stay short."""
 SHARE = 0.4
+REDIS_FEATURES: dict[str, type[Feature]] = {"queue": QueueWorkload, "pop": PopWorkload, "hash": HashWorkload}
+"""The workloads that need the Redis server. A seed draws at most one, because each doubles its CPU time."""
+FIRST_REDIS_SEED = 1_798_300_000
+"""The lowest seed that may draw a Redis workload. Tests name lower seeds, whose runs must not change."""
 
 
 def features_of(plan: Plan) -> list[type[Feature]]:
@@ -32,8 +37,11 @@ def features_of(plan: Plan) -> list[type[Feature]]:
     if plan.planner:
         return [JobWorkload, *features_of(replace(plan, planner=False))[-1:]]
     if plan.features is not None:
-        return [FEATURES[name] for name in plan.features]
+        return [(FEATURES | REDIS_FEATURES)[name] for name in plan.features]
     drawn = [kind for name, kind in FEATURES.items() if random.Random(f"{name} {plan.seed}").random() < SHARE]
+    redis = random.Random(f"redis feature {plan.seed}")
+    if plan.seed >= FIRST_REDIS_SEED and redis.random() < SHARE:
+        drawn.append(redis.choice([QueueWorkload, QueueWorkload, HashWorkload, HashWorkload, PopWorkload]))
     return drawn if plan.seed >= FIRST_SEED else []
 
 

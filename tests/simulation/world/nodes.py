@@ -39,6 +39,7 @@ from tests.simulation.world.constants import DATA, PORT_BASE, WAL
 from tests.simulation.world.event_kinds import EventKind
 from tests.simulation.world.handshakes import Handshakes
 from tests.simulation.world.network import SimulatedNetwork
+from tests.simulation.world.redis import SimulatedRedis
 
 if TYPE_CHECKING:
     from tests.simulation.world.world import World
@@ -128,6 +129,8 @@ class SimulatedNode:
         """Grows by one at each start and each end of a process, so that events of an ended process can be dropped."""
         self.server: Node | None = None
         self.network: SimulatedNetwork | None = None
+        self.redis: SimulatedRedis | None = None
+        """The Redis server of the process, in worlds that have Redis clients."""
         self.random = random.Random(f"node {world.seed} {node}")
         self.paused_until = 0
         self.disk_slow_until = 0
@@ -205,6 +208,8 @@ class SimulatedNode:
         )
         self.server = Node(env, home, entry=entry, version="simulated", build="interpreted")
         self.server.open()
+        if world.redis_settings is not None:
+            self.redis = SimulatedRedis(self, world.redis_settings, scheduler.call_soon)
         world.note(self.node, "start")
         self._tick_later(self.random.randrange(self.tick_ns))
 
@@ -228,7 +233,9 @@ class SimulatedNode:
         world = self.world
         self.generation += 1
         self.server = None
-        self.network = self.handshakes = None
+        if self.redis is not None:
+            self.redis.end()
+        self.network = self.handshakes = self.redis = None
         self.armed, self.armed_skip = "", 0
         self.ends_how, self.ends_for_ms = "kill", RESTART_MS
         self.paused_until = self._soon_ns = 0

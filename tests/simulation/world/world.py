@@ -23,6 +23,7 @@ from dataclasses import dataclass, replace
 from zlib import crc32
 
 from raftcache.catalog.metadata import initial_metadata
+from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.ids import ClusterId, NodeId, ReplicaId, ShardId
 from raftcache.shard.request import ReplySink, Request
 from raftcache.shard.settings import MS
@@ -78,6 +79,10 @@ class World:
         self.budget = DamageBudget(self)
         self.history = History()
         """The operations of all clients, with their results."""
+        self.redis_settings: RedisSettings | None = None
+        """The settings of the nodes' Redis servers, which a workload sets before the start. With None there are none."""
+        self.page_bytes = random.Random(f"pages {seed}").choice([64, 200, 900])
+        """The size of the pages of Redis collections. Small ones make deep trees."""
         self.cuts: dict[tuple[NodeId, NodeId], int] = {}
         """Directed links that are cut, and how many faults cut each."""
         self.slow: dict[tuple[NodeId, NodeId], int] = {}
@@ -190,6 +195,10 @@ class World:
         """Adds a note to the timeline, if one is being drawn."""
         if self.lanes is not None:
             self.lanes.add(self.now_ns, node, text)
+
+    def trace(self, data: bytes) -> None:
+        """Adds bytes that a client was sent to the trace hash."""
+        self._trace.update(data)
 
     @property
     def trace_hash(self) -> str:

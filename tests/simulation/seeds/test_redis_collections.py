@@ -1,0 +1,71 @@
+"""Redis queues and hashes under all faults of the simulator, and the broken builds that their checkers must catch."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.simulation.run import run
+from tests.simulation.workloads.features import REDIS_FEATURES, plan_with
+from tests.simulation.zoo import BUGS, broken
+
+SHORT_SEED = 5
+
+
+@pytest.mark.parametrize(
+    ("feature", "operation"),
+    [
+        ("queue", "move"),
+        pytest.param("pop", "pop", marks=pytest.mark.slow),
+        pytest.param("hash", "hincrby", marks=pytest.mark.slow),
+    ],
+)
+def test_collections_keep_their_promises_in_a_short_seed(feature: str, operation: str) -> None:
+    """Redis clients are served amid faults, and their history passes its checkers."""
+    verdict = run(SHORT_SEED, plan_with(SHORT_SEED, feature))
+    assert [] == [str(problem) for problem in verdict.problems]
+    assert verdict.tally[f"Redis {operation}: ok"] > 0
+    assert "Redis histories that could not be judged" not in verdict.tally
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("feature", REDIS_FEATURES)
+def test_collections_keep_their_promises(feature: str) -> None:
+    """No element is lost or doubled, no field goes back, and no page is orphaned, whatever fails."""
+    assert [] == [str(problem) for seed in range(1, 13) for problem in run(seed, plan_with(seed, feature)).problems]
+
+
+@pytest.mark.long
+def test_redis_clients_see_one_history_whatever_the_hash_seed() -> None:
+    """A seed with all Redis workloads gives the same trace hash in interpreters with different hash seeds."""
+    program = (
+        "from tests.simulation.run import run; from tests.simulation.workloads.features import plan_with\n"
+        f"print([run(seed, plan_with(seed, feature)).trace_hash for seed in (3, 4) for feature in {[*REDIS_FEATURES]}])"
+    )
+    printed = {
+        subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"PYTHONHASHSEED": hash_seed})
+        for hash_seed in ("1", "2")
+    }
+    assert 1 == len(printed), printed
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+@pytest.mark.parametrize(
+    ("bug", "checkers"),
+    [
+        ("move_in_two_commits", {"queue"}),
+        ("retried_pop_applied_twice", {"queue"}),
+        ("commit_ignores_versions", {"hash", "replies", "pages"}),
+        ("page_write_lost", {"hash", "replies", "pages"}),
+        ("pages_of_two_versions", {"hash", "replies"}),
+        ("pages_orphaned", {"pages"}),
+    ],
+)
+def test_broken_collections_are_caught(bug: str, checkers: set[str]) -> None:
+    """Each deliberate bug in collections is found by a checker of its workload."""
+    with broken(bug):
+        verdicts = (run(seed, plan_with(seed, BUGS[bug].habitat)) for seed in range(1, 30))
+        found = next((verdict.problems for verdict in verdicts if verdict.problems), [])
+    assert checkers & {problem.kind for problem in found}, found

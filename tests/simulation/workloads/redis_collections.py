@@ -1,0 +1,195 @@
+"""Redis clients that run the scenarios of the fault suite (`faults.scenarios`) against the simulated nodes.
+
+queue               an element is lost, doubled, invented, moved by nobody, or out of order
+hash                a field is not linearizable, an increment counts twice, or a read shows a part of a write
+replies             an error that no fault explains, or a value that nobody has written
+pages               a page of a collection is missing, or belongs to no key
+in the end          every object can be read, and all unused pages are deleted
+"""
+
+from __future__ import annotations
+
+import itertools
+import random
+from typing import TYPE_CHECKING
+
+from faults.checkers.collections.queues import CONNECTION, OWN_NODE
+from faults.history import Op
+from faults.scenarios.exchange import Exchange
+from faults.scenarios.hashes import Hashes
+from faults.scenarios.queues import PoppedQueues, ReliableQueues
+from faults.scenarios.scenario import Scenario
+from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.shard.settings import MS
+from raftcache.statemachine.machine import StateMachine
+from raftcache.statemachine.model.collection_records import GARBAGE
+from tests.framework.statemachine.collections import page_problem
+from tests.simulation.workloads.feature import Feature
+from tests.simulation.world.event_kinds import EventKind
+from tests.simulation.world.redis import SimulatedSocket
+
+if TYPE_CHECKING:
+    from tests.simulation.world.world import World
+
+CLIENTS = 6
+BURST_NS = 60 * MS
+"""Idle clients begin their next operations together, at multiples of this time, so that the operations race."""
+BURST_SPREAD_NS = 4 * MS
+TIMEOUTS_MS = (300, 2_000, 6_000, 6_000)
+"""The times after which a client hangs up. The shortest ends some commands while they block, and the longest outlasts
+`redis.deadline_ms`.
+"""
+
+
+class ScenarioWorkload(Feature):
+    """Switches the nodes' Redis servers on, runs a `Scenario` against them, and reads every object at the end."""
+
+    scenario_type: type[Scenario]
+    database_kinds: tuple[str, ...] = ("pinned",)
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self.scenario = self.scenario_type(self.random)
+        self.history: list[Op] = []
+        self.client_numbers = itertools.count()
+        self._clients = [_RedisClient(self) for _ in range(CLIENTS)]
+        self._unread: list[str] | None = None
+        """The objects that still need their final read, or None until the clients' other operations have ended."""
+        draw = random.Random(f"redis {world.seed}")
+        # No simulated time passes within a turn. Without a time budget, long work pauses wherever it can.
+        turn_ns = draw.choice([0, RedisSettings().turn_ns])
+        kind = draw.choice(self.database_kinds)
+        world.redis_settings = RedisSettings(
+            deadline_ms=draw.choice([1_500, 4_000]), turn_ns=turn_ns, database_kind=kind
+        )
+
+    def start(self) -> None:
+        for client in self._clients:
+            self.on_idle(client, None)
+
+    def on_idle(self, client: _RedisClient, ended: Exchange | None) -> None:
+        """Gives its next operation to a client whose operation has ended, or that has found no node."""
+        if self._unread is None:
+            pause_ns = BURST_NS - self.world.now_ns % BURST_NS + self.random.randrange(BURST_SPREAD_NS)
+            self.world.after(pause_ns, lambda: self._begin_next(client), kind=EventKind.CLIENT)
+        elif ended is not None and ended.is_conclusive:
+            self._unread.remove(ended.key)
+            self._read_next()
+
+    def _begin_next(self, client: _RedisClient) -> None:
+        if not self.stopped:
+            client.begin(self.scenario.draw(client.number))
+
+    def unfinished(self) -> list[str]:
+        if any(client.exchange is not None for client in self._clients):
+            return ["a Redis client still waits for a reply"]
+        if self._unread is None:
+            self._unread = list(self.scenario.keys)
+        self._read_next()
+        left = [f"{key} cannot be read" for key in self._unread]
+        return left + [f"shard {each.shard} has unused pages" for each in self._machines() if each.keys_in(GARBAGE)]
+
+    def _machines(self) -> list[StateMachine]:
+        """Returns the state machines of all running replicas."""
+        engines = [node.engine for node in self.world.nodes.values() if node.engine is not None]
+        replicas = [replica for engine in engines for replica in engine.replicas.values() if not replica.stopped]
+        return [replica.machine for replica in replicas if replica.machine is not None]
+
+    def _read_next(self) -> None:
+        if self._unread:
+            self._clients[0].begin(self.scenario.read(self._unread[0]))
+
+    def check(self) -> None:
+        tally = self.world.checker.tally
+        for name, count in self.scenario.count(self.history).items():
+            tally[name] = tally.get(name, 0) + count
+        for verdict in self.scenario.check(self.history):
+            if verdict.kind == "violation":
+                self.world.fail(verdict.checker, "\n  ".join([verdict.reason, *map(str, verdict.counterexample)]))
+            elif verdict.kind == "unknown":
+                self.world.checker.count("Redis histories that could not be judged")
+        for machine in self._machines():
+            if problem := page_problem(machine):
+                self.world.fail("pages", problem)
+
+
+class QueueWorkload(ScenarioWorkload):
+    """Job queues whose consumers use BLMOVE, and so must lose nothing."""
+
+    random_stream, scenario_type = "Queues", ReliableQueues
+
+
+class PopWorkload(ScenarioWorkload):
+    """Job queues whose consumers use BRPOP, which may lose an element only together with its connection."""
+
+    random_stream, scenario_type = "Pops", PoppedQueues
+
+
+class HashWorkload(ScenarioWorkload):
+    """Hashes of many pages."""
+
+    random_stream, scenario_type = "Hashes", Hashes
+    database_kinds = ("pinned", "sharded")
+
+
+class _RedisClient:
+    """Runs one operation at a time, and records it. It keeps its connection as long as its operations succeed."""
+
+    def __init__(self, workload: ScenarioWorkload) -> None:
+        self._workload, self._world, self._random = workload, workload.world, workload.random
+        self.number = next(workload.client_numbers)
+        self.exchange: Exchange | None = None
+        """The operation in flight, if any."""
+        self._socket: SimulatedSocket | None = None
+        self._start_ns = 0
+        self._generations: dict[int, int] = {}
+        """The generation of each node that was running when the operation began."""
+
+    def begin(self, exchange: Exchange) -> None:
+        """Sends `exchange`, or drops it if no node runs."""
+        world, nodes = self._world, self._world.reachable()
+        if self._socket is not None and (self._socket.redis.node not in nodes or self._random.random() < 0.05):
+            self._hang_up()
+        if self._socket is None and not nodes:
+            self._workload.on_idle(self, None)
+            return
+        self._socket = self._socket or SimulatedSocket(self._random.choice(nodes).redis, self._on_data)
+        self.exchange, self._start_ns = exchange, world.now_ns
+        self._generations = {node.node: node.generation for node in nodes}
+        self._socket.send(exchange.begin())
+        world.after(self._random.choice(TIMEOUTS_MS) * MS, lambda: self._give_up(exchange), kind=EventKind.CLIENT)
+
+    def _on_data(self, data: bytes) -> None:
+        exchange = self.exchange
+        if exchange is None:
+            self._hang_up()
+        elif not data:
+            self._give_up(exchange)
+        elif more := exchange.receive(data):
+            self._socket.send(more)
+        elif exchange.status is not None:
+            self._end(exchange)
+
+    def _give_up(self, exchange: Exchange) -> None:
+        if exchange is self.exchange:
+            redis = self._socket.redis
+            exchange.end("info", CONNECTION if redis.node.redis is redis else OWN_NODE)
+            self._end(exchange)
+
+    def _end(self, exchange: Exchange) -> None:
+        world, node = self._world, f"n{self._socket.redis.node.node}"
+        if died := [f"n{at}" for at, before in self._generations.items() if world.nodes[at].generation != before]:
+            exchange.extra["died"] = died
+        op = exchange.record(client=self.number, node=node, start_ns=self._start_ns, end_ns=world.now_ns)
+        self._workload.history.append(op)
+        world.checker.count(f"Redis {op.op}: {op.status}")
+        self.exchange = None
+        if not op.ok:
+            self._hang_up()
+        if op.status == "info":
+            self.number = next(self._workload.client_numbers)
+        self._workload.on_idle(self, exchange)
+
+    def _hang_up(self) -> None:
+        self._socket.hang_up(abruptly=self._random.random() < 0.5)
+        self._socket = None
