@@ -49,6 +49,8 @@ class Collection:
         """The names of the keyspace events, such as `hset`, of the changes since the collection was read, each once."""
         self.stored_footprint = 0
         """The bytes that the collection counted for in a quota when it was read, or 0 if it is new."""
+        self._spliced: list[tuple[int, bytes]] = []
+        """The number and the splices of each changed page that has been encoded so far."""
 
     def length(self) -> int:
         """Returns the number of elements."""
@@ -78,9 +80,14 @@ class Collection:
                 yield
             target.move_to_pages()
 
+    def encode_leaves(self) -> Iterator[None]:
+        """Does most of the work of `encode` in short steps, between which it yields. Only `encode` may be called afterwards."""
+        for tree in self.trees:
+            yield from tree.encode_leaves(self._spliced)
+
     def encode(self) -> EncodedCollection:
         """Returns the root and the changed pages, for the log. The collection and its forks must not be used afterwards."""
-        spliced: list[tuple[int, bytes]] = []
+        spliced = self._spliced
         fields: list[Any] = [self.events, self.seed, self.state]
         footprint = len(self.state)
         for tree in self.trees:

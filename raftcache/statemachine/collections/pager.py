@@ -12,8 +12,8 @@ class PageSource:
         """Returns the stored page with this number."""
         raise NotImplementedError
 
-    def count_kept_page(self, size: int) -> None:
-        """Counts a page of about `size` bytes that stays in memory, such as an inner node of a tree."""
+    def count_kept_page(self, size: int, items: int) -> None:
+        """Counts a page of about `size` bytes with that many `items` that stays in memory, such as an inner node of a tree."""
         raise NotImplementedError
 
     def count_changed_page(self) -> None:
@@ -55,3 +55,8 @@ class Pager:
         if number:
             self.source.count_added_bytes(8)
             self.freed.append(number)
+
+    def free_all(self, numbers: list[int]) -> None:
+        """Notes that the stored pages with these numbers are no longer used."""
+        self.source.count_added_bytes(8 * len(numbers))
+        self.freed += numbers

@@ -242,9 +242,10 @@ class CountedTree:
         child = node_of(branch.level - 1, decode_fields(page))
         child.number, child.stored = number, page
         if isinstance(child, Leaf):
-            self._last_read = child
+            # A large leaf is not kept, because no limit counts it, and a command may read thousands of trees.
+            self._last_read = child if len(page) <= 4 * self._pager.page_bytes else None
         else:
-            self._pager.source.count_kept_page(len(page))
+            self._pager.source.count_kept_page(len(page), len(child.keys))
             branch.children[at] = child
         return child
 
@@ -308,7 +309,7 @@ class CountedTree:
             return node
         if node.number:
             pager.source.count_changed_page()
-            pager.source.count_kept_page(node.size)
+            pager.source.count_kept_page(node.size, len(node.keys))
         return node.copy(pager.owner)
 
     def _owned_child(self, branch: Branch, at: int) -> TreeNode:
@@ -345,7 +346,11 @@ class CountedTree:
         """Frees the page of the child of `branch` at position `at`, and all pages below it. It reads no leaf."""
         child = self._child(branch, at) if branch.level > 1 else branch.children[at]
         self._pager.free(branch.pages[at] if child is None else child.number)
-        if isinstance(child, Branch):
+        if not isinstance(child, Branch):
+            return
+        if child.level == 1 and child.owner is None:
+            self._pager.free_all(child.pages)
+        else:
             for below in range(len(child.keys)):
                 self._free_below(child, below)
 
@@ -465,6 +470,22 @@ class CountedTree:
         if isinstance(top, Branch):
             return [top.level, top.fields()], self._encode_children(top, spliced) + node_footprint(top.size)
         return [0, top.fields()], node_footprint(top.size)
+
+    def encode_leaves(self, spliced: list[tuple[int, bytes]]) -> Iterator[None]:
+        """Does the part of `encode` that concerns the leaves, which is most of its work, and frees their memory. It yields
+        after the leaves of each branch. Only `encode` may be called afterwards.
+        """
+        branches = [self._top]
+        while branches:
+            branch = branches.pop()
+            if not isinstance(branch, Branch) or branch.owner is None:
+                continue
+            if branch.level > 1:
+                branches += [child for child in branch.children if child is not None]
+                continue
+            self._encode_children(branch, spliced)
+            branch.children = [None] * len(branch.children)
+            yield
 
     def _encode_children(self, branch: Branch, spliced: list[tuple[int, bytes]]) -> int:
         """Encodes the changed nodes below `branch` as `encode` does, and returns the quota bytes of all nodes below it."""

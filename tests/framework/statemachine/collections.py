@@ -52,7 +52,7 @@ class StoredCollection(PageSource):
         self.reads += 1
         return self.pages[number]
 
-    def count_kept_page(self, size: int) -> None:
+    def count_kept_page(self, size: int, items: int) -> None:
         pass
 
     def count_changed_page(self) -> None:

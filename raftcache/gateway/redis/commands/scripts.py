@@ -31,6 +31,7 @@ from raftcache.gateway.redis.execution.command_table import (
     Needs,
     RedisCommand,
     SteppedReply,
+    Steps,
     parse_integer,
 )
 from raftcache.gateway.redis.execution.key_rights import UNCHECKED, KeyRights, decode_key_rights
@@ -60,11 +61,6 @@ RIGHTS_CACHED_MAX: Final = 256
 CACHED_RIGHTS_BYTES_MAX: Final = 16 << 10
 """Encoded `KeyRights` that are longer are decoded for each script, and not cached."""
 
-CALL_STEPS_MAX: Final = 10_000
-"""The most steps of one command that a script calls, because that command cannot pause. A step reads one page of a
-collection or handles a few elements, so this takes about a tenth of a second.
-"""
-
 _EVALS: Final[list[bytes]] = [b"EVAL", b"EVAL_RO"]
 _NOSCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
 _FLAGS: Final[list[bytes]] = [b"", b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"]
@@ -88,6 +84,8 @@ class _ScriptBridge:
         self._rights = rights
         self._writes = writes
         self._refusal: RaftCacheError | None = None
+        self._steps: Steps | None = None
+        """The generator of a long command that the script has called and that has paused, or None."""
 
     def end(self, done: Callable[[object], None], outcome: EncodedReply | RaftCacheError) -> None:
         """Reports the end of the Lua script to `done`. It passes the script's `outcome`, unless raftcache refused one
@@ -95,11 +93,12 @@ class _ScriptBridge:
         """
         done(self._refusal or outcome)
 
-    def respond(self, request: list[bytes]) -> list[bytes]:
+    def respond(self, request: list[bytes]) -> list[bytes] | None:
         """Returns the response to one request of the Lua process: to run a command (`call`), to hash a string (`sha1`)
         or the script (`name`), or to note an unsupported feature (`missing`).
 
-        An empty response makes the script abort.
+        An empty response makes the script abort. None means that a long command has paused, and continues when this is
+        called again with the same request.
         """
         if request[0] == b"missing":
             self._refusal = self._refusal or refusal(f"ERR raftcache does not support {text(request[1])} in a script")
@@ -109,9 +108,13 @@ class _ScriptBridge:
         if self._refusal is not None:
             return []
         try:
-            return [self._view.meter.encode(self._call(request[2:], int(request[1])), int(request[1]), kept=False)]
+            reply = self._call(request[2:], int(request[1])) if self._steps is None else self._step(self._steps)
+            if self._steps is not None:
+                return None
+            return [self._view.meter.encode(reply, int(request[1]), kept=False)]
         except RaftCacheError as refused:
-            self._refusal = refused
+            # The traceback would keep the command's memory in a reference cycle.
+            self._refusal = refused.with_traceback(None)
             return []
 
     def replay(self, transcript: Transcript) -> bool:
@@ -121,21 +124,39 @@ class _ScriptBridge:
         Raises: `RaftCacheError` if raftcache refuses a command.
         """
         for place, arguments in enumerate(transcript.calls):
-            if self._view.meter.encode(self._call(arguments, 2), 2, kept=False) != transcript.predictions[place]:
+            reply = self._call(arguments, 2)
+            if (
+                self._steps is not None
+                or self._view.meter.encode(reply, 2, kept=False) != transcript.predictions[place]
+            ):
                 return False
         return True
 
     def _call(self, arguments: list[bytes], protocol: int) -> object:
         """Runs one `redis.call` of the script, and returns its reply or its `CommandError`. `protocol` is the RESP version
-        in which the script gets its replies.
+        in which the script gets its replies. Of a long command it runs only the first step, as `_step` does.
         """
         self._view.protocol = protocol
         try:
             self._check(arguments)
             reply = self._table.run(self._view, arguments)
-            return _run_without_pause(reply, arguments[0]) if isinstance(reply, SteppedReply) else reply
         except CommandError as error:
             return error
+        return self._step(reply.steps) if isinstance(reply, SteppedReply) else reply
+
+    def _step(self, steps: Steps) -> object:
+        """Runs one step of a long command. If that ends the command, it returns the reply or the `CommandError`. Otherwise
+        it keeps `steps` in `_steps`, and returns None.
+        """
+        self._steps = None
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
+        except CommandError as error:
+            return error
+        self._steps = steps
+        return None
 
     def _check(self, arguments: list[bytes]) -> None:
         """Checks that the script may call this command on these keys.
@@ -178,21 +199,6 @@ class _ScriptBridge:
             raise CommandError(
                 f"ERR The user executing the script can't {what}: user {rights.user} may not {forbidden}"
             )
-
-
-def _run_without_pause(reply: SteppedReply, name: bytes) -> object:
-    """Runs the steps of the long command `name` that a script has called, and returns its reply.
-
-    Raises: the command's `CommandError`; `InvalidRequest` if it takes more than `CALL_STEPS_MAX` steps.
-    """
-    try:
-        for _ in range(CALL_STEPS_MAX):
-            next(reply.steps)
-    except StopIteration as end:
-        return end.value
-    raise refusal(
-        f"ERR '{text(name).lower()}' handles too many elements for one call in a script: handle them in parts"
-    )
 
 
 class ScriptCommands:

@@ -12,6 +12,7 @@ Rules of this file:
 """
 
 from collections import deque
+from collections.abc import Iterator
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
@@ -30,6 +31,7 @@ from raftcache.statemachine.operations import (
     OptimisticCommit,
     SessionStamp,
 )
+from raftcache.time_budget import TimeBudget
 
 BATCH_CALLS_MAX: Final = 256
 """The most calls in one batch. Each replica caches their replies in one step, which takes about a millisecond."""
@@ -41,6 +43,8 @@ BATCH_KEYS: Final = 1024
 """A batch starts no further call once it has read and changed this many keys and pages, because every replica applies its commit
 in one step.
 """
+ENCODED_AT_ONCE_MAX: Final = 64
+"""The most changed pages of collections that a batch encodes without a pause, which takes about a millisecond."""
 BATCH_NS: Final[int] = 50 * NS_PER_MS
 """After this time a batch with a finished call starts no further command, so that slow calls do not delay the
 responses of the quick ones before them.
@@ -85,6 +89,8 @@ class CallBatch:
         self._held_bytes = 0
         self._changed_pages = 0
         self._ends_ns = 0
+        self._preparation: Iterator[None] | None = None
+        """The steps that encode the changed pages of the finished calls, once they have begun."""
 
     def take_calls(self) -> None:
         """Moves the oldest calls of the queue into the batch, as many as may commit together."""
@@ -131,7 +137,16 @@ class CallBatch:
         for run in reversed(self.finished):
             run.reset()
             self.unfinished.appendleft(run)
-        self.finished, self.view = [], None
+        self.finished, self.view, self._preparation = [], None, None
+
+    def prepare_commit(self, view: BatchView, budget: TimeBudget) -> bool:
+        """Encodes the pages that the finished calls have changed, if they are many, until `budget` is spent. Returns whether
+        the rest is little enough for `final_operation`. No further call may run afterwards.
+        """
+        if self._changed_pages <= ENCODED_AT_ONCE_MAX:
+            return True
+        self._preparation = self._preparation or view.prepare_changes()
+        return not any(budget.spent() for _ in self._preparation)
 
     def final_operation(self, view: BatchView) -> Operation | None:
         """Returns the operation that must succeed before the responses of the finished calls are valid, or None if they

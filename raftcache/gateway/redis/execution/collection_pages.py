@@ -52,9 +52,11 @@ class CollectionPages(PageSource):
         self._meter.count_page_read(len(page))
         return page
 
-    def count_kept_page(self, size: int) -> None:
-        """Counts a page of about `size` bytes that stays in memory. Raises: `BatchTooLarge`, `Overloaded`."""
-        self._meter.count_read(size)
+    def count_kept_page(self, size: int, items: int) -> None:
+        """Counts a page of about `size` bytes with that many `items` that stays in memory. Raises: `BatchTooLarge`,
+        `Overloaded`.
+        """
+        self._meter.count_kept_page(size, items)
 
     def count_changed_page(self) -> None:
         """Counts a page that will have to be written. Raises: `BatchTooLarge`."""

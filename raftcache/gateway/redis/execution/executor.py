@@ -224,6 +224,9 @@ class LeaderExecutor:
             if batch.unfinished and self._is_turn_over():
                 self._make_due(batch)
                 return
+        if not batch.prepare_commit(view, self._budget):
+            self._make_due(batch)
+            return
         operation = batch.final_operation(view) if batch.finished else None
         if operation is None:
             self._succeed(batch)

@@ -25,8 +25,13 @@ CALL_PAGES_MAX: Final = 12_000
 sorted set of any size, and each replica applies it in about a tenth of a second.
 """
 
-PAGE_READ_COST_BYTES: Final = 2048
-"""What reading one page of a collection counts for against `COPIED_BYTES_MAX`, in addition to its length."""
+PAGE_READ_COST_BYTES: Final = 7 << 10
+"""What reading one page of a collection counts for against `COPIED_BYTES_MAX`, in addition to its length. So a call reads
+at most about 130,000 pages. That takes 2 to 3 seconds, and its refusal comes before the default `redis.deadline_ms`.
+"""
+
+KEPT_ITEM_BYTES: Final = 96
+"""The memory that an item of a decoded page takes beyond its bytes: two `bytes` objects, and their places in lists."""
 
 CALL_ARGUMENTS_MAX: Final = 65_536
 """The maximum number of arguments of all commands of one leader call, because a call is encoded and decoded in one
@@ -60,6 +65,8 @@ class CostMeter:
         self._written_bytes = 0
         self._reply_bytes = 0
         self._copied_bytes = 0
+        self._decoded_bytes = 0
+        """The memory of the decoded pages of collections. The limits on pages and on the bytes read bound it."""
         self.changed_pages = 0
         """The number of pages of collections that the commands have changed."""
         self.held_bytes = request_bytes
@@ -107,6 +114,13 @@ class CostMeter:
         """
         self._count_copy(PAGE_READ_COST_BYTES + size)
 
+    def count_kept_page(self, size: int, items: int) -> None:
+        """Counts a collection's page of `size` bytes with that many `items`, which stays in memory both as it is stored and
+        decoded. Raises: `BatchTooLarge` or `Overloaded` beyond a limit.
+        """
+        self._decoded_bytes += size + KEPT_ITEM_BYTES * items
+        self.count_read(size)
+
     def count_changed_page(self) -> None:
         """Counts a page of a collection that the commands change. Raises: `BatchTooLarge` beyond `CALL_PAGES_MAX`."""
         self.changed_pages += 1
@@ -134,6 +148,7 @@ class CostMeter:
     def restart(self) -> None:
         """Resets the counts because the commands will run again."""
         self._read_bytes = self._written_bytes = self._reply_bytes = self._copied_bytes = self.changed_pages = 0
+        self._decoded_bytes = 0
         self._set_held_bytes(self._request_bytes)
 
     def close(self) -> None:
@@ -157,6 +172,7 @@ class CostMeter:
         Raises: `Overloaded` if they are large and other requests hold half of that limit.
         """
         gateway, size = self._gateway, self._request_bytes + self._read_bytes + self._written_bytes + self._reply_bytes
+        size += self._decoded_bytes
         others_bytes = gateway.in_flight.bytes - self.held_bytes
         if size > gateway.kv_limits.transaction_bytes_max and others_bytes > gateway.settings.in_flight_bytes_max // 2:
             raise Overloaded("other large requests hold half of limits.in_flight_bytes_max at the leader")

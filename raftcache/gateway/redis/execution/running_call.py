@@ -90,6 +90,10 @@ class RunningCall:
     def respond(self, outcome: bytes | RaftCacheError) -> None:
         """Sends the encoded result or the error to the node that sent the call, and stops counting its memory."""
         self.meter.close()
+        if isinstance(outcome, RaftCacheError):
+            # An error outlives the call, and its traceback holds whatever the command had in memory.
+            self.view, self.replies, self.steps, self.failure = None, [], None, None
+            outcome = outcome.with_traceback(None)
         self._done(outcome)
 
 

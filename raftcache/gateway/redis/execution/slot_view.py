@@ -15,6 +15,7 @@ Rules of this file:
 - Time stands still for the whole batch, as in a Redis script.
 """
 
+from collections.abc import Generator
 from dataclasses import dataclass
 from typing import Final
 
@@ -149,6 +150,14 @@ class BatchView:
         tag = self._whole_key_set = self._whole_key_set or self.reader.key_set_tag(self.namespace)
         self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
         return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
+
+    def prepare_changes(self) -> Generator[None, None, None]:
+        """Does most of the work of `changes` for large changes of collections, and yields between short steps. No call may
+        run afterwards.
+        """
+        for key, item in self.changed.items():
+            if item is not None and item.collection is not None and key in self.written:
+                yield from item.collection.encode_leaves()
 
     def changes(self) -> list[KeyOperation]:
         """Returns the net effect of the calls, as at most one operation for each key. It includes the renewal of the

@@ -54,9 +54,9 @@ class ScriptRun:
     """A number that identifies the client's connection. The scripts of different connections take turns."""
     deadline_ns: int
     """The monotonic time after which the script is not started or, if it runs, is told to abort."""
-    respond: Callable[[list[bytes]], list[bytes]]
-    """Returns the response to a request of the running script, such as a `redis.call`. If it raises a `RaftCacheError`,
-    the script ends.
+    respond: Callable[[list[bytes]], list[bytes] | None]
+    """Returns the response to a request of the running script, such as a `redis.call`. If it returns None, it has done a
+    part of the work, and is called again with the same request. If it raises a `RaftCacheError`, the script ends.
     """
     done: Callable[[EncodedReply | RaftCacheError], None]
     """Called once with the script's encoded reply, or with the error that ended it."""
@@ -74,6 +74,8 @@ class _UserScripts:
         """
         self.process: LuaProcess | None = None
         """The process to which the first script has been sent, or None if that script has not begun."""
+        self.request: list[bytes] | None = None
+        """The request of that process whose response is not complete yet, or None."""
 
 
 class LuaInterpreter:
@@ -162,7 +164,7 @@ class LuaInterpreter:
 
     def _take_process(self, scripts: _UserScripts) -> LuaProcess | None:
         """Notes that the first of `scripts` is no longer running, and returns its process, or None if it had not begun."""
-        process, scripts.process = scripts.process, None
+        process, scripts.process, scripts.request = scripts.process, None, None
         if process is not None:
             self._running_count -= 1
         return process
@@ -191,11 +193,14 @@ class LuaInterpreter:
             scripts.process = process
             self._running_count += 1
             process.send(script.request)
-        message = process.receive()
+        message = scripts.request or process.receive()
         if message is not None:
             if message[0] == b"reply":
                 return DeadlineExpired("the deadline passed while the script ran") if late else EncodedReply(message[1])
-            process.send([] if late and message[0] == b"call" else script.respond(message))
+            response = [] if late and message[0] == b"call" else script.respond(message)
+            scripts.request = message if response is None else None
+            if response is not None:
+                process.send(response)
         return None
 
     def _translate_error(self, error: Exception, status: int) -> RaftCacheError:

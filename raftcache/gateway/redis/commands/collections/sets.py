@@ -7,7 +7,7 @@ from collections.abc import Generator, Iterator
 from typing import Final
 
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, check_elements
+from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, check_elements, parse_at_least
 from raftcache.gateway.redis.commands.collections.replies import ARRAY, SET, ReplyBuilder
 from raftcache.gateway.redis.commands.collections.unordered import (
     SORTED_INTEGERS_MAX,
@@ -25,7 +25,6 @@ from raftcache.gateway.redis.execution.command_table import (
     RedisCommand,
     Steps,
     in_steps,
-    parse_integer,
 )
 from raftcache.gateway.redis.execution.limits import CostMeter
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -121,9 +120,7 @@ def _spop(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs SPOP, which removes random members. Without a count it returns one member or nil, and with one a set."""
     if len(arguments) > 3:
         raise CommandError(SYNTAX_ERROR)
-    count = (
-        1 if len(arguments) == 2 else _parse_at_least(arguments[2], 0, "ERR value is out of range, must be positive")
-    )
+    count = 1 if len(arguments) == 2 else parse_at_least(arguments[2], 0, "ERR value is out of range, must be positive")
     members = _set_to_write(view, arguments[1])
     count = min(count, members.length())
     reply: object
@@ -200,14 +197,6 @@ def _sscan(view: SlotView, arguments: list[bytes]) -> Steps:
     return scan_fields(view, arguments, ValueType.SET, None)
 
 
-def _parse_at_least(argument: bytes, least: int, error: str) -> int:
-    """Parses an integer. Raises: `CommandError` with the text `error` if it is none, or less than `least`."""
-    number = parse_integer(argument, error)
-    if number < least:
-        raise CommandError(error)
-    return number
-
-
 # --- Several sets -----------------------------------------------------------------------------------------------------
 
 
@@ -275,7 +264,7 @@ def _sintercard(view: SlotView, arguments: list[bytes]) -> Steps:
     for at in range(end, len(arguments), 2):
         if keyword(arguments[at]) != b"LIMIT" or at + 1 == len(arguments):
             raise CommandError(SYNTAX_ERROR)
-        limit = _parse_at_least(arguments[at + 1], 0, "ERR LIMIT can't be negative")
+        limit = parse_at_least(arguments[at + 1], 0, "ERR LIMIT can't be negative")
         yield
     sets = yield from _sets_to_read(view, arguments[2:end])
     count, memory = 0, _MeteredMemory(view.meter)
@@ -290,7 +279,7 @@ def _sintercard(view: SlotView, arguments: list[bytes]) -> Steps:
 
 def _key_count(arguments: list[bytes]) -> int:
     """Returns the number of keys that the arguments of SINTERCARD announce. Raises: `CommandError` if it is invalid."""
-    count = _parse_at_least(arguments[1], 1, "ERR numkeys should be greater than 0")
+    count = parse_at_least(arguments[1], 1, "ERR numkeys should be greater than 0")
     if count > len(arguments) - 2:
         raise CommandError("ERR Number of keys can't be greater than number of args")
     return count

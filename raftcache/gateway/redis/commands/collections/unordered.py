@@ -64,6 +64,7 @@ def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, s
         count -= len(names)
         if not cursor or count <= 0 or bytes_left <= 0:
             return [b"%d" % cursor, reply.finish()]
+        yield
 
 
 def _all_in_order(fields: FieldMap) -> Chunk | None:

@@ -1,5 +1,6 @@
 """What holds for every type of collection: its pages follow its key, and its commands are atomic and bounded."""
 
+import gc
 from dataclasses import replace
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import WrongType
 from raftcache.node.status import _replica_status
+from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.limits import KvLimits
@@ -292,3 +294,34 @@ def test_a_huge_collection_does_not_starve_eviction() -> None:
     )
     assert machine.applied_index - before < 20
     assert 3 == wire.call("LLEN z")
+
+
+def test_a_large_commit_is_encoded_in_steps() -> None:
+    """Commands that pause after every step, in a script too, and whose pages are encoded in parts, store what they should."""
+    servers = RedisServers(1, limits=TINY_PAGES, settings=replace(LONG_DEADLINE, turn_ns=0))
+    wire, pairs = servers.connect(servers.nodes[1]), [b"%d" % (number // 2) for number in range(600)]
+    script = b"redis.call('zadd', KEYS[1], unpack(ARGV)) return redis.call('zrange', KEYS[1], 0, -1)"
+    assert pairs[::2] == wire.call([b"EVAL", script, b"1", b"z", *pairs])
+    assert [150, pairs[2::4]] == wire.pipeline([b"ZREM", b"z", *pairs[::4]], "ZRANGE z 0 -1")
+    assert "WRONGTYPE" in wire.call([b"EVAL", b"return redis.call('sunion', KEYS[1], KEYS[2])", b"2", b"{z}s", b"z"])
+    assert check_pages_of(servers) > 64
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+@pytest.mark.parametrize("in_script", [False, True])
+def test_a_refused_call_frees_its_collections_at_once(in_script: bool) -> None:
+    """Its memory is no longer counted, so it must not wait for the garbage collector, which runs rarely."""
+    servers = RedisServers(1, limits=(KvLimits(value_bytes_max=1000, transaction_bytes_max=20_000), LIMITS[1]))
+    wire, command = servers.connect(servers.nodes[1]), [b"COPY", b"{t}h", b"{t}copy"]
+    for first in range(0, 30, 10):
+        wire.call([b"HSET", b"{t}h", *(part for at in range(first, first + 10) for part in (b"%d" % at, bytes(1000)))])
+    gc.collect()
+    gc.disable()
+    try:
+        before = sum(isinstance(each, Collection) for each in gc.get_objects())
+        script = [b"EVAL", b"return redis.call(unpack(ARGV))", b"1", b"{t}"]
+        assert "limits.transaction_bytes_max" in wire.call(script + command if in_script else command)
+        assert before == sum(isinstance(each, Collection) for each in gc.get_objects())
+    finally:
+        gc.enable()

@@ -37,7 +37,7 @@ HELD_MEMBER_BYTES: Final = 200
 
 READ_COST_BYTES: Final = 384
 """What reading one member of an input in order counts for in `CostMeter.count_scan`. With the cost of the pages, a
-command can read about two million.
+command can read about 1.5 million.
 """
 LOOKUP_COST_BYTES: Final = 6144
 """What looking up one member in an input counts for in `CostMeter.count_scan`. It may decode a whole page."""
