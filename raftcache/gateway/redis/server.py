@@ -18,7 +18,7 @@ from raftcache.gateway.redis.commands import (
     strings,
     transactions,
 )
-from raftcache.gateway.redis.commands.collections import hashes, lists, sets, streams
+from raftcache.gateway.redis.commands.collections import hashes, lists, sets, sort, streams
 from raftcache.gateway.redis.commands.collections.sorted_sets import algebra, members, pops, ranges
 from raftcache.gateway.redis.commands.scripts import ScriptCommands
 from raftcache.gateway.redis.commands.server import auth, clients, config, general, slowlog
@@ -80,6 +80,7 @@ class RedisServer:
             *hashes.COMMANDS,
             *lists.COMMANDS,
             *sets.COMMANDS,
+            *sort.COMMANDS,
             *members.COMMANDS,
             *ranges.COMMANDS,
             *pops.COMMANDS,

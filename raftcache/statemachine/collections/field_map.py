@@ -77,10 +77,12 @@ class FieldMap:
         key, value = self._tree.item_at(rank)
         return key if self._tree.only_leaf() is not None else key[_HASH_BYTES:], value
 
-    def chunks(self) -> Iterator[Chunk]:
-        """Yields all fields with their values, a page at a time, as two lists. The map must not change meanwhile."""
+    def chunks(self, lo: int = 0, hi: int = -1) -> Iterator[Chunk]:
+        """Yields the fields at the positions `[lo, hi)` of the map's own order with their values, a page at a time, as two
+        lists. By default these are all. The map must not change meanwhile.
+        """
         hashed = self._tree.only_leaf() is None
-        for keys, values in self._tree.chunks(0, self._tree.count):
+        for keys, values in self._tree.chunks(lo, self._tree.count if hi < 0 else hi):
             yield _fields_of(keys) if hashed else keys, values
 
     def scan(self, cursor: int, count: int, bytes_max: int) -> tuple[int, list[bytes], list[bytes]]:

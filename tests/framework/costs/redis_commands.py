@@ -149,6 +149,8 @@ TEMPLATES = {
     "xread": "STREAMS [number number]...",
     "xinfo|stream": "{t}stream FULL COUNT 0",
     "xinfo|groups": "{t}stream",
+    "sort": "{t}list ALPHA [GET #]...",
+    "sort_ro": "{t}list [DESC]...",
     "del": "[key]...",
     "unlink": "[key]...",
     "exists": "[key]...",

@@ -171,6 +171,7 @@ class RedisCommand(Generic[AnyClient]):
         needs: Needs | None = None,
         access: str = "",
         reads_if: Callable[[list[bytes]], bool] | None = None,
+        reads_any_key_if: Callable[[list[bytes]], bool] | None = None,
     ) -> None:
         self.name = name
         """The name in lower case. A subcommand is written as `client|id`."""
@@ -193,6 +194,10 @@ class RedisCommand(Generic[AnyClient]):
         self.reads_if = reads_if
         """An optional function that returns whether the given arguments make a write-only command read its keys too, as
         the option GET does for SET.
+        """
+        self.reads_any_key_if = reads_any_key_if
+        """An optional function that returns whether the given arguments make the command read keys that they do not name,
+        as a pattern of SORT does. The user must then be allowed to read all keys.
         """
         self.run = run
         """Executes the command on the keys of one slot, and returns its reply."""

@@ -36,6 +36,9 @@ class KeyRights:
         """
         if self._all_keys:
             return ""
+        reads_any_key_if = command.reads_any_key_if
+        if reads_any_key_if is not None and not self.readable.everything and reads_any_key_if(arguments):
+            return f"read all keys in namespace '{self.namespace}'"
         last, reads_if = len(command.key_access) - 1, command.reads_if
         reads_all = reads_if is not None and reads_if(arguments)
         for place, key in enumerate(keys):

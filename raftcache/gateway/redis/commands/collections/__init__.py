@@ -10,6 +10,7 @@ something. A command whose work grows with its collection or its arguments is a 
 - `sorted_sets`: ZADD, ZRANGE, ZUNION and the other commands on sorted sets.
 - `streams`: XADD, XRANGE, XREAD and the other commands on streams.
 - `stream_arguments`: parses their ids and options.
+- `sort`: SORT and SORT_RO.
 - `unordered`: what hashes, sets and sorted sets share: their SCAN commands and random choice.
 - `replies`: builds long replies a page at a time.
 - `arguments`: checks and parses the arguments that several types share.

@@ -1,0 +1,245 @@
+"""SORT and SORT_RO, which sort the elements of a list, a set or a sorted set.
+
+Their options BY and GET take a *pattern*, in which an element replaces the first `*` to name another key. Such keys are not
+among the command's arguments. So a pattern needs a pinned database, which keeps all keys in one slot, and the right to
+read every key.
+
+Caveat: ALPHA compares bytes, as Redis does in the locale `C`.
+"""
+
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass, field
+from heapq import heappop, heappush
+from typing import Final
+
+from raftcache.errors import BatchTooLarge
+from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP
+from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
+from raftcache.gateway.redis.commands.collections.sorted_sets.scores import SCORE_BYTES_MAX, parse_score
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.execution.command_table import ONE_KEY, RedisCommand, Steps, in_steps, parse_integer
+from raftcache.gateway.redis.execution.slot_view import SlotView
+from raftcache.gateway.redis.protocol.replies import (
+    SHARDED_HINT,
+    SYNTAX_ERROR,
+    WRONGTYPE,
+    CommandError,
+    keyword,
+    refusal,
+)
+from raftcache.statemachine.collections.collection import Collection
+from raftcache.statemachine.collections.element_list import ElementList
+from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.sorted_set import SortedSet
+from raftcache.statemachine.model.limits import ASKED_KEY_BYTES_MAX
+from raftcache.statemachine.model.results import ValueType
+from raftcache.statemachine.model.slots import is_pinned
+
+ELEMENT_OVERHEAD_BYTES: Final = 140
+"""The memory that an element takes while it is sorted, beyond its bytes and those of its weight."""
+
+LOOKUP_COST_BYTES: Final = 2048
+"""What one use of a pattern counts for as work, in addition to the lengths of the pattern and the element."""
+
+_OPERANDS: Final = {b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
+"""How many arguments follow each option that has any."""
+
+_Weighted = tuple[float | bytes, bytes]
+"""The number or the bytes by which an element is sorted, and the element, which decides among equal weights."""
+
+
+@dataclass(slots=True)
+class _SortOptions:
+    """The options of one SORT command."""
+
+    descending: bool = False
+    alpha: bool = False
+    """Whether weights are compared as bytes, and not as numbers."""
+    sorts: bool = True
+    """False after a BY without `*`, which leaves the elements in the order of their collection."""
+    offset: int = 0
+    count: int = -1
+    """The most elements to return. A negative number means all."""
+    by: bytes | None = None
+    gets: list[bytes] = field(default_factory=list)
+    store: bytes | None = None
+
+
+def _options_in(arguments: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
+    """Yields each option of a SORT command in upper case, with its operands. One that lacks an operand is yielded as b""."""
+    at = 2
+    while at < len(arguments):
+        option = keyword(arguments[at])
+        end = at + 1 + _OPERANDS.get(option, 0)
+        yield option if end <= len(arguments) else b"", arguments[at + 1 : end]
+        at = end
+
+
+def _parse_options(arguments: list[bytes]) -> Generator[None, None, _SortOptions]:
+    """Returns the options of SORT or SORT_RO. Raises: `CommandError`."""
+    options = _SortOptions()
+    for option, operands in _options_in(arguments):
+        if option in (b"ASC", b"DESC"):
+            options.descending = option == b"DESC"
+        elif option == b"ALPHA":
+            options.alpha = True
+        elif option == b"LIMIT":
+            options.offset, options.count = max(0, parse_integer(operands[0])), parse_integer(operands[1])
+        elif option == b"BY":
+            options.by, options.sorts = operands[0], options.sorts and b"*" in operands[0]
+        elif option == b"GET":
+            options.gets.append(operands[0])
+        elif option == b"STORE" and keyword(arguments[0]) == b"SORT":
+            options.store = operands[0]
+        else:
+            raise CommandError(SYNTAX_ERROR)
+        yield
+    return options
+
+
+def _sort_keys(arguments: list[bytes]) -> list[bytes]:
+    """Returns the key that SORT sorts, followed by that of its last STORE if it has one."""
+    return [arguments[1], *[operands[0] for option, operands in _options_in(arguments) if option == b"STORE"][-1:]]
+
+
+def _has_pattern(arguments: list[bytes]) -> bool:
+    """Returns whether a SORT command reads keys that its arguments do not name."""
+    return any(option in (b"BY", b"GET") and b"*" in operands[0] for option, operands in _options_in(arguments))
+
+
+def _sort(view: SlotView, arguments: list[bytes]) -> Steps:
+    """Runs SORT or SORT_RO. Returns the sorted elements, or for each of them what the GET patterns find. With STORE these
+    replace another key as a list, and their number is returned.
+    """
+    options = yield from _parse_options(arguments)
+    if not is_pinned(view.call.namespace) and _has_pattern(arguments):
+        raise refusal(f"ERR BY and GET patterns of SORT may name keys of other slots. {SHARDED_HINT}")
+    item = view.look_up(arguments[1])
+    source = view.new_collection(ValueType.LIST) if item is None else item.collection
+    if source is None or source.value_type not in (ValueType.LIST, ValueType.SET, ValueType.ZSET):
+        raise CommandError(WRONGTYPE)
+    in_script = view.call.commands[view.position] is not arguments
+    if not options.sorts and source.value_type is ValueType.SET and (options.store is not None or in_script):
+        # Redis sorts here too, because what is stored must not depend on the arbitrary order of a set.
+        options.sorts, options.alpha, options.by = True, True, None
+    lo = min(options.offset, source.length())
+    hi = source.length() if options.count < 0 else min(source.length(), lo + options.count)
+    parts = _sorted(view, source, options, lo, hi) if options.sorts else _chunks(source, lo, hi, options.descending)
+    reply, stored = ReplyBuilder(view), ElementList(view.new_collection(ValueType.LIST))
+    for elements in parts:
+        for element in elements:
+            for pattern in options.gets or [b"#"]:
+                value = _look_up(view, pattern, element) if options.gets else element
+                if options.store is None:
+                    reply.add([value])
+                else:
+                    stored.push(value or b"", left=False)
+                if not (reply.count + stored.length()) % ELEMENTS_PER_STEP:
+                    yield
+        yield
+    if options.store is None:
+        return reply.finish()
+    view.save(options.store, stored.collection, b"sortstore")
+    return stored.length()
+
+
+def _chunks(source: Collection, lo: int, hi: int, descending: bool) -> Iterator[list[bytes]]:
+    """Yields the elements at the positions `[lo, hi)` of a list, set or sorted set, a page at a time. With `descending`
+    the positions of a list or a sorted set count from its end.
+    """
+    length = source.length()
+    if source.value_type is ValueType.LIST:
+        yield from ElementList(source).chunks(lo, hi, left=not descending)
+    elif source.value_type is ValueType.SET:
+        for members, _ in FieldMap(source).chunks(lo, hi):
+            yield members
+    else:
+        first, end = (length - hi, length - lo) if descending else (lo, hi)
+        for members, _ in SortedSet(source).chunks(first, end, reverse=descending):
+            yield members
+
+
+def _sorted(view: SlotView, source: Collection, options: _SortOptions, lo: int, hi: int) -> Iterator[list[bytes]]:
+    """Yields the elements that have the positions `[lo, hi)` once all of `source` is sorted, and empty lists in between,
+    wherever the work may pause. It is a heapsort, because a call of `list.sort` cannot pause.
+
+    Raises: `CommandError` if a weight is no number; `BatchTooLarge` if the elements do not fit into the memory.
+    """
+    heap: list[_Weighted] = []
+    held_bytes = 0
+    try:
+        for elements in _chunks(source, 0, source.length(), descending=False):
+            for element in elements:
+                weight = _weight_of(view, element, options)
+                size = ELEMENT_OVERHEAD_BYTES + len(element) + (len(weight) if isinstance(weight, bytes) else 0)
+                if size > view.meter.read_bytes_left():
+                    raise BatchTooLarge("sorting this key takes more memory than limits.batch_reply_bytes_max allows")
+                view.meter.count_read(size)
+                view.meter.count_scan(LOOKUP_COST_BYTES + size)
+                held_bytes += size
+                heappush(heap, (weight, element))
+                if not len(heap) % ELEMENTS_PER_STEP:
+                    yield []
+    except CommandError:
+        view.meter.release_read(held_bytes)
+        raise
+    first, end = (len(heap) - hi, len(heap) - lo) if options.descending else (lo, hi)
+    selected: list[bytes] = []
+    for position in range(end):
+        element = heappop(heap)[1]
+        if position >= first:
+            selected.append(element)
+        if not position % ELEMENTS_PER_STEP:
+            yield []
+    # The selected elements move into the reply or the stored list, which count them again.
+    view.meter.release_read(held_bytes)
+    if not options.descending:
+        selected.reverse()
+    while selected:
+        yield [selected.pop() for _ in range(min(ELEMENTS_PER_STEP, len(selected)))]
+
+
+def _weight_of(view: SlotView, element: bytes, options: _SortOptions) -> float | bytes:
+    """Returns the number or the bytes by which `element` is sorted. Raises: `CommandError` if that should be a number and
+    is none. A weight that BY does not find is 0, or with ALPHA below every other.
+    """
+    value = element if options.by is None else _look_up(view, options.by, element)
+    if options.alpha:
+        return b"" if options.by is None or value is None else b"+" + value
+    # Redis reads the number as a C string, which may be empty or begin with spaces.
+    number = (value or b"")[: SCORE_BYTES_MAX + 1].partition(b"\0")[0]
+    if not number:
+        return 0.0
+    number = number.lstrip() if len(number) <= SCORE_BYTES_MAX else number
+    return parse_score(number, "ERR One or more scores can't be converted into double")
+
+
+def _look_up(view: SlotView, pattern: bytes, element: bytes) -> bytes | None:
+    """Returns what a BY or GET pattern finds for `element`: the element itself for `#`, a field of a hash for a pattern like
+    `user:*->name`, and otherwise the value of a key. Returns None if there is none, or the key has another type.
+    """
+    view.meter.count_scan(LOOKUP_COST_BYTES + len(pattern) + len(element))
+    prefix, star, rest = pattern.partition(b"*")
+    if not star:
+        return element if pattern == b"#" else None
+    suffix, _, name = rest.partition(b"->")
+    key = prefix + element + (suffix if name else rest)
+    item = view.look_up(key) if len(key) <= ASKED_KEY_BYTES_MAX else None
+    if item is None or item.value_type is not (ValueType.HASH if name else ValueType.STRING):
+        return None
+    return item.value if item.collection is None else FieldMap(item.collection).get(name)
+
+
+COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
+    RedisCommand(
+        "sort",
+        -2,
+        "write denyoom movablekeys",
+        ONE_KEY,
+        in_steps(_sort),
+        find_keys=_sort_keys,
+        access="r w",
+        reads_any_key_if=_has_pattern,
+    ),
+    RedisCommand("sort_ro", -2, "readonly movablekeys", ONE_KEY, in_steps(_sort), reads_any_key_if=_has_pattern),
+]
