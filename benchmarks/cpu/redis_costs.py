@@ -5,13 +5,18 @@ the memory that the default limits assume, and the longer of the two stalls coun
 """
 
 import socket
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
+import redis
+
 from tests.framework.costs.measuring import Cost, bugs_of, cost_of, metered_cluster
+from tests.framework.costs.redis_collections import Stored, filling_of, representative_loads
 from tests.framework.costs.redis_commands import (
     END,
     TEMPLATES,
@@ -35,6 +40,9 @@ QUICK = Sizes(
     call_bytes=64 << 10,
     argument_bytes=2 << 20,
     command_bytes=1 << 20,
+    call_pages=300,
+    reply_bytes=64 << 10,
+    elements=500,
     script_arguments=400,
     repeats=3,
 )
@@ -44,7 +52,7 @@ TIMEOUT_SECONDS = 600
 
 def measure(root: Path, is_wanted: Callable[[str], bool], *, quick: bool) -> Iterator[tuple[str, Cost, str]]:
     """Yields the name and the cost of each wanted load, and how it ended. Raises: `RuntimeError` if a node logs a bug."""
-    if not any(is_wanted(f"redis {name}:") for name in [*TEMPLATES, "combined"]):
+    if not any(is_wanted(f"redis {name}:") for name in [*TEMPLATES, "combined", "collections"]):
         return
     with ExitStack() as stack:
         small = stack.enter_context(metered_cluster(root / "small", counts_calls=False, settings=_ports()))
@@ -58,8 +66,40 @@ def measure(root: Path, is_wanted: Callable[[str], bool], *, quick: bool) -> Ite
                 cost = replace(cost, cpu_ns=max(cost.cpu_ns, again.cpu_ns))
                 ending = "answered with more memory" if answered else "disconnected"
             yield f"redis {load.name}", cost, ending
+        if is_wanted("redis collections:"):
+            yield from _collection_costs(large, QUICK if quick else Sizes())
         if bugs := bugs_of(small.nodes[0]) + bugs_of(large.nodes[0]):
             raise RuntimeError(f"the node has logged bugs: {bugs}")
+
+
+def _collection_costs(cluster: Cluster, sizes: Sizes) -> Iterator[tuple[str, Cost, str]]:
+    """Yields the name, the cost and the first reply of the representative loads on large collections. Filling these is not
+    measured, and is repeated only after a load has changed their size.
+    """
+    usages: dict[str, tuple[Stored, object]] = {}
+    with redis.Redis(port=port_of(cluster, "redis"), socket_timeout=TIMEOUT_SECONDS, retry=None) as client:
+
+        def send(command: list[bytes], ending: list[str]) -> None:
+            began = time.monotonic()
+            try:
+                with client.pipeline(transaction=False) as pipeline:
+                    pipeline.execute_command(command[0].lower(), *command[1:]).execute()
+                ending.append("answered")
+            except redis.ResponseError as error:
+                ending.append(str(error).partition("caused error: ")[2][:70])
+            ending.append(f"after {time.monotonic() - began:.1f} s")
+
+        for shape in ("small", "large"):
+            for load, collections in representative_loads(shape, sizes):
+                for stored in collections:
+                    if usages.get(stored.key) != (stored, client.memory_usage(stored.key)):
+                        with socket.create_connection(
+                            ("127.0.0.1", port_of(cluster, "redis")), TIMEOUT_SECONDS
+                        ) as filler:
+                            _exchange(filler, encoded(list(filling_of(stored))))
+                        usages[stored.key] = stored, client.memory_usage(stored.key)
+                ending: list[str] = []
+                yield f"redis {load.name}", cost_of(cluster, partial(send, load.commands[0], ending)), " ".join(ending)
 
 
 def _ports() -> dict[str, object]:

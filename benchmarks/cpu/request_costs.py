@@ -2,7 +2,7 @@
 
 The loads are those of `tests/framework/costs`, at the full size that the limits allow. A stall is the CPU time of one event-loop iteration, so
 other programs on the machine add little to it. `python -m benchmarks.cpu.request_costs WORD ...` runs the RPCs, paths and Redis commands
-whose names contain one of the words. The names of the latter are like `redis mget:`, and `redis combined:`.
+whose names contain one of the words. The names of the latter are like `redis mget:`, `redis combined:` and `redis collections:`.
 """
 
 import sys

@@ -4,9 +4,10 @@ Work is counted in function calls, and memory by `tracemalloc`. The node's clock
 so its time budgets are budgets of calls. All limits are divided by `SCALE`, and so are the two bounds.
 """
 
+import re
 import sys
 import tracemalloc
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 
 import pytest
@@ -17,8 +18,18 @@ from raftcache.gateway.redis.commands import pubsub
 from raftcache.gateway.redis.execution import command_table
 from raftcache.gateway.redis.execution import limits as costs
 from raftcache.gateway.redis.protocol import parser
+from raftcache.statemachine.model.collection_records import GARBAGE, id_of_root
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
+from raftcache.statemachine.operations import PutCollection, WriteResult
+from tests.framework.costs.redis_collections import (
+    LINES,
+    Stored,
+    collection_loads,
+    encoded_collection,
+    filling_of,
+    representative_loads,
+)
 from tests.framework.costs.redis_commands import (
     END,
     PACED,
@@ -29,9 +40,10 @@ from tests.framework.costs.redis_commands import (
     command_of,
     encoded,
     encoded_for_listener,
+    in_script,
     loads_of,
 )
-from tests.framework.gateway.redis_servers import LONG_DEADLINE, RedisServers, Wire
+from tests.framework.gateway.redis_servers import DEFAULT_KIND, LONG_DEADLINE, RedisServers, Wire
 
 SCALE = 128
 CALLS_MAX = 1_200_000 // SCALE
@@ -52,7 +64,15 @@ SCALED = {
     "COPIED_BYTES_MAX": (1 << 30) // SCALE,
     "BACKLOG_BYTES_MAX": (32 << 20) // SCALE,
     "READ_STREAMS_MAX": 1000 // SCALE,
+    "CALL_PAGES_MAX": 12_000 // SCALE,
+    "SCAN_BYTES_MAX": (4 << 20) // SCALE,
+    "ORDERED_BYTES_MAX": (128 << 10) // SCALE,
     # The sizes of batches.
+    "SCAN_COUNT_MAX": 1000 // SCALE,
+    "ENCODED_AT_ONCE_MAX": 8,
+    "DELETED_AT_ONCE_MAX": 256 // SCALE,
+    "PAGES_PER_ENTRY_MAX": 4096 // SCALE,
+    "_SORTED_AT_ONCE_MAX": 64,
     "STEP_ARGUMENTS": 16,
     "AT_ONCE_MAX": 8,
     "IN_FLIGHT_MAX": 16,
@@ -64,6 +84,8 @@ SCALED = {
 """Constants of the modules in `PATCHED`, by name."""
 PATCHED = (
     "raftcache.gateway.redis.",
+    "raftcache.shard.cache.page_gc",
+    "raftcache.statemachine.tables.pages",
     "raftcache.statemachine.indexes.slot_index",
     "raftcache.statemachine.operations.ranges.keyspace",
 )
@@ -79,11 +101,14 @@ SIZES = Sizes(
     call_bytes=(4 << 20) // SCALE,
     argument_bytes=SCALED["ARGUMENT_BYTES_MAX"],
     command_bytes=SCALED["COMMAND_BYTES_MAX"],
+    call_pages=SCALED["CALL_PAGES_MAX"],
+    reply_bytes=(32 << 20) // SCALE,
+    elements=1_000_000 // SCALE,
     repeats=10,
 )
 LIMITS = (
     KvLimits(value_bytes_max=SIZES.value_bytes, transaction_bytes_max=SIZES.call_bytes),
-    GatewaySettings(batch_reply_bytes_max=(32 << 20) // SCALE, in_flight_bytes_max=(256 << 20) // SCALE),
+    GatewaySettings(batch_reply_bytes_max=SIZES.reply_bytes, in_flight_bytes_max=(256 << 20) // SCALE),
 )
 
 
@@ -117,8 +142,8 @@ def scaled() -> Iterator[None]:
         yield
 
 
-def one_node(turn_ns: int) -> RedisServers:
-    servers = RedisServers(1, settings=replace(LONG_DEADLINE, turn_ns=turn_ns), limits=LIMITS)
+def one_node(turn_ns: int, kind: str = DEFAULT_KIND) -> RedisServers:
+    servers = RedisServers(1, kind=kind, settings=replace(LONG_DEADLINE, turn_ns=turn_ns), limits=LIMITS)
     servers.by_node[servers.nodes[1]].services.topology.advertise("127.0.0.1:7404")
     return servers
 
@@ -126,6 +151,11 @@ def one_node(turn_ns: int) -> RedisServers:
 @pytest.fixture(scope="module")
 def servers(scaled: None) -> RedisServers:
     return one_node(TURN_NS)
+
+
+@pytest.fixture(scope="module")
+def collection_servers(scaled: None) -> RedisServers:
+    return one_node(TURN_NS, kind="pinned")
 
 
 def send(servers: RedisServers, data: bytes, *, cluster_port: bool = False) -> Reader:
@@ -164,7 +194,7 @@ def cost_of(servers: RedisServers, load: Load) -> Cost:
         servers.until(reader.is_done)
         for each in [reader, *others]:
             each.close()
-        servers.nodes.run()
+        servers.until(lambda: not servers.nodes[1].replica().machine.keys_in(GARBAGE))
         cost.memory_bytes = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -176,6 +206,24 @@ def cost_of(servers: RedisServers, load: Load) -> Cost:
         server.env.gateway.in_flight.bytes,
     ), load.name
     return cost
+
+
+def with_collections(servers: RedisServers, loads: Iterable[tuple[Load, list[Stored]]]) -> Iterator[Load]:
+    """Yields each load once its collections are stored. Writing their pages directly is a hundred times faster than commands."""
+    node = servers.nodes[1]
+    namespace, table = servers.by_node[node].services.databases.existing()[0].number, node.replica().machine.table
+    revisions: dict[Stored, int] = {}
+    for load, collections in loads:
+        for stored in collections:
+            key, built = stored.key.encode(), encoded_collection(stored)
+            entry = table.stored(key, namespace)
+            if entry is None or entry.mod_revision != revisions.get(stored):
+                root = built.root.replace(id_of_root(built.root), table.revision.to_bytes(16, "big"), 1)
+                result = servers.nodes.ask(node, PutCollection(key, root, built.spliced, namespace=namespace)).result
+                assert isinstance(result, WriteResult), result
+                revisions[stored] = result.revision
+        servers.until(lambda: not node.replica().machine.keys_in(GARBAGE))
+        yield load
 
 
 def too_costly(servers: RedisServers, loads: Iterator[Load]) -> dict[str, Cost]:
@@ -208,6 +256,8 @@ def test_the_full_sizes_are_the_real_limits() -> None:
         limits.transaction_bytes_max,
         parser.ARGUMENT_BYTES_MAX,
         parser.COMMAND_BYTES_MAX,
+        costs.CALL_PAGES_MAX,
+        GatewaySettings().batch_reply_bytes_max,
     )
 
 
@@ -223,12 +273,53 @@ def test_every_template_is_a_valid_command() -> None:
     }
 
 
-@pytest.mark.slow
 @pytest.mark.interpreted
-@pytest.mark.parametrize("name", TEMPLATES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.long if name in LINES else pytest.mark.slow) for name in TEMPLATES]
+)
 def test_a_command_is_done_in_short_steps_and_little_memory(servers: RedisServers, name: str) -> None:
     """Each command stays within the bounds with its worst arguments: alone, pipelined, in MULTI and in a script."""
     assert {} == too_costly(servers, loads_of(name, SIZES))
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted
+def test_a_collection_of_many_elements_is_handled_in_short_steps(collection_servers: RedisServers) -> None:
+    """The commands stay within the bounds on a collection of the most elements, and so does the commit of their changes."""
+    loads = representative_loads("small", SIZES)
+    assert {} == too_costly(collection_servers, with_collections(collection_servers, loads))
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+@pytest.mark.parametrize("name", LINES)
+def test_every_shape_of_collection_is_handled_in_short_steps(collection_servers: RedisServers, name: str) -> None:
+    """Each command stays within the bounds on many, long and large elements: alone, in MULTI and in a script."""
+    assert {} == too_costly(collection_servers, with_collections(collection_servers, collection_loads(name, SIZES)))
+
+
+@pytest.mark.interpreted
+def test_a_script_pauses_within_a_long_command(collection_servers: RedisServers) -> None:
+    """A command that a script calls is done in the same steps as one that a client sends."""
+    load = Load("script", [in_script([b"LRANGE", b"{t}list", b"0", b"-1"], 1)])
+    loads = with_collections(collection_servers, [(load, [Stored("{t}list", "small", SIZES)])])
+    assert {} == too_costly(collection_servers, loads)
+
+
+@pytest.mark.long
+def test_every_line_is_a_valid_command_on_its_collections() -> None:
+    """A load that meets another type or is malformed would prove nothing. The benchmark's commands create the collections."""
+    servers, sizes = RedisServers(1, kind="pinned"), replace(SIZES, elements=20)
+    wire = servers.connect(servers.nodes[1])
+    for name in LINES:
+        load, collections = next(collection_loads(name, sizes))
+        wire.pipeline("FLUSHDB", *[command for stored in collections for command in filling_of(stored)])
+        assert len(collections) == wire.call("DBSIZE")
+        reply = wire.call(load.commands[0])
+        assert not isinstance(reply, str) or re.search("process more|allows|smaller than|not a float", reply), (
+            name,
+            reply,
+        )
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ pipelined, in MULTI and in a script. `combined_loads` adds those whose cost come
 together. `tests/costs/test_redis_commands.py` runs them at reduced sizes and counts their work.
 `benchmarks/cpu/request_costs.py` runs them at full size on a real node.
 
-In a template, a word in lower case is a placeholder (see `_argument`), and `...` repeats the words in brackets before
+In a template, a word in lower case is a placeholder (see `argument_of`), and `...` repeats the words in brackets before
 it.
 """
 
@@ -279,6 +279,10 @@ class Sizes:
     call_bytes: int = 4 << 20
     argument_bytes: int = 20 << 20
     command_bytes: int = 64 << 20
+    call_pages: int = 12_000
+    reply_bytes: int = 32 << 20
+    elements: int = 1_000_000
+    """The number of elements of a large collection. No limit bounds it."""
     script_arguments: int = 7_990
     """The most arguments of a command that a script calls. Lua passes no more to a function."""
     repeats: int = 150
@@ -337,16 +341,16 @@ def loads_of(name: str, sizes: Sizes) -> Iterator[Load]:
     yield load("alone", [one])
     yield load("with an oversized argument", [[*one[: max(1, len(one) - 1)], b"9" * sizes.argument_bytes]])
     yield load("pipelined", [one] * times)
-    yield load("in MULTI", _multi([one] * times))
-    yield load("in a script", [_in_script(one, sizes.repeats)])
+    yield load("in MULTI", in_multi([one] * times))
+    yield load("in a script", [in_script(one, sizes.repeats)])
     if "..." not in TEMPLATES[name]:
         return
     most = sizes.arguments if name in PACED else sizes.step_arguments
     repeated = command_of(name, sizes, "repeated", most)
     yield load("the same argument", [repeated])
-    yield load("the same argument in MULTI", _multi([repeated]))
+    yield load("the same argument in MULTI", in_multi([repeated]))
     yield load(
-        "the same argument in a script", [_in_script(command_of(name, sizes, "repeated", sizes.script_arguments), 2)]
+        "the same argument in a script", [in_script(command_of(name, sizes, "repeated", sizes.script_arguments), 2)]
     )
     # Each pattern is compiled in a step of its own, and the most that are allowed would take minutes.
     has_patterns = "[pattern]" in TEMPLATES[name]
@@ -359,7 +363,7 @@ def loads_of(name: str, sizes: Sizes) -> Iterator[Load]:
         yield load("keys of one slot", [command_of(name, sizes, "one slot", min(most, step * sizes.call_keys))])
         yield load(
             "keys of one slot in a script",
-            [_in_script(command_of(name, sizes, "one slot", min(sizes.script_arguments, step * sizes.call_keys)), 2)],
+            [in_script(command_of(name, sizes, "one slot", min(sizes.script_arguments, step * sizes.call_keys)), 2)],
         )
 
 
@@ -368,15 +372,15 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     key, value, many = sizes.large_key, bytes(sizes.value_bytes), range(sizes.step_arguments - 1)
     stored = [[b"SET", key, value], [b"SET", b"{t}", value], [b"SET", b"{t}s", b"1"]]
     commands = range(sizes.command_bytes // 256)
-    yield Load("MULTI: the most writes", _multi([[b"SET", b"%d" % number, b""] for number in commands]))
-    yield Load("MULTI: the most commands without keys", _multi([[b"PING"] for _ in commands]))
-    yield Load("MULTI: the most reads of one slot", _multi([[b"GET", b"{t}s"]] * (sizes.call_arguments // 2)), stored)
-    yield Load("MULTI: changes of one value", _multi([[b"SETRANGE", b"{t}", b"1", b"x"]] * len(many) * 2), stored)
+    yield Load("MULTI: the most writes", in_multi([[b"SET", b"%d" % number, b""] for number in commands]))
+    yield Load("MULTI: the most commands without keys", in_multi([[b"PING"] for _ in commands]))
+    yield Load("MULTI: the most reads of one slot", in_multi([[b"GET", b"{t}s"]] * (sizes.call_arguments // 2)), stored)
+    yield Load("MULTI: changes of one value", in_multi([[b"SETRANGE", b"{t}", b"1", b"x"]] * len(many) * 2), stored)
     copies = [[[b"COPY", key, b"{t}%d" % number], [b"SETRANGE", b"{t}%d" % number, b"1", b"x"]] for number in many[::4]]
-    yield Load("MULTI: copies of one value", _multi([command for pair in copies for command in pair]), stored)
+    yield Load("MULTI: copies of one value", in_multi([command for pair in copies for command in pair]), stored)
     yield Load("script: the same value in its reply", [[b"EVAL", _echoing(sizes, 24), b"0"]])
     yield Load("script: a reply beyond the limit", [[b"EVAL", _echoing(sizes, 40), b"0"]])
-    yield Load("script: the largest reply of a call", [_in_script([b"MGET", *[key] * 15], 2)], stored)
+    yield Load("script: the largest reply of a call", [in_script([b"MGET", *[key] * 15], 2)], stored)
     yield Load("MGET: the largest reply of one slot", [[b"MGET", *[key] * 15], [b"MGET", *[key] * 31]], stored)
     pages = [b"page%d" % number for number in range(64)]
     yield Load("MGET: large values of many slots", [[b"MGET", *pages * 4]], [[b"SET", each, value] for each in pages])
@@ -422,10 +426,10 @@ def command_of(name: str, sizes: Sizes, shape: str, count: int) -> Command:
     keys of `one slot`. Repeated and largest keys have the largest value stored.
     """
     fixed, _, rest = TEMPLATES[name].partition("[")
-    command = name.upper().encode().split(b"|") + [_argument(word, sizes, "largest", 0) for word in fixed.split()]
+    command = name.upper().encode().split(b"|") + [argument_of(word, sizes, "largest", 0) for word in fixed.split()]
     words, size, number = rest.removesuffix("]...").split(), _bytes_of(command), 0
     while words:
-        group = [_argument(word, sizes, shape, number) for word in words]
+        group = [argument_of(word, sizes, shape, number) for word in words]
         size, number = size + _bytes_of(group), number + 1
         if number > 1 and (len(command) + len(group) > count or size > sizes.command_bytes):
             break
@@ -438,7 +442,8 @@ def command_of(name: str, sizes: Sizes, shape: str, count: int) -> Command:
     return command
 
 
-def _argument(word: str, sizes: Sizes, shape: str, number: int) -> bytes:
+def argument_of(word: str, sizes: Sizes, shape: str, number: int) -> bytes:
+    """Returns the argument for a word of a template in its repetition `number`. `shape` is as in `command_of`."""
     largest, number = shape == "largest", 0 if shape == "repeated" else number
     match word:
         case "key" if shape in ("largest", "repeated"):
@@ -474,11 +479,13 @@ def _bytes_of(arguments: list[bytes]) -> int:
     return sum(48 + len(each) for each in arguments)
 
 
-def _multi(commands: list[Command]) -> list[Command]:
+def in_multi(commands: list[Command]) -> list[Command]:
+    """Returns the commands between MULTI and EXEC."""
     return [[b"MULTI"], *commands, [b"EXEC"]]
 
 
-def _in_script(command: Command, times: int) -> Command:
+def in_script(command: Command, times: int) -> Command:
+    """Returns a script that calls the command that many times."""
     return [b"EVAL", _LOOP, b"1", b"{t}", b"%d" % times, *command]
 
 
