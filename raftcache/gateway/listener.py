@@ -147,6 +147,8 @@ class ClientLimiter:
         self.on_bug = on_bug
         self.in_flight = 0
         """The number of calls and streams that have not ended. The protocol servers update it."""
+        self.blocked = 0
+        """The number of Redis clients that wait in a command such as BLPOP. They do not count in `in_flight`."""
         self.request_bytes = 0
         """The request bytes of the unary calls that the handlers have not finished, including calls that the client has
         cancelled.

@@ -92,6 +92,18 @@ class LeaderReader:
         machine.namespaces.count_get(namespace, hit=result.entry is not None)
         return result.entry
 
+    def peek(self, key: bytes, namespace: int) -> KeyEntry | None:
+        """Returns the entry of `key` as it is stored now, even if it is due to expire, or None if it is absent. The read
+        counts for nothing, and no reply may depend on it.
+
+        Raises: `Unavailable` if the replica no longer leads or its state is damaged.
+        """
+        self.check_leader()
+        try:
+            return self._machine.table.stored(key, namespace)
+        except (Corruption, StateLost, UnsupportedVersion) as error:
+            raise self._stop_replica(error) from error
+
     def page(self, owner: KeyEntry, namespace: int, page_key: bytes) -> bytes | None:
         """Returns the page under `page_key` of the collection that `get` has returned as `owner` from `namespace`.
         Returns None if that key has been written or removed since, so that its pages may be those of another version.

@@ -146,6 +146,7 @@ def build_listeners(
         on_refused=telemetry.client_refused,
         on_bug=telemetry.request_failed,
     )
+    telemetry.metrics.count_blocked_clients = lambda: clients.blocked
     grpc = partial(
         build_grpc_server,
         config.grpc.server,

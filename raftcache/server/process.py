@@ -67,7 +67,6 @@ from raftcache.storage.lmdb.open_envs import OpenEnvironments
 from raftcache.storage.lmdb.records import LmdbConfig
 from raftcache.storage.lmdb.state import lmdb_state_store
 from raftcache.storage.state.store import StateConfig, StateStore
-from raftcache.telemetry.logging import EventLogger
 from raftcache.telemetry.loop_lag import LoopLagMonitor
 from raftcache.telemetry.metrics import NodeCollector, render
 from raftcache.telemetry.observer import TelemetryObserver
@@ -375,7 +374,7 @@ class NodeProcess:
         metrics, observer = telemetry.metrics, telemetry.observer
         metrics.registry.register(
             NodeCollector(
-                lambda: self._sample(node, network, telemetry.log),
+                lambda: self._sample(node, network, telemetry),
                 version=VERSION,
                 build=BUILD,
                 shard_metrics_max=config.telemetry.shard_metrics_max,
@@ -463,13 +462,14 @@ class NodeProcess:
             await admin.serve_supervisor(inherited_socket())
         return admin, address
 
-    def _sample(self, node: Node, network: PeerNetwork, log: EventLogger) -> NodeSample:
+    def _sample(self, node: Node, network: PeerNetwork, telemetry: NodeTelemetry) -> NodeSample:
         """Returns the node's current metrics for a Prometheus scrape, including memory, lost log lines and certificate
         expiry.
         """
         sample = sample_node(node, network, self._disk.free_bytes(self._config.node.data_dir))
         sample.memory_limit_bytes, sample.memory_free_bytes = self._memory.limit_bytes, self._memory.free_bytes()
-        sample.log_lines_lost = log.lost
+        sample.log_lines_lost = telemetry.log.lost
+        sample.blocked_clients = telemetry.metrics.count_blocked_clients()
         self._access.add_to_sample(sample)
         sample.certificate_expiries = {
             port: expiry.not_after.timestamp() for port, expiry in self._certificates.expiries.items()

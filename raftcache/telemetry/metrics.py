@@ -75,6 +75,7 @@ class Metrics:
         "_rpc_seconds",
         "apply_seconds",
         "checkpoints",
+        "count_blocked_clients",
         "lmdb_commit_seconds",
         "loop_lag",
         "raft_commit_seconds",
@@ -106,6 +107,8 @@ class Metrics:
         self.checkpoints = _labeled_counters(names.CHECKPOINTS, registry, "ok", "failed")
         self.snapshots_sent = _labeled_counters(names.SNAPSHOTS_SENT, registry, "ok", "failed")
         self.snapshots_received = _labeled_counters(names.SNAPSHOTS_RECEIVED, registry, "ok", "refused")
+        self.count_blocked_clients: Callable[[], int] = lambda: 0
+        """A function that returns the number of blocked Redis clients. It is set when the client ports are built."""
         self._events = _labeled_counters(names.EVENTS_TOTAL, registry, *names.EVENTS)
         self._rpc_handled: dict[tuple[str, str], int] = {}
         self._rpc_seconds: dict[str, FastHistogram] = {}
@@ -244,6 +247,7 @@ _NODE_METRICS: tuple[tuple[Metric, Callable[[NodeSample], float]], ...] = (
     (names.REPLICAS_QUIESCED, lambda node: node.replicas_quiesced),
     (names.LOCKS, lambda node: node.locks),
     (names.LOCK_WAITS, lambda node: node.lock_waits),
+    (names.REDIS_BLOCKED_CLIENTS, lambda node: node.blocked_clients),
     (names.JOBS_OPEN, lambda node: node.jobs_open),
     (names.JOBS_STALLED, lambda node: node.jobs_stalled),
     (names.READS_REDIRECTED, lambda node: node.reads_redirected),

@@ -443,6 +443,7 @@ RPC_HANDLED = _counter(
 RPC_SECONDS = _duration_histogram("raftcache_rpc_duration_seconds", "Duration of a call on the node.", "method")
 RPC_INFLIGHT = _gauge("raftcache_rpc_inflight", "Operations accepted and not yet completed.")
 RPC_INFLIGHT_BYTES = _gauge("raftcache_rpc_inflight_bytes", "Bytes of operations accepted and not yet completed.")
+REDIS_BLOCKED_CLIENTS = _gauge("raftcache_redis_blocked_clients", "Redis clients that wait in a command such as BLPOP.")
 RPC_FORWARDED = _scraped_counter(
     "raftcache_rpc_forwarded_total", "Operations forwarded to the node that leads their shard."
 )

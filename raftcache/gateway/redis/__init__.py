@@ -11,6 +11,7 @@ Imports point down this list:
 - `server`: builds the parts below, and drives them from the event loop.
 - `connection`: reads the commands of one connection, and writes its replies.
 - `commands`: the Redis commands, one module per group.
+- `blocking`: makes commands such as BLPOP wait for their keys.
 - `dispatch`: takes a client's commands to the leaders of their slots, in order and at most once.
 - `state`: the state of one client, and what the clients of a node share, such as pub/sub.
 - `lua`: runs scripts in a child process.

@@ -4,7 +4,8 @@ Rules of this file:
 - Clients resend the commands that a closed connection left without reply. So a connection that closes gracefully first
   replies to everything that it has received.
 - Complete commands that have arrived are run even if the client has disconnected. The connection counts against the
-  limits of its listener until the last of them has started.
+  limits of its listener until the last of them has started. A blocking command, and all behind it, are dropped instead.
+- A blocked client's socket is always read, because its end may come behind any amount of further commands.
 - Many clients send a whole pipeline before they read. While a client reads no replies, its commands are received but
   not started. `ClientLimiter` evicts the client if they take too much memory.
 - An idle connection stays open, because pools keep theirs for hours. TCP keepalive detects clients that have vanished.
@@ -147,6 +148,7 @@ class RedisConnection(ClientSocket):
         replies, which TLS does not allow.
         """
         self._eof_received = True
+        self._hang_up()
         self.request_turn()
         # TLS has no half-closed connections.
         return self.is_open() and not self._tls
@@ -164,6 +166,7 @@ class RedisConnection(ClientSocket):
         """Handles the end of the socket. Complete commands that have arrived are still run, unless the connection was
         closing anyway; it is removed from its listener after that.
         """
+        self._hang_up()
         transport, self._transport, self._writable = self._transport, None, True
         self.client.services.connected.pop(self.client.id, None)
         if transport is None or self._quitting:
@@ -171,6 +174,11 @@ class RedisConnection(ClientSocket):
         elif exc is not None and not self._tls:
             self._read_remaining_input(transport)
         self.request_turn()
+
+    def _hang_up(self) -> None:
+        """Notes that the client may no longer read replies, and ends its blocking command."""
+        self.hung_up = True
+        self.client.interrupt_blocking()
 
     def _read_remaining_input(self, transport: Any) -> None:
         """Feeds the parser the bytes that the kernel received before the socket failed. This works because the
@@ -233,6 +241,7 @@ class RedisConnection(ClientSocket):
         if not starved and self._writable and client.is_ready():
             self.request_turn()
         reading = starved or not self._writable or self._parser.waiting_bytes < READ_AHEAD_BYTES_MAX
+        reading = reading or client.blocking is not None
         if self._sign_in_deadline_ns:
             reading = starved or self._parser.waiting_bytes < UNAUTHENTICATED_READ_AHEAD_BYTES_MAX
             self._unauthenticated_reply_bytes += len(replies)
@@ -300,10 +309,13 @@ class RedisConnection(ClientSocket):
             self._listener.limiter.anonymous.pop(self, None)
         return True
 
+    def _own_bytes(self) -> int:
+        """Returns the memory of this connection's input, commands and transaction, without the transport's buffer."""
+        return self._parser.held_bytes() + self.client.held_bytes + self.client.transaction.held_bytes
+
     def _report_memory(self) -> None:
         """Reports the memory of this connection's buffers, commands and transaction to the `ClientLimiter`."""
-        held = self.buffered_bytes() + self._parser.held_bytes()
-        held += self.client.held_bytes + self.client.transaction.held_bytes
+        held = self.buffered_bytes() + self._own_bytes()
         self._listener.limiter.charge(held - self.held_bytes)
         self.held_bytes = held
 
@@ -347,7 +359,7 @@ class RedisConnection(ClientSocket):
             self._abort_unauthenticated(f"it has had {SIGN_IN_TIMEOUT_NS // NS_PER_SECOND} s")
         elif self._listener.stopping and now_ns - self._draining_since_ns > DRAIN_TIMEOUT_NS:
             self.quit()
-        elif self.held_bytes or self._closed_ns:
+        elif self._closed_ns or self.held_bytes > (0 if self.client.blocking is None else self._own_bytes()):
             # The transport does not say when its buffer has drained.
             self.request_turn()
 
@@ -357,7 +369,12 @@ class RedisConnection(ClientSocket):
         self.abort()
 
     def close_gracefully(self, now_ns: int) -> None:
-        """Closes the connection at the client's next pause outside a transaction."""
+        """Closes the connection at the client's next pause outside a transaction. If the node stops, a blocked client
+        gets nil.
+        """
+        if self._listener.stopping:
+            self.stopping = True
+            self.client.interrupt_blocking()
         self._draining_since_ns = self._draining_since_ns or now_ns
         self.request_turn()
 
@@ -373,6 +390,7 @@ class RedisConnection(ClientSocket):
         """Closes the connection at once, and drops the replies that are not sent yet."""
         self._turn_requested = False  # A turn that raised has left it set.
         self._quitting = True
+        self._hang_up()
         if self._transport is not None:
             self._transport.abort()
         elif not self.lost:

@@ -7,6 +7,9 @@ what does not fit to the next turn.
 
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
+from raftcache.gateway.redis.blocking.blocked_clients import BlockedClients
+from raftcache.gateway.redis.blocking.messages import WAITERS_TOPIC
+from raftcache.gateway.redis.blocking.registry import WaiterRegistry
 from raftcache.gateway.redis.commands import (
     bitmaps,
     cluster,
@@ -59,6 +62,7 @@ class RedisServer:
         self.env: RedisEnv = env
         self.services: RedisServices = RedisServices(env, catalog)
         self.dispatcher: Dispatcher = Dispatcher(self.services)
+        self._blocked = BlockedClients(env, self.dispatcher)
         self._connections = ConnectionScheduler(env)
         self._interpreter = LuaInterpreter(
             gateway.clock,
@@ -104,6 +108,9 @@ class RedisServer:
         self._cluster_table.add(self.commands + cluster.COMMANDS)
         self._executor = LeaderExecutor(gateway, relay, self.table, env.schedule, limiter.on_bug, settings.turn_ns)
         relay.handlers[leader_call.TOPIC] = self._executor.on_call
+        self._waiters = WaiterRegistry(env)
+        self._executor.on_written = self._waiters.on_written
+        relay.handlers[WAITERS_TOPIC] = self._waiters.on_update
 
     def connect(self, listener: ClientListener) -> RedisConnection:
         """Creates the connection for a new client of the port that imitates a standalone Redis server."""
@@ -123,7 +130,9 @@ class RedisServer:
         """Creates the state of a newly connected Redis client, with the next client id."""
         stats = self.env.stats
         stats.connections_total += 1
-        return RedisClient(self.services, self.dispatcher, self.table, connection, stats.connections_total)
+        return RedisClient(
+            self.services, self.dispatcher, self.table, connection, stats.connections_total, self._blocked.start
+        )
 
     def _on_turn(self) -> None:
         """Does the Redis server's pending work of one event-loop iteration: it reads and answers connections, sends
@@ -134,6 +143,7 @@ class RedisServer:
         self.env.scheduled = False
         if self._connections.ready:
             self.env.schedule()
+        self._blocked.turn()
         self.dispatcher.turn()
         self._executor.turn()
         self._speculator.flush()

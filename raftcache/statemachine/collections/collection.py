@@ -123,6 +123,11 @@ def decode_collection(root: bytes, source: PageSource, page_bytes: int) -> Colle
     return collection
 
 
+def length_of_root(root: bytes) -> int:
+    """Returns the number of elements of the collection with this encoded root. It reads no page."""
+    return decode_collection(root, PageSource(), 0).length()
+
+
 def events_of_root(root: bytes) -> list[bytes]:
     """Returns the names of the keyspace events, such as `hset`, of the write that has stored this root of a collection."""
     events: list[bytes] = decode_fields(root[ROOT_HEAD.size :])[0]

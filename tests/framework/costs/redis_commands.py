@@ -205,6 +205,7 @@ TEMPLATES = {
     "client|info": "",
     "client|list": "ID [number]...",
     "client|kill": "[ADDR word]...",
+    "client|unblock": "1 ERROR",
     "client|reply": "ON",
     "slowlog|get": "-1",
     "slowlog|len": "",

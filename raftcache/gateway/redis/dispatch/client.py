@@ -1,8 +1,8 @@
 """Starts the commands of one Redis client, and returns their replies in the order of the commands.
 
-Commands on keys run concurrently, as far as `slot_queues` allows. Every other command runs exclusively: it waits for
-the replies of the earlier commands, and later commands wait for its reply. So it may change the client's state, and it
-sees the effect of every earlier command.
+Commands on keys run concurrently, as far as `slot_queues` allows. Every other command, and every blocking one, runs
+exclusively: it waits for the replies of the earlier commands, and later commands wait for its reply. So it may change the
+client's state, and it sees the effect of every earlier command.
 
 A command with many arguments is started in steps, and later commands wait for its reply too.
 
@@ -27,6 +27,7 @@ from raftcache.gateway.redis.execution.command_table import (
     DeferredReply,
     Needs,
     RedisCommand,
+    Wait,
     slots_of,
 )
 from raftcache.gateway.redis.execution.limits import check_reply_bytes, command_memory
@@ -34,6 +35,7 @@ from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, argumen
 from raftcache.gateway.redis.execution.slot_sizes import check_multi_slot_write
 from raftcache.gateway.redis.protocol.replies import (
     CROSSSLOT,
+    NULL_ARRAY,
     CommandError,
     EncodedReply,
     array,
@@ -96,6 +98,7 @@ class RedisClient(ClientState):
         table: CommandTable,
         connection: ClientSocket,
         number: int,
+        start_blocking: Callable[["RedisClient", CommandCall, Wait, PendingReply], None],
     ) -> None:
         super().__init__(services.env, connection, number)
         settings, limits = services.env.settings, services.env.limiter.limits
@@ -129,8 +132,11 @@ class RedisClient(ClientState):
         """The pending reply of the command that runs exclusively, or waits to do so. No later command starts
         meanwhile.
         """
-        self._blocked_call: CommandCall | None = None
+        self._exclusive_call: CommandCall | None = None
         """The exclusive command that waits for the earlier commands to finish."""
+        self._exclusive_wait: Wait | None = None
+        """How that command waits for its keys, if it is a blocking one."""
+        self._start_blocking = start_blocking
         self._replies_off = False
         """Whether CLIENT REPLY OFF is in effect."""
         self._skips_reply = False
@@ -167,6 +173,8 @@ class RedisClient(ClientState):
         """
         if not self.access.refresh():
             return False
+        if self.blocking is not None:
+            self.blocking.check_rights()
         if self.access.revoked:
             self.unsubscribe_all()
             self.connection.quit()
@@ -180,6 +188,16 @@ class RedisClient(ClientState):
             for arguments in commands:
                 command = self.table.find(arguments)
                 self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), self.namespace)
+
+    def interrupt_blocking(self) -> None:
+        """Ends the client's blocking command, if it has one, because the client has hung up or the node stops. The latter
+        gives it nil. A client that has hung up gets no reply, and its later commands are dropped, as in Redis.
+        """
+        blocking = self.blocking
+        if blocking is not None:
+            if self.connection.hung_up:
+                self.connection.quit()
+            blocking.end(EncodedReply(b"") if self.connection.hung_up else NULL_ARRAY)
 
     # --- Commands -----------------------------------------------------------------------------------------------------
 
@@ -299,9 +317,11 @@ class RedisClient(ClientState):
         command = call.command
         if self.transaction.open and command.in_multi != "now":
             return self._queue(call, pending)
-        if command.serve is not None:
-            self._exclusive, self._blocked_call = pending, call
-            self._maybe_run_blocked()
+        wait = None if command.waits is None else command.waits(call.arguments)
+        if command.serve is not None or wait is not None:
+            pending.blocks = wait is not None
+            self._exclusive, self._exclusive_call, self._exclusive_wait = pending, call, wait
+            self._maybe_run_exclusive()
         elif len(call.keys) == 1 and (command.native_op is not None or command.split is None):
             self.slot_queues.add(_SingleKeyRequest(self, call, pending))
         else:
@@ -359,14 +379,18 @@ class RedisClient(ClientState):
         """
         self.complete(pending, multi_slot.replies[0])
 
-    def _maybe_run_blocked(self) -> None:
+    def _maybe_run_exclusive(self) -> None:
         """Runs the command that waits to run alone on this node, such as SELECT or EXEC, if all earlier commands of the
         client have finished.
         """
-        call, pending = self._blocked_call, self._exclusive
+        call, pending = self._exclusive_call, self._exclusive
         if call is not None and pending is not None and self._running_count == 1:
-            self._blocked_call = None
-            self.serve(call, partial(self._complete_with_value, pending))
+            self._exclusive_call = None
+            wait = self._exclusive_wait
+            if wait is None:
+                self.serve(call, partial(self._complete_with_value, pending))
+            else:
+                self._start_blocking(self, call, wait, pending)
 
     def serve(self, call: CommandCall, done: Callable[[object], None]) -> None:
         """Runs a command that this node serves itself, such as PING or SCAN. It calls `done` with the unencoded reply
@@ -446,8 +470,8 @@ class RedisClient(ClientState):
         self.charge(len(reply) - pending.request_bytes)
         if pending is self._exclusive:
             self._exclusive = None
-        elif self._blocked_call is not None:
-            self._maybe_run_blocked()
+        elif self._exclusive_call is not None:
+            self._maybe_run_exclusive()
 
 
 def on_rejected(client: RedisClient, name: bytes, error: CommandError | RaftCacheError) -> object:

@@ -9,7 +9,7 @@ Rules of this file:
   one fails, or their revisions show that they were served out of order, it is sent to the leader instead.
 - Each write has a sequence number in a session of this node. Once the outcome of an attempt is unknown, the write is
   *in doubt*: it keeps its number, and only a result from the log ends the doubt. If none comes by the deadline, the
-  client gets UNCERTAIN.
+  client gets UNCERTAIN. A blocking command has no such deadline, because its element would be lost.
 - A refused write that is not in doubt releases its number, so that it does not block the session's window.
 - A request is sent again only after a refusal without effect, or if its leader has changed or is silent (see
   `attempts`).
@@ -73,7 +73,7 @@ RIGHTS_VALID_NS: Final[int] = NS_PER_SECOND
 """How long a command may wait to be sent before its user's rights are checked again. The commands of one transaction on
 thousands of slots can wait for minutes.
 """
-_OTHER_KIND: Final = {"redis": "other kind"}
+OTHER_KIND: Final = {"redis": "other kind"}
 """The metadata of the error for a request that was made for a pinned database and finds a sharded one, or the reverse."""
 
 
@@ -339,6 +339,9 @@ class Dispatcher:
         operation of the state machine is submitted as that. Otherwise the Redis commands themselves go to the leader,
         which runs them.
         """
+        if slot_request.blocking and slot_request.is_withdrawn():
+            self._fail(slot_request, Unavailable("the client no longer waits"))
+            return
         deadline_ns, stamp, client = (
             slot_request.begun_ns + self._timeout_ns,
             _session_stamp(slot_request),
@@ -536,6 +539,7 @@ class Dispatcher:
             self._gateway.authorizer.deny(slot_request.client.connection.login, "redis.eval", result.forbidden)
         if result.messages:
             self._services.pubsub.publish_in_background(result.messages)
+        slot_request.wait_hint = result.wait_hint
         self._succeed(slot_request, result.replies)
 
     def _on_error(self, slot_request: SlotRequest, error: RaftCacheError) -> None:
@@ -559,6 +563,9 @@ class Dispatcher:
             ):
                 # The session stores these errors as results, so every attempt is refused alike.
                 slot_request.in_doubt = False
+            elif slot_request.blocking and isinstance(error, (QuotaExceeded, NamespaceNotFound)):
+                # A leader call that is repeated gets these errors only as its result in the session.
+                slot_request.in_doubt = False
             elif isinstance(error, SessionWindow) and slot_request.oldest_unacked:
                 # Later replies have filled the session. Only an acknowledgement beyond this number frees space, and
                 # that also bars the number for good.
@@ -572,6 +579,9 @@ class Dispatcher:
             self.send(slot_request)
         elif not _should_retry(slot_request, error):
             self._fail(slot_request, error)
+        elif slot_request.blocking:
+            slot_request.begun_ns = self._gateway.clock.monotonic_ns()
+            self._back_off(slot_request)
         elif self._gateway.clock.monotonic_ns() >= slot_request.begun_ns + self._timeout_ns:
             slot_request.owner.time_out_overflow()
             self._fail(slot_request, DeadlineExpired(error.message))
@@ -579,9 +589,13 @@ class Dispatcher:
             # No delay is needed: the write queue holds the request back until the session has space.
             self.send(slot_request)
         else:
-            if not self._backing_off:
-                self._env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
-            self._backing_off.append(slot_request)
+            self._back_off(slot_request)
+
+    def _back_off(self, slot_request: SlotRequest) -> None:
+        """Sends a request again after `RETRY_DELAY_SECONDS`."""
+        if not self._backing_off:
+            self._env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
+        self._backing_off.append(slot_request)
 
     def _end_backoff(self) -> None:
         """Makes the requests whose retry delay is over due for their next attempt."""
@@ -632,7 +646,7 @@ def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
     """
     pinned = is_pinned(namespace)
     if pinned != (slot_request.slot == WHOLE_DATABASE):
-        raise Unavailable("the database was dropped, and created again as another kind", metadata=_OTHER_KIND)
+        raise Unavailable("the database was dropped, and created again as another kind", metadata=OTHER_KIND)
     slot_request.namespace = namespace
     if pinned:
         slot_request.routed_slot = pinned_slot(namespace)
@@ -640,7 +654,7 @@ def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:
 
 def _should_retry(slot_request: SlotRequest, error: RaftCacheError) -> bool:
     """Returns whether a request whose attempt failed with `error` should be sent again."""
-    if error.metadata == _OTHER_KIND:
+    if error.metadata == OTHER_KIND or (slot_request.blocking and not slot_request.in_doubt):
         return False
     if isinstance(error, SessionExpired):
         return not slot_request.in_doubt

@@ -114,6 +114,10 @@ class SlotRequest:
         """Whether the request must fail without being sent, because another request of its client has reached its
         deadline.
         """
+        self.blocking = False
+        """Whether the request is an attempt of a blocking command such as BLPOP. It is then repeated only while it is in
+        doubt, but beyond its deadline, until it `is_withdrawn`.
+        """
 
         # The dispatcher sets these.
         self.begun_ns = 0
@@ -138,6 +142,12 @@ class SlotRequest:
         """Whether the last attempt had the session's lowest unacknowledged sequence number."""
         self.in_doubt = False
         """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
+        self.wait_hint: list[bytes] | None = None
+        """The `LeaderResult.wait_hint` of a `blocking` request that has succeeded."""
+
+    def is_withdrawn(self) -> bool:
+        """Returns whether a `blocking` request must not be sent, or not again, because nobody would get its reply."""
+        return False
 
     def sequence_count(self) -> int:
         """Returns how many consecutive sequence numbers the write takes in its session."""

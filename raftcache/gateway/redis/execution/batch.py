@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import InvalidRequest
+from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.execution.leader_call import LeaderCall, LeaderResult, encode_leader_result
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
@@ -180,7 +180,7 @@ class CallBatch:
             return OptimisticCommit(self.slot, seen, changes, replies, self.namespace, key_set)
         return DeleteOnlyCommit(self.slot, seen, changes, replies, self.namespace, key_set)
 
-    def refusal_commit(self, refusal: InvalidRequest) -> OptimisticCommit:
+    def refusal_commit(self, refusal: RaftCacheError) -> OptimisticCommit:
         """Finishes the batch's only call with `refusal` as its response, and returns the commit that carries that
         response and changes nothing.
         """

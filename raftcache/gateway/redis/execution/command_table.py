@@ -20,6 +20,7 @@ from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import SHARDED_HINT, CommandError, keyword, refusal, text
 from raftcache.ids import Slot
 from raftcache.statemachine.model.limits import INTEGER_MAX, INTEGER_MIN, KvLimits, check_asked_key, check_key
+from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import SHARD_WIDE, slot_in, slot_of
 from raftcache.statemachine.operations import KeyOperation, Result
 
@@ -138,6 +139,23 @@ class SteppedReply:
     steps: Steps
 
 
+@dataclass(slots=True)
+class Wait:
+    """How one call of a blocking Redis command waits. While its reply is nil, it is repeated whenever one of its keys holds
+    something of `value_type` for it. In a transaction or a script it runs only once.
+    """
+
+    value_type: ValueType
+    timeout_ms: int
+    """The time after which the client gets a nil array, or 0 if it waits for ever."""
+    count: int = 1
+    """The most elements that the command removes. With 0 it is repeated after every write to one of its keys, and must call
+    `SlotView.wait_for_writes` when it finds nothing.
+    """
+    first_key_only: bool = False
+    """Whether the command waits only for its first key, because the others are destinations."""
+
+
 def in_steps(run: Callable[[SlotView, list[bytes]], Steps]) -> Callable[[SlotView, list[bytes]], object]:
     """Turns a generator function that implements a Redis command into a function that `RedisCommand` takes as `run`."""
     return lambda view, arguments: SteppedReply(run(view, arguments))
@@ -172,6 +190,7 @@ class RedisCommand(Generic[AnyClient]):
         access: str = "",
         reads_if: Callable[[list[bytes]], bool] | None = None,
         reads_any_key_if: Callable[[list[bytes]], bool] | None = None,
+        waits: Callable[[list[bytes]], Wait | None] | None = None,
     ) -> None:
         self.name = name
         """The name in lower case. A subcommand is written as `client|id`."""
@@ -201,6 +220,10 @@ class RedisCommand(Generic[AnyClient]):
         """
         self.run = run
         """Executes the command on the keys of one slot, and returns its reply."""
+        self.waits = waits
+        """Returns how a blocking command waits for its keys, or None if it does not with these arguments. It raises the
+        same `CommandError` for invalid arguments as `run`.
+        """
         self.native_op = native_op
         self.split = split
         self.check = check

@@ -27,7 +27,15 @@ from functools import partial
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import DeadlineExpired, InvalidRequest, NotLeader, Overloaded, RaftCacheError, Unavailable
+from raftcache.errors import (
+    DeadlineExpired,
+    InvalidRequest,
+    NamespaceNotFound,
+    NotLeader,
+    Overloaded,
+    RaftCacheError,
+    Unavailable,
+)
 from raftcache.gateway.caller import BUG
 from raftcache.gateway.gateway import Gateway, failure_of
 from raftcache.gateway.redis.execution.batch import CallBatch
@@ -41,6 +49,7 @@ from raftcache.gateway.redis.execution.lookahead import NOT_RUN, Mispredicted
 from raftcache.gateway.redis.execution.running_call import RunningCall
 from raftcache.gateway.redis.execution.slot_view import BatchView
 from raftcache.gateway.redis.protocol.replies import CommandError
+from raftcache.ids import ShardId
 from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.relay import Relay, RelayCallback
 from raftcache.shard.request import Latch, Reply, Request
@@ -88,6 +97,8 @@ class LeaderExecutor:
         self._table = table
         self._schedule = schedule
         self._on_bug = on_bug
+        self.on_written: Callable[[ShardId, int, set[bytes]], None] | None = None
+        """A callback that gets the shard, the namespace and the keys to which each successful commit has given values."""
         self._queues: dict[tuple[int, int, int], deque[RunningCall]] = {}
         """The calls that wait for a batch, by shard, slot and namespace. A queue exists, perhaps empty,
         for as long as it has a batch in progress.
@@ -367,13 +378,15 @@ class LeaderExecutor:
             self._turn_bytes += len(run.response)
             run.respond(run.response)
         self._end(batch)
+        if batch.view is not None and batch.view.written and self.on_written is not None:
+            self.on_written(batch.shard, batch.namespace, batch.view.written)
 
     def _fail(self, batch: CallBatch, error: RaftCacheError) -> None:
         """Handles an error that concerns a whole batch. Its calls get the error, with two exceptions.
 
         If several calls were refused and only some may be the cause, they run again one by one. If a retried call is
-        invalid, its refusal goes through the Raft log: an earlier attempt may have committed, and the session then
-        returns that attempt's result instead.
+        invalid or its database was flushed, its refusal goes through the Raft log: an earlier attempt may have
+        committed, and the session then returns that attempt's result instead.
         """
         batch.discard_run()
         calls = batch.calls()
@@ -381,7 +394,9 @@ class LeaderExecutor:
             for run in calls:
                 run.alone = True
             batch.postpone_unfinished()
-        elif isinstance(error, InvalidRequest) and calls[0].call.is_retry and not batch.is_refusing:
+        elif (
+            isinstance(error, (InvalidRequest, NamespaceNotFound)) and calls[0].call.is_retry and not batch.is_refusing
+        ):
             self._request(batch, batch.refusal_commit(error))
             return
         else:

@@ -77,23 +77,36 @@ class LeaderResult:
     """The missing right, in words, if a command of a script was refused, and otherwise "". The client's node writes it
     to the audit log.
     """
+    wait_hint: list[bytes] | None = None
+    """From a blocking command that removes nothing and has found nothing: the shard's revision in decimal, and then the
+    last arguments with which to repeat the command.
+    """
 
 
 def encode_leader_result(result: LeaderResult) -> bytes:
     """Serializes the replies of Redis commands that ran at a slot's leader, for the node that sent the commands."""
     head = _RESULT_HEAD.pack(len(result.replies), result.hits, result.misses)
     head += result.refusal.encode("utf-8", "surrogateescape")
-    return pack([head, result.forbidden.encode(), *result.replies, *result.messages])
+    wait_hint = pack(result.wait_hint) if result.wait_hint else b""
+    return pack([head, result.forbidden.encode(), wait_hint, *result.replies, *result.messages])
 
 
 def decode_leader_result(data: bytes) -> LeaderResult:
     """Parses a leader's response to a list of Redis commands, as `encode_leader_result` has made it. Raises:
     `ValueError` or `struct.error` if it is malformed.
     """
-    head, forbidden, *parts = unpack(data)
+    head, forbidden, wait_hint, *parts = unpack(data)
     count, hits, misses = _RESULT_HEAD.unpack_from(head)
     refusal = head[_RESULT_HEAD.size :].decode("utf-8", "surrogateescape")
-    return LeaderResult(parts[:count], parts[count:], refusal, hits, misses, forbidden.decode())
+    return LeaderResult(
+        parts[:count],
+        parts[count:],
+        refusal,
+        hits,
+        misses,
+        forbidden.decode(),
+        unpack(wait_hint) if wait_hint else None,
+    )
 
 
 def encode_leader_call(call: LeaderCall, now_ns: int, bytes_max: int) -> bytes:

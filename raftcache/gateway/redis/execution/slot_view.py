@@ -223,6 +223,8 @@ class SlotView:
         """Whether the running command may add data, as its flag `denyoom` says."""
         self._has_added = False
         """Whether such a command has changed a collection, even if that has not grown."""
+        self.wait_hint: list[bytes] = []
+        """What `wait_for_writes` has noted, in the format of `LeaderResult.wait_hint`."""
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
         """The keys that these commands were the first of their batch to read from the shard; None stands for an absent
@@ -456,6 +458,14 @@ class SlotView:
         """
         self.meter.count_write(len(message) + REQUEST_OVERHEAD_BYTES, replaced=0)
         self.messages.append(message)
+
+    def wait_for_writes(self, last_arguments: list[bytes]) -> None:
+        """Notes that a blocking command which removes nothing has found nothing. It is repeated once one of its keys is
+        written after this view was read, with `last_arguments` in place of as many of its last arguments. In a transaction
+        or a script that has no effect.
+        """
+        if self.call.stamp is None:
+            self.wait_hint = [b"%d" % self._batch.reader.revision, *last_arguments]
 
     def undoes_creation(self) -> bool:
         """Returns whether the commands delete a key that an earlier call of the batch has created. The net effect of

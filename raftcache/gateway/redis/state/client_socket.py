@@ -26,6 +26,12 @@ class ClientSocket(asyncio.Protocol):
         self.held_bytes = 0
         self.certificate_names: tuple[str, ...] = ()
         """The names in the verified client certificate."""
+        self.hung_up = False
+        """Whether the client has closed its sending side, or the socket has ended. No blocking command then takes an
+        element.
+        """
+        self.stopping = False
+        """Whether the node is stopping, so that no command may block."""
         self.lost = False
         """Whether the socket is closed and no further command will start. Replies are then dropped, because no limit
         counts them any more.

@@ -40,6 +40,8 @@ class PendingReply:
         """The user as whom the command was started."""
         self.silent = False
         """Whether the client has asked by CLIENT REPLY not to get this reply."""
+        self.blocks = False
+        """Whether the command is a blocking one, for which pub/sub messages do not wait."""
         self.reply: bytes | None = None
         """The encoded reply, or None while the command runs."""
 
@@ -48,6 +50,24 @@ class PendingReply:
         SUBSCRIBE and its relatives, which are pushed messages.
         """
         return not self.silent or (self.method.endswith("subscribe") and not is_error(reply))
+
+
+class BlockingCommand:
+    """A running command such as BLPOP, as its client's connection and other commands see it. It is a base class and not a
+    `Protocol`, because compiled code calls the methods of a class directly.
+    """
+
+    def __init__(self) -> None:
+        self.is_waiting = False
+        """Whether the client counts as blocked: its first attempt has found nothing, and it has no reply yet."""
+
+    def end(self, reply: object) -> None:
+        """Ends the command with `reply`, unless an attempt that is in flight finds an element."""
+        raise NotImplementedError
+
+    def check_rights(self) -> None:
+        """Ends the command with an error if the client has lost a right that it needs."""
+        raise NotImplementedError
 
 
 class ClientState:
@@ -70,6 +90,8 @@ class ClientState:
         """The name of the namespace that stores the selected database."""
         self.consistency = Consistency.LINEARIZABLE
         self.transaction = MultiState()
+        self.blocking: BlockingCommand | None = None
+        """The blocking command that is running, or None."""
         self.subscriptions: dict[bytes, dict[bytes, None]] = {}
         """The subscribed channels and patterns, by kind of subscription. `PubSub` changes it. Invariant: no kind maps
         to an empty dictionary.
@@ -90,6 +112,10 @@ class ClientState:
         """
         return self.protocol == 2 and bool(self.subscriptions)
 
+    def is_blocked(self) -> bool:
+        """Returns whether the client waits for a key in a command such as BLPOP."""
+        return self.blocking is not None and self.blocking.is_waiting
+
     def is_idle(self) -> bool:
         """Returns whether no command is running and every reply has been taken by `take_replies`."""
         return not self._pending
@@ -108,12 +134,15 @@ class ClientState:
 
     def push(self, data: bytes) -> None:
         """Sends encoded data that no command asked for, such as a pub/sub message. It follows the replies of the
-        commands that have started.
+        commands that have started, except for that of a blocking command.
         """
         pending = PendingReply(0, 0, [], 0)
         pending.method = ""
         pending.reply = reply = b"" if self.connection.lost else data
-        self._pending.append(pending)
+        if self._pending and self._pending[-1].blocks and self._pending[-1].reply is None:
+            self._pending.insert(len(self._pending) - 1, pending)
+        else:
+            self._pending.append(pending)
         self.charge(len(reply))
 
     def push_message(self, namespace: str, name: bytes, data: bytes) -> bool:

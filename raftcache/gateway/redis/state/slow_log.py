@@ -26,9 +26,8 @@ NEVER_NS: Final = 1 << 61
 
 _WITH_SECRETS: Final[frozenset[str]] = frozenset(["redis.auth", "redis.hello", "redis.acl", "redis.config|set"])
 """The commands whose arguments are never kept, because they may hold a password."""
-_BLOCKING: Final = "blmove blmpop blpop brpop brpoplpush bzmpop bzpopmax bzpopmin xread xreadgroup"
-_NEVER_LOGGED: Final[frozenset[str]] = frozenset([f"redis.{name}" for name in ["unknown", *_BLOCKING.split()]])
-"""The commands that wait on purpose, and those that were not recognised, in which any argument may be a password."""
+_UNKNOWN: Final = "redis.unknown"
+"""The method of a command that was not recognised. It is never logged, because any argument may be a password."""
 
 
 @dataclass(slots=True)
@@ -65,10 +64,10 @@ class SlowLog:
         self._set(LENGTH, 128)
 
     def add(self, method: str, arguments: list[bytes], took_ns: int, user_id: int, address: str, name: bytes) -> None:
-        """Logs a call of the command `method`, such as `redis.get`, unless it is one that blocks or is unknown.
+        """Logs a call of the command `method`, such as `redis.get`, unless it is unknown.
         `arguments` come from `shortened`, and `address` and `name` are those of the client.
         """
-        if method in _NEVER_LOGGED:
+        if method == _UNKNOWN:
             return
         if method in _WITH_SECRETS:
             shown = method.count("|") + 1

@@ -1,6 +1,6 @@
 """The commands on lists: LPUSH, RPOP, LRANGE, LMOVE and their relatives.
 
-The functions of the blocking commands, such as BLPOP, make one attempt and never wait, as in a transaction or a script.
+The functions of the blocking commands, such as BLPOP, make one attempt. The package `blocking` repeats them.
 """
 
 from collections.abc import Generator
@@ -25,6 +25,7 @@ from raftcache.gateway.redis.execution.command_table import (
     RedisCommand,
     SteppedReply,
     Steps,
+    Wait,
     in_steps,
     parse_integer,
     wrong_arity,
@@ -152,11 +153,16 @@ def _mpop(view: SlotView, arguments: list[bytes]) -> Steps:
     return NULL_ARRAY
 
 
+def _parse_ends(arguments: list[bytes]) -> tuple[bool, bool]:
+    """Returns whether LMOVE, RPOPLPUSH or a blocking form of them pops at the left end, and whether it pushes there."""
+    return (_is_left(arguments[3]), _is_left(arguments[4])) if len(arguments) > 4 else (False, True)
+
+
 def _move(view: SlotView, arguments: list[bytes]) -> object:
     """Runs LMOVE or RPOPLPUSH, or one attempt of BLMOVE or BRPOPLPUSH. They move an element from one end of a list to
     one end of another or the same. Returns the element, or nil if the source is absent.
     """
-    from_left, to_left = (_is_left(arguments[3]), _is_left(arguments[4])) if len(arguments) > 4 else (False, True)
+    from_left, to_left = _parse_ends(arguments)
     if not len(arguments) % 2:
         parse_timeout_seconds(arguments[-1])
     source = _list_to_write(view, arguments[1])
@@ -323,6 +329,23 @@ def _parse_lpos(arguments: list[bytes]) -> Generator[None, None, tuple[int, int,
     return rank, count, compared_max
 
 
+def _pop_waits(arguments: list[bytes]) -> Wait:
+    """Returns how BLPOP or BRPOP waits."""
+    return Wait(ValueType.LIST, parse_timeout_seconds(arguments[-1]))
+
+
+def _mpop_waits(arguments: list[bytes]) -> Wait:
+    """Returns how BLMPOP waits."""
+    count = parse_mpop(arguments, _ENDS)[2]
+    return Wait(ValueType.LIST, parse_timeout_seconds(arguments[1]), count)
+
+
+def _move_waits(arguments: list[bytes]) -> Wait:
+    """Returns how BLMOVE or BRPOPLPUSH waits. Only its source, the first key, can wake it."""
+    _parse_ends(arguments)
+    return Wait(ValueType.LIST, parse_timeout_seconds(arguments[-1]), first_key_only=True)
+
+
 _ADDS: Final = "write denyoom fast"
 _BLOCKING_MOVE: Final = "write denyoom blocking"
 _KEYS_BEFORE_TIMEOUT: Final = (1, -2, 1)
@@ -345,11 +368,18 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("linsert", 5, "write denyoom", ONE_KEY, in_steps(_linsert), check=check_elements),
     RedisCommand("ltrim", 4, "write", ONE_KEY, in_steps(_ltrim), access="w"),
     RedisCommand("lrem", 4, "write", ONE_KEY, in_steps(_lrem)),
-    RedisCommand("blpop", -3, "write blocking", _KEYS_BEFORE_TIMEOUT, in_steps(_bpop)),
-    RedisCommand("brpop", -3, "write blocking", _KEYS_BEFORE_TIMEOUT, in_steps(_bpop)),
+    RedisCommand("blpop", -3, "write blocking", _KEYS_BEFORE_TIMEOUT, in_steps(_bpop), waits=_pop_waits),
+    RedisCommand("brpop", -3, "write blocking", _KEYS_BEFORE_TIMEOUT, in_steps(_bpop), waits=_pop_waits),
     RedisCommand(
-        "blmpop", -5, "write blocking movablekeys", NO_KEYS, in_steps(_mpop), find_keys=mpop_keys, needs=Needs.KEYS
+        "blmpop",
+        -5,
+        "write blocking movablekeys",
+        NO_KEYS,
+        in_steps(_mpop),
+        find_keys=mpop_keys,
+        needs=Needs.KEYS,
+        waits=_mpop_waits,
     ),
-    RedisCommand("blmove", 6, _BLOCKING_MOVE, TWO_KEYS, _move, access="rw w"),
-    RedisCommand("brpoplpush", 4, _BLOCKING_MOVE, TWO_KEYS, _move, access="rw w"),
+    RedisCommand("blmove", 6, _BLOCKING_MOVE, TWO_KEYS, _move, access="rw w", waits=_move_waits),
+    RedisCommand("brpoplpush", 4, _BLOCKING_MOVE, TWO_KEYS, _move, access="rw w", waits=_move_waits),
 ]

@@ -26,6 +26,7 @@ from raftcache.gateway.redis.execution.command_table import (
     Needs,
     RedisCommand,
     Steps,
+    Wait,
     in_steps,
     parse_integer,
     wrong_arity,
@@ -207,7 +208,7 @@ def _xrange(view: SlotView, arguments: list[bytes]) -> Steps:
     return (yield from _entries(view, stream, lo, hi, reverse=reverse))
 
 
-def with_last_ids(view: SlotView, arguments: list[bytes]) -> list[bytes]:
+def _with_last_ids(view: SlotView, arguments: list[bytes]) -> list[bytes]:
     """Returns the arguments of an XREAD with each id `$` replaced by the last id that its stream has now, or by 0-0 if the
     key is absent. An XREAD that waits must be repeated with these, or it would never find an entry.
 
@@ -228,10 +229,10 @@ def with_last_ids(view: SlotView, arguments: list[bytes]) -> list[bytes]:
 
 
 def _xread(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs XREAD without waiting. Returns each stream that has entries above the given id with these entries, or nil if
+    """Runs one attempt of XREAD. Returns each stream that has entries above the given id with these entries, or nil if
     none has any.
     """
-    options, resolved = ReadOptions(arguments), with_last_ids(view, arguments)
+    options, resolved = ReadOptions(arguments), _with_last_ids(view, arguments)
     reply = ReplyBuilder(view, MAP if view.protocol == 3 else ARRAY)
     for at, key in enumerate(options.keys, options.ids_at):
         stream = _stream_to_read(view, key)
@@ -240,7 +241,15 @@ def _xread(view: SlotView, arguments: list[bytes]) -> Steps:
             entries = yield from _entries(view, stream, lo, min(hi, lo + (options.count or hi)))
             reply.add([key, entries] if view.protocol == 3 else [[key, entries]])
         yield
+    if options.block_ms >= 0 and not reply.count:
+        view.wait_for_writes(resolved[options.ids_at :])
     return reply.finish() if reply.count else NULL_ARRAY
+
+
+def _xread_waits(arguments: list[bytes]) -> Wait | None:
+    """Returns how XREAD waits, or None if it has no option BLOCK."""
+    block_ms = ReadOptions(arguments).block_ms
+    return None if block_ms < 0 else Wait(ValueType.STREAM, block_ms, count=0)
 
 
 def _xinfo_stream(view: SlotView, arguments: list[bytes]) -> Steps:
@@ -295,6 +304,7 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
         NO_KEYS,
         in_steps(_xread),
         find_keys=keys_of_xread,
+        waits=_xread_waits,
         needs=Needs.KEYS,
     ),
     RedisCommand("xinfo|stream", -3, "readonly", (2, 2, 1), in_steps(_xinfo_stream)),

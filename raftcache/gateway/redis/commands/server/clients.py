@@ -1,4 +1,4 @@
-"""The command CLIENT, with which a client describes its connection, and lists or closes those of its node.
+"""The command CLIENT, with which a client describes its connection, and lists, unblocks or closes those of its node.
 
 Client ids are unique only within a node, and no subcommand reaches the clients of another node.
 """
@@ -13,7 +13,15 @@ from raftcache.gateway.redis.commands.server.info import visible_clients
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import Needs, RedisCommand, parse_integer
 from raftcache.gateway.redis.execution.pacing import Steps
-from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal, text, verbatim
+from raftcache.gateway.redis.protocol.replies import (
+    NULL_ARRAY,
+    SYNTAX_ERROR,
+    CommandError,
+    keyword,
+    refusal,
+    text,
+    verbatim,
+)
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.gateway.redis.state.subscriptions import PATTERN, PLAIN, SHARDED
 from raftcache.statemachine.model.limits import KvLimits
@@ -70,7 +78,7 @@ def _describe_client(client: ClientState) -> str:
         "name": client.name.decode(),
         "age": (now_ns - connection.opened_ns) // NS_PER_SECOND,
         "idle": (now_ns - connection.active_ns) // NS_PER_SECOND,
-        "flags": "x" if transaction.open else "P" if client.subscriptions else "N",
+        "flags": "b" if client.is_blocked() else "x" if transaction.open else "P" if client.subscriptions else "N",
         "db": client.database,
         "sub": len(client.subscriptions.get(PLAIN, {})),
         "psub": len(client.subscriptions.get(PATTERN, {})),
@@ -210,8 +218,7 @@ def _kill_matching(client: RedisClient, wanted: _KillFilter) -> Steps:
     """
     connected, access, count = client.services.connected, client.access, 0
     for each in list(connected.values()):
-        is_own = access.usable and each.access.permissions.user_id == access.permissions.user_id
-        if each.id in connected and (is_own or access.permissions.has(Privilege.OPERATE)) and wanted.matches(each):
+        if each.id in connected and _may_interrupt(client, each) and wanted.matches(each):
             if each is not client:
                 del connected[each.id]  # The transport reports the end only in a later iteration of the event loop.
                 each.connection.abort()
@@ -223,6 +230,33 @@ def _kill_matching(client: RedisClient, wanted: _KillFilter) -> Steps:
     if count:
         access.record_change("redis.client|kill", f"connections: {count}", None)
     return count
+
+
+def _may_interrupt(client: RedisClient, other: ClientState) -> bool:
+    """Returns whether `client` may close or unblock `other`: it has the same user, or the privilege `operate`."""
+    access = client.access
+    is_own = access.usable and other.access.permissions.user_id == access.permissions.user_id
+    return is_own or access.permissions.has(Privilege.OPERATE)
+
+
+def _unblock(client: RedisClient, arguments: list[bytes]) -> object:
+    """Runs CLIENT UNBLOCK, which ends the blocking command of a client of this node as if by its timeout, or with an
+    error. Returns 1, or 0 if there is no such blocked client that `client` may unblock.
+    """
+    if len(arguments) > 4:
+        raise CommandError(
+            f"ERR unknown subcommand or wrong number of arguments for '{text(arguments[1])}'. Try CLIENT HELP."
+        )
+    reason = keyword(arguments[3]) if len(arguments) == 4 else b"TIMEOUT"
+    if reason not in (b"TIMEOUT", b"ERROR"):
+        raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+    other = client.services.connected.get(parse_integer(arguments[2]))
+    if other is None or other.blocking is None or not other.is_blocked() or not _may_interrupt(client, other):
+        return 0
+    other.blocking.end(
+        CommandError("UNBLOCKED client unblocked via CLIENT UNBLOCK") if reason == b"ERROR" else NULL_ARRAY
+    )
+    return 1
 
 
 def _reply(client: RedisClient, arguments: list[bytes]) -> object:
@@ -255,5 +289,6 @@ COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     ),
     RedisCommand("client|list", -2, _FLAGS, serve=_client_list, needs=Needs.USER),
     RedisCommand("client|kill", -3, _FLAGS, serve=_kill, needs=Needs.USER),
+    RedisCommand("client|unblock", -3, _FLAGS, serve=_unblock, needs=Needs.USER),
     RedisCommand("client|reply", 3, _FLAGS, serve=_reply, in_multi="now", needs=Needs.USER),
 ]

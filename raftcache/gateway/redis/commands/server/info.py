@@ -114,12 +114,13 @@ class InfoCommand:
         the shards were not asked or did not respond.
         """
         env, times = client.env, os.times()
+        clients = visible_clients(client) if "clients" in wanted else []
         sections: dict[str, InfoFields] = {
             "Server": self._server_section(client),
             "Clients": {
-                "connected_clients": len(visible_clients(client)) if "clients" in wanted else 0,
+                "connected_clients": len(clients),
                 "maxclients": env.limiter.limits.connections_max,
-                "blocked_clients": 0,
+                "blocked_clients": sum(each.is_blocked() for each in clients),
                 "tracking_clients": 0,
             },
             "Memory": self._memory_section(client, counts) if "memory" in wanted else {},

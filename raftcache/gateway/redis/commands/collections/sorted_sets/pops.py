@@ -1,6 +1,6 @@
 """The commands that remove and return the members of a sorted set with the lowest or the highest scores.
 
-The functions of the blocking commands, such as BZPOPMIN, make one attempt and never wait, as in a transaction or a script.
+The functions of the blocking commands, such as BZPOPMIN, make one attempt. The package `blocking` repeats them.
 """
 
 from collections.abc import Generator
@@ -17,9 +17,10 @@ from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.members import sorted_set_to_write
 from raftcache.gateway.redis.commands.collections.sorted_sets.ranges import remove_ranks
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.execution.command_table import NO_KEYS, ONE_KEY, Needs, RedisCommand, Steps, in_steps
+from raftcache.gateway.redis.execution.command_table import NO_KEYS, ONE_KEY, Needs, RedisCommand, Steps, Wait, in_steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, SYNTAX_ERROR, CommandError, keyword
+from raftcache.statemachine.model.results import ValueType
 
 
 def _zpop(view: SlotView, arguments: list[bytes]) -> Steps:
@@ -86,15 +87,33 @@ def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest:
     return None
 
 
+def _pop_waits(arguments: list[bytes]) -> Wait:
+    """Returns how BZPOPMIN or BZPOPMAX waits."""
+    return Wait(ValueType.ZSET, parse_timeout_seconds(arguments[-1]))
+
+
+def _mpop_waits(arguments: list[bytes]) -> Wait:
+    """Returns how BZMPOP waits."""
+    count = parse_mpop(arguments, (b"MIN", b"MAX"))[2]
+    return Wait(ValueType.ZSET, parse_timeout_seconds(arguments[1]), count)
+
+
 _KEYS_BEFORE_TIMEOUT: Final = (1, -2, 1)
 
 COMMANDS: Final[list[RedisCommand[RedisClient]]] = [
     RedisCommand("zpopmin", -2, "write fast", ONE_KEY, in_steps(_zpop)),
     RedisCommand("zpopmax", -2, "write fast", ONE_KEY, in_steps(_zpop)),
     RedisCommand("zmpop", -4, "write movablekeys", NO_KEYS, in_steps(_zmpop), find_keys=mpop_keys, needs=Needs.KEYS),
-    RedisCommand("bzpopmin", -3, "write blocking fast", _KEYS_BEFORE_TIMEOUT, in_steps(_bzpop)),
-    RedisCommand("bzpopmax", -3, "write blocking fast", _KEYS_BEFORE_TIMEOUT, in_steps(_bzpop)),
+    RedisCommand("bzpopmin", -3, "write blocking fast", _KEYS_BEFORE_TIMEOUT, in_steps(_bzpop), waits=_pop_waits),
+    RedisCommand("bzpopmax", -3, "write blocking fast", _KEYS_BEFORE_TIMEOUT, in_steps(_bzpop), waits=_pop_waits),
     RedisCommand(
-        "bzmpop", -5, "write blocking movablekeys", NO_KEYS, in_steps(_zmpop), find_keys=mpop_keys, needs=Needs.KEYS
+        "bzmpop",
+        -5,
+        "write blocking movablekeys",
+        NO_KEYS,
+        in_steps(_zmpop),
+        find_keys=mpop_keys,
+        needs=Needs.KEYS,
+        waits=_mpop_waits,
     ),
 ]

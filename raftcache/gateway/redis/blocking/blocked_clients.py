@@ -1,0 +1,434 @@
+"""Runs the blocking commands of this node's clients. Each is a series of attempts, which are ordinary leader calls.
+
+    attempt ─┬─ an element or an error ─► reply ◄─ timeout, CLIENT UNBLOCK, hang-up, lost right, stopping node
+       ▲     └─ nothing, or no leader ──► wait in a `WaiterFeed`
+       └───────────────────────────────── woken
+
+Rules of this file:
+- Between attempts a client holds no sequence number of a session, and does not count as in flight.
+- An attempt that may remove an element is awaited, whatever else ends the command. If it is in doubt, the `Dispatcher`
+  repeats it for as long as the client is connected.
+- No attempt is sent for a client that has hung up.
+- The time for which a client waits does not count as latency.
+"""
+
+from functools import partial
+from typing import Final
+
+from raftcache.clock import NS_PER_MS, NS_PER_SECOND
+from raftcache.errors import (
+    DeadlineExpired,
+    OutcomeUnknown,
+    PermissionDenied,
+    RaftCacheError,
+    SessionExpired,
+    SessionWindow,
+    StorageFull,
+    Unavailable,
+)
+from raftcache.gateway.redis.blocking.feed import WaiterFeed
+from raftcache.gateway.redis.blocking.messages import TICK_NS, Waiter
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.dispatcher import OTHER_KIND, RETRY_DELAY_SECONDS, Dispatcher
+from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
+from raftcache.gateway.redis.execution.command_table import CommandCall, Wait
+from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.protocol.replies import NULL_ARRAY, EncodedReply, encode
+from raftcache.gateway.redis.state.client_state import BlockingCommand, PendingReply
+from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.ids import ShardId, Slot
+from raftcache.statemachine.model.slots import is_pinned, slot_in
+
+FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS
+"""A shorter timeout is extended to this until a leader has answered once, so that it does not hide an element."""
+WOKEN_ATTEMPTS_MAX: Final = 128
+"""The most attempts of woken clients that are in flight to one shard. One entry of a stream may wake thousands, and a
+node has at most 1,024 requests in flight to another.
+"""
+WAITED_KEY_BYTES: Final = 512
+"""The memory that counts against a client for each key for which it waits, most of which the leader holds."""
+
+_NIL_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
+
+
+class _Unqueued(RequestOwner):
+    """The owner of a request behind which no other request of its connection waits."""
+
+    def on_finished(self, slot: Slot) -> None:
+        """Does nothing, because no request waits for the slot."""
+
+    def time_out_overflow(self) -> None:
+        """Does nothing, because no request is held back."""
+
+
+_UNQUEUED: Final = _Unqueued()
+
+
+class _BlockedAttempt(SlotRequest):
+    """One attempt of a blocking command: the request that runs it once at the leader of its slot, without waiting."""
+
+    def __init__(self, blocked: "_Blocked") -> None:
+        call = blocked.call
+        super().__init__(
+            blocked.client, _UNQUEUED, call.slot_of(call.keys[0]), [blocked.arguments], None, writes=call.command.writes
+        )
+        self.blocking = True
+        self._blocked = blocked
+
+    def is_withdrawn(self) -> bool:
+        """Returns whether the blocking command has ended, its client has hung up, or this node has left its cluster."""
+        blocked = self._blocked
+        return blocked.attempt is not self or self.client.connection.hung_up or isinstance(blocked.ending, Unavailable)
+
+    def succeed(self, replies: list[bytes]) -> None:
+        """Passes the encoded reply, the only element of `replies`, to the blocking command unless that has ended."""
+        if self._blocked.attempt is self:
+            self._blocked.on_reply(replies[0], self.wait_hint)
+
+    def fail(self, error: RaftCacheError) -> None:
+        """Passes `error` to the blocking command unless that has ended."""
+        if self._blocked.attempt is self:
+            self._blocked.on_error(error)
+
+
+class _Blocked(BlockingCommand):
+    """One blocking command of a client, from its first attempt to its reply."""
+
+    def __init__(
+        self, owner: "BlockedClients", client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply
+    ) -> None:
+        super().__init__()
+        self.client = client
+        self.call = call
+        self.arguments = call.arguments
+        """The arguments for the next attempt. Those of XREAD have no `$` after the first answer."""
+        self.attempt: _BlockedAttempt | None = None
+        """The attempt that is in flight, or None."""
+        self.id = 0
+        """The id under which the client waits, or 0 before it has waited."""
+        self.feed: WaiterFeed | None = None
+        """The feed to which the client was last added, or None."""
+        self.counted_in: WaiterFeed | None = None
+        """The feed among whose `attempts` the attempt in flight counts, or None."""
+        self.started_ns = owner.env.gateway.clock.monotonic_ns()
+        self.deadline_ns = self.started_ns + wait.timeout_ms * NS_PER_MS if wait.timeout_ms else 0
+        """The monotonic time of the timeout, or 0 if there is none."""
+        self._owner = owner
+        self._wait = wait
+        self._pending = pending
+        self._answered = False
+        """Whether a leader has answered an attempt."""
+        self._namespace = 0
+        """The number of the namespace in which the client last looked for its keys."""
+        self._revision = 0
+        self._since_ns = 0
+        """The monotonic time at which the client first began to wait."""
+        self._idle_since_ns = 0
+        """The monotonic time at which the last attempt ended, or 0 while one is in flight."""
+        self.ending: object = None
+        """The reply to give if the attempt in flight finds nothing, or None if the client will then wait again."""
+
+    def try_once(self) -> None:
+        """Sends an attempt."""
+        self._stop_idling()
+        attempt = _BlockedAttempt(self)
+        self.attempt = attempt
+        self._owner.dispatcher.send(attempt)
+
+    def try_again(self) -> None:
+        """Sends a further attempt, if the client still has the rights for it."""
+        self.check_rights()
+        if self.client.blocking is not self:
+            return
+        if self.client.access.usable:
+            self.try_once()
+        else:
+            self._owner.back_off(self)
+
+    def check_rights(self) -> None:
+        """Ends the command with NOPERM if the client has lost a right that it needs. While this node cannot rely on its
+        copy of the rights, the client keeps waiting.
+        """
+        access = self.client.access
+        if access.is_current() and access.signed_in and not access.usable:
+            return
+        try:
+            self.client.check_rights_again([self.arguments])
+        except PermissionDenied as refusal:
+            if access.usable or not access.signed_in:
+                self.end(refusal)
+
+    def on_reply(self, reply: bytes, wait_hint: list[bytes] | None) -> None:
+        """Handles the encoded reply to an attempt, and the `LeaderResult.wait_hint` that came with it."""
+        attempt = self._take_attempt()
+        if reply not in _NIL_REPLIES:
+            self._finish(EncodedReply(reply))
+            return
+        self._answered, self._namespace = True, attempt.namespace
+        if wait_hint:
+            self._revision = int(wait_hint[0])
+            self.arguments = self.arguments[: len(self.arguments) + 1 - len(wait_hint)] + wait_hint[1:]
+        if self._keeps_waiting():
+            self.sleep()
+
+    def on_error(self, error: RaftCacheError) -> None:
+        """Handles the failure of an attempt. The client keeps waiting if a later one may succeed."""
+        attempt = self._take_attempt()
+        if isinstance(error, OutcomeUnknown):
+            is_transient = not attempt.writes
+        elif isinstance(error, StorageFull) or error.metadata == OTHER_KIND:
+            is_transient = False
+        else:
+            is_transient = error.retryable or isinstance(error, (DeadlineExpired, SessionExpired, SessionWindow))
+        if not is_transient and (self.ending is None or not error.definite):
+            self._finish(error)
+        elif self._keeps_waiting():
+            self._owner.back_off(self)
+
+    def _take_attempt(self) -> _BlockedAttempt:
+        """Returns the attempt that was in flight, and counts it as ended."""
+        attempt, feed = self.attempt, self.counted_in
+        assert attempt is not None, "no attempt is in flight"
+        self.attempt = self.counted_in = None
+        if feed is not None:
+            feed.attempts -= 1
+        return attempt
+
+    def _keeps_waiting(self) -> bool:
+        """Decides what follows an attempt without effect. Returns True if the client is to wait, and otherwise replies."""
+        now_ns = self._owner.env.gateway.clock.monotonic_ns()
+        if self.ending is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
+            self._finish(NULL_ARRAY if self.ending is None else self.ending)
+            return False
+        self._idle_since_ns = now_ns
+        if not self.is_waiting:
+            self._since_ns = now_ns
+            self._owner.add_waiting(self)
+            self._set_waiting(1)
+        return True
+
+    def _set_waiting(self, change: int) -> None:
+        """Counts the client as blocked instead of in flight if `change` is 1, and the reverse if it is -1."""
+        self.is_waiting = change > 0
+        limiter = self._owner.env.limiter
+        limiter.in_flight -= change
+        limiter.blocked += change
+        self.client.charge(change * WAITED_KEY_BYTES * len(self.call.keys))
+
+    def sleep(self) -> None:
+        """Adds the client to the feed of the shard that now stores its keys, unless it is asleep there already. If there is
+        no such shard, it makes an attempt, which creates the database or reports the reason.
+        """
+        routes, key = self._owner.env.gateway.routes, self.call.keys[0]
+        try:
+            namespace = routes.namespace(self.client.namespace)
+        except RaftCacheError:
+            namespace = -1
+        is_usable = namespace >= 0 and is_pinned(namespace) == self.call.pinned
+        shard = routes.slot_owners()[slot_in(namespace, key)] if is_usable else ShardId(-1)
+        feed = self.feed
+        if feed is not None and feed.shard == shard and namespace == self._namespace and feed.is_asleep(self.id):
+            return
+        if namespace != self._namespace or (feed is not None and feed.shard != shard):
+            self._namespace, self._revision = namespace, 0
+            self._leave_feed()
+        if shard < 0:
+            self.try_again()
+            return
+        wait = self._wait
+        keys = [key] if wait.first_key_only else list(dict.fromkeys(self.call.keys))
+        feed = self._owner.feed_of(shard)
+        self.feed = feed
+        waiter = Waiter(self.id, namespace, keys, int(wait.value_type), wait.count, self._revision, not self._answered)
+        feed.add(waiter, self._since_ns)
+
+    def on_timeout(self) -> None:
+        """Ends the command with nil, or does so later if no leader has had the time to answer it."""
+        env = self._owner.env
+        left_ns = self.started_ns + FIRST_ANSWER_NS - env.gateway.clock.monotonic_ns()
+        if self._answered or left_ns <= 0:
+            self.end(NULL_ARRAY)
+        elif self.client.blocking is self:
+            env.loop.call_later(left_ns / NS_PER_SECOND, partial(self.end, NULL_ARRAY))
+
+    def end(self, reply: object) -> None:
+        """Ends the command with `reply`, unless it has ended. An attempt that may remove an element is awaited first, and
+        its element is the reply if it finds one.
+        """
+        if self.client.blocking is not self:
+            return
+        if self.attempt is None or self.attempt.session is None:
+            self._finish(reply)
+        elif self.ending is None:
+            self.ending = reply
+
+    def _finish(self, reply: object) -> None:
+        """Gives the client its reply, and releases all that the command holds."""
+        if self.attempt is not None:
+            self._take_attempt()
+        self._stop_idling()
+        self._leave_feed()
+        if self.is_waiting:
+            self._set_waiting(-1)
+        self._owner.remove(self)
+        self.client.blocking = None
+        self.client.complete(self._pending, encode(reply, self.client.protocol))
+
+    def _stop_idling(self) -> None:
+        """Takes the time since the last attempt out of the command's latency."""
+        if self._idle_since_ns:
+            self._pending.begun_ns += self._owner.env.gateway.clock.monotonic_ns() - self._idle_since_ns
+            self._idle_since_ns = 0
+
+    def _leave_feed(self) -> None:
+        """Removes the client from its feed, if it is in one."""
+        if self.feed is not None:
+            self.feed.remove(self.id)
+            self.feed = None
+
+
+class BlockedClients:
+    """Runs the blocking commands, such as BLPOP, of all Redis clients of this node."""
+
+    def __init__(self, env: RedisEnv, dispatcher: Dispatcher) -> None:
+        self.env = env
+        self.dispatcher = dispatcher
+        self._waiting: dict[int, _Blocked] = {}
+        """The commands that have had to wait, by their ids."""
+        self._last_id = 0
+        self._feeds: dict[ShardId, WaiterFeed] = {}
+        self._backing_off: list[_Blocked] = []
+        """The commands whose attempts have failed, and which will wait for a wake-up after `RETRY_DELAY_SECONDS`."""
+        self._timeouts: dict[int, dict[_Blocked, None]] = {}
+        """The commands with a timeout, by the number of the tick in which it lies. A timer cannot be cancelled, so each
+        gets one only shortly before it is due.
+        """
+        self._timed_tick = 0
+        """The number of the last tick whose timeouts have their timers."""
+        self._epoch = 0
+        """The epoch of the cluster metadata with which the namespaces and shards of all waiters were last compared."""
+        self._ticking = False
+
+    def start(self, client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply) -> None:
+        """Starts the validated blocking command `call`, which waits as `wait` says. Its reply goes to `pending`. No other
+        command of `client` may run until then.
+        """
+        blocked = _Blocked(self, client, call, wait, pending)
+        client.blocking = blocked
+        if client.connection.hung_up or client.connection.stopping:
+            client.interrupt_blocking()
+            return
+        if not self._ticking:
+            self._timed_tick = blocked.started_ns // TICK_NS + 1
+            self._schedule_tick()
+        if blocked.deadline_ns // TICK_NS > self._timed_tick:
+            self._timeouts.setdefault(blocked.deadline_ns // TICK_NS, {})[blocked] = None
+        elif blocked.deadline_ns:
+            self._set_timer(blocked, blocked.started_ns)
+        blocked.try_once()
+
+    def turn(self) -> None:
+        """Starts the attempts of woken clients, and tells the leaders which clients have begun or ceased to wait. It is
+        called once per event-loop iteration.
+        """
+        if not self._feeds:
+            return
+        for feed in list(self._feeds.values()):
+            feed.flush()
+            while feed.woken and feed.attempts < WOKEN_ATTEMPTS_MAX:
+                blocked = self._waiting.get(feed.woken.popleft())
+                if blocked is not None and blocked.feed is feed and blocked.attempt is None:
+                    blocked.try_again()
+                    _count_attempt(blocked, feed)
+
+    # --- Called by the commands ---------------------------------------------------------------------------------------
+
+    def add_waiting(self, blocked: _Blocked) -> None:
+        """Gives a command that has to wait for the first time its id."""
+        self._last_id += 1
+        blocked.id = self._last_id
+        self._waiting[blocked.id] = blocked
+        if not self._ticking:
+            self._schedule_tick()
+
+    def remove(self, blocked: _Blocked) -> None:
+        """Forgets a command that has ended."""
+        self._waiting.pop(blocked.id, None)
+        tick = blocked.deadline_ns // TICK_NS
+        timeouts = self._timeouts.get(tick)
+        if timeouts is not None:
+            timeouts.pop(blocked, None)
+            if not timeouts:
+                del self._timeouts[tick]
+
+    def feed_of(self, shard: ShardId) -> WaiterFeed:
+        """Returns the feed through which this node's clients wait for keys of `shard`, and creates it if necessary."""
+        if shard not in self._feeds:
+            self._feeds[shard] = WaiterFeed(self.env, shard)
+        return self._feeds[shard]
+
+    def back_off(self, blocked: _Blocked) -> None:
+        """Lets a command whose attempt has failed wait for a wake-up again, after a delay."""
+        if not self._backing_off:
+            self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
+        self._backing_off.append(blocked)
+
+    # --- Timers -------------------------------------------------------------------------------------------------------
+
+    def _end_backoff(self) -> None:
+        """Adds the commands whose delay is over to their feeds."""
+        due, self._backing_off = self._backing_off, []
+        self.env.pacer.start(self._sleep_all(due, only_asleep=False))
+
+    def _sleep_all(self, commands: list[_Blocked], *, only_asleep: bool) -> Steps:
+        """Adds those of `commands` that have not ended to the feeds of the shards that now store their keys, and yields
+        after each. With `only_asleep` it leaves out those that are woken.
+        """
+        for blocked in commands:
+            is_asleep = blocked.feed is not None and blocked.feed.is_asleep(blocked.id)
+            if blocked.is_waiting and blocked.attempt is None and (is_asleep or not only_asleep):
+                blocked.sleep()
+            yield
+        return None
+
+    def _set_timer(self, blocked: _Blocked, now_ns: int) -> None:
+        """Schedules the timeout of a command. Event loops round to milliseconds, so one is added."""
+        self.env.loop.call_later((max(0, blocked.deadline_ns - now_ns) + NS_PER_MS) / NS_PER_SECOND, blocked.on_timeout)
+
+    def _schedule_tick(self) -> None:
+        """Schedules the next call of `_tick`."""
+        self._ticking = True
+        self.env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
+
+    def _tick(self) -> None:
+        """Sets the timers of the timeouts that are nearly due, and follows changes of leaders and of the cluster metadata,
+        such as a flush. It repeats while there is anything to watch.
+        """
+        self._ticking = False
+        if not (self._waiting or self._timeouts or self._feeds):
+            return
+        self._schedule_tick()
+        now_ns = self.env.gateway.clock.monotonic_ns()
+        while self._timed_tick <= now_ns // TICK_NS + 1:
+            self._timed_tick += 1
+            for blocked in self._timeouts.pop(self._timed_tick, {}):
+                self._set_timer(blocked, now_ns)
+        try:
+            self.env.relay.require_cluster()
+        except Unavailable as removed:
+            self._feeds.clear()
+            for each in list(self._waiting.values()):
+                each.end(removed)
+            return
+        self._feeds = {shard: feed for shard, feed in self._feeds.items() if feed.tick(now_ns)}
+        epoch = self.env.gateway.routes.table().epoch
+        if epoch != self._epoch:
+            self._epoch = epoch
+            self.env.pacer.start(self._sleep_all(list(self._waiting.values()), only_asleep=True))
+
+
+def _count_attempt(blocked: _Blocked, feed: WaiterFeed) -> None:
+    """Counts the attempt of a command that `feed` has woken among those in flight, if it has made one."""
+    if blocked.attempt is not None:
+        blocked.counted_in = feed
+        feed.attempts += 1

@@ -1,0 +1,165 @@
+"""Keeps the leader of one shard informed of this node's blocked clients, and receives their wake-ups.
+
+However many clients wait, a node has at most two requests in flight to the leader. While nothing changes, it sends one
+empty update every `HOLD_NS`.
+"""
+
+from collections import deque
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from raftcache.errors import RaftCacheError
+from raftcache.gateway.redis.blocking.messages import (
+    HOLD_NS,
+    SILENCE_NS,
+    WAITERS_TOPIC,
+    Waiter,
+    WaiterUpdate,
+    decode_woken,
+    encode_update,
+)
+from raftcache.gateway.redis.execution.limits import command_memory
+from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.ids import NodeId, ShardId
+
+UPDATE_WAITERS_MAX: Final = 512
+UPDATE_BYTES: Final = 64 << 10
+"""An update takes no further waiter once its keys have this much memory, because the leader applies it in one step. That
+is about a thousand short keys.
+"""
+
+
+class WaiterFeed:
+    """The blocked clients of this node that wait for keys of one shard. It sends each change to the shard's leader, and all
+    of them again to a new one.
+    """
+
+    def __init__(self, env: RedisEnv, shard: ShardId) -> None:
+        self.shard = shard
+        self.woken: deque[int] = deque()
+        """The ids of the waiters that the leader has woken, oldest first. The owner takes them from here, and must later
+        `add` or `remove` each.
+        """
+        self.attempts = 0
+        """The number of woken clients whose attempts are in flight. The owner counts them."""
+        self._env = env
+        self._waiters: dict[int, tuple[Waiter, int]] = {}
+        """The waiters by id, woken or not, each with the monotonic time at which it began to wait."""
+        self._asleep: set[int] = set()
+        self._known: set[int] = set()
+        """The waiters that the current series has added and not removed."""
+        self._changed: dict[int, int] = {}
+        """The waiters of which the leader must be told, each with the memory of its keys."""
+        self._series = 0
+        """The number of the current series of updates, or 0 from its end until the next one begins."""
+        self._last_series = 0
+        self._sequence = 0
+        self._in_flight = 0
+        self._leader: NodeId | None = None
+        """The node to which the series goes."""
+        self._used_ns = 0
+        """The monotonic time of the last tick at which there were waiters."""
+        self._begin_series(env.gateway.clock.monotonic_ns())
+
+    def add(self, waiter: Waiter, since_ns: int) -> None:
+        """Asks the leader to wake `waiter`, which has waited since the monotonic time `since_ns`. It may have been added
+        and woken before.
+        """
+        self._waiters[waiter.id] = (waiter, since_ns)
+        self._asleep.add(waiter.id)
+        self._changed[waiter.id] = command_memory(waiter.keys)
+        self._env.schedule()
+
+    def remove(self, waiter_id: int) -> None:
+        """Tells the leader that a waiter which was added no longer waits."""
+        waiter = self._waiters.pop(waiter_id)[0]
+        self._asleep.discard(waiter_id)
+        if waiter_id in self._known:
+            self._changed[waiter_id] = command_memory(waiter.keys)
+            self._env.schedule()
+        else:
+            self._changed.pop(waiter_id, None)
+
+    def is_asleep(self, waiter_id: int) -> bool:
+        """Returns whether a waiter was added, and has been neither woken nor removed since."""
+        return waiter_id in self._asleep
+
+    def flush(self) -> None:
+        """Sends the changes to the leader, or an empty update if it holds none that it could answer with wake-ups."""
+        # The first update finds out whether there is a leader, so that no waiters are sent in vain.
+        if self._series and (not self._in_flight or (self._changed and self._in_flight == 1 and self._sequence > 1)):
+            now_ns = self._env.gateway.clock.monotonic_ns()
+            update = WaiterUpdate(self.shard, self._env.relay.node, self._series, self._sequence, [], [])
+            if self._sequence:
+                self._take_changes(update, now_ns)
+            self._sequence += 1
+            self._in_flight += 1
+            on_response, deadline_ns = partial(self._on_response, self._series), now_ns + HOLD_NS + SILENCE_NS
+            try:
+                self._leader = self._leader or self._env.relay.leader_of(self.shard)
+                self._env.relay.send_to_leader(
+                    self.shard, WAITERS_TOPIC, encode_update(update), on_response, deadline_ns
+                )
+            except RaftCacheError as failure:
+                on_response(failure)
+            if self._changed and self._series:
+                self._env.schedule()
+
+    def tick(self, now_ns: int) -> bool:
+        """Begins a new series if the last one has failed or the shard has a new leader. Returns False if the feed has had
+        no waiters for a while, and is to be discarded. Raises: `Unavailable` if this node belongs to no cluster.
+        """
+        if self._waiters:
+            self._used_ns = now_ns
+        elif now_ns - self._used_ns > SILENCE_NS:
+            self._series = 0
+            return False
+        if self._series and self._sequence and self._env.relay.leader_of(self.shard) not in (None, self._leader):
+            self._end_series()
+        if not self._series:
+            self._begin_series(now_ns)
+        return True
+
+    def _begin_series(self, now_ns: int) -> None:
+        """Makes the next update the first of a new series."""
+        self._series = self._last_series = max(now_ns, self._last_series + 1)
+        self._sequence, self._in_flight, self._leader, self._used_ns = 0, 0, None, self._used_ns or now_ns
+        self._env.schedule()
+
+    def _end_series(self) -> None:
+        """Gives up the current series, so that the next one adds all waiters that are not woken, oldest first."""
+        self._series = 0
+        if self._known:
+            self._known = set()
+            self._changed = {each: command_memory(self._waiters[each][0].keys) for each in sorted(self._asleep)}
+
+    def _take_changes(self, update: WaiterUpdate, now_ns: int) -> None:
+        """Moves the oldest changes into `update`, as many as fit."""
+        size = 0
+        for waiter_id in list(islice(self._changed, UPDATE_WAITERS_MAX)):
+            size += self._changed.pop(waiter_id)
+            if waiter_id in self._asleep:
+                waiter, since_ns = self._waiters[waiter_id]
+                waiter.waited_ns = now_ns - since_ns
+                update.added.append(waiter)
+                self._known.add(waiter_id)
+            else:
+                update.removed.append(waiter_id)
+                self._known.discard(waiter_id)
+            if size >= UPDATE_BYTES:
+                break
+
+    def _on_response(self, series: int, response: bytes | RaftCacheError) -> None:
+        """Handles the leader's response to an update of `series`: queues the woken waiters, or ends the series."""
+        if series != self._series:
+            return
+        if not isinstance(response, bytes):
+            self._end_series()
+            return
+        self._in_flight -= 1
+        for waiter_id in decode_woken(response):
+            if waiter_id in self._asleep:
+                self._asleep.remove(waiter_id)
+                self.woken.append(waiter_id)
+        self._env.schedule()

@@ -1,0 +1,325 @@
+"""The blocked clients of all nodes at the leader of a shard, and the choice of which to wake.
+
+Rules of this file:
+- A key wakes its oldest waiters, until those that it has woken will take all its elements. Each of them keeps its claim
+  until its node removes it or adds it again, and the key is then looked at again. So a waiter that takes nothing passes
+  its turn on, and keeps its place.
+- A waiter that removes nothing, such as a reader of a stream, is woken by every write that it has not seen.
+- The decision rests on what a key holds now, not on the event that prompted the look. So a write between a client's
+  attempt and its arrival here is not missed.
+- Nothing is stored or replicated. It is all dropped when the term ends, and a node's part when that node falls silent.
+"""
+
+from bisect import bisect_left, insort
+from typing import Final
+
+from raftcache.clock import NS_PER_SECOND
+from raftcache.errors import RaftCacheError, Unavailable
+from raftcache.gateway.redis.blocking.messages import (
+    HOLD_NS,
+    SILENCE_NS,
+    TICK_NS,
+    Waiter,
+    WaiterUpdate,
+    decode_update,
+    encode_woken,
+)
+from raftcache.gateway.redis.execution.pacing import Steps
+from raftcache.gateway.redis.state.env import RedisEnv
+from raftcache.ids import NodeId, ShardId
+from raftcache.node.leader_reader import LeaderReader
+from raftcache.node.relay import RelayCallback
+from raftcache.statemachine.collections.collection import length_of_root
+
+SWEPT_KEYS_MAX: Final = 32
+"""How many keys with waiters each tick looks at, in turn. That finds the rare writes which no Redis command reports, such
+as a commit that is applied after its deadline.
+"""
+
+
+class _NodeWaiters:
+    """The blocked clients of one node that wait for keys of one shard, with the state of that node's series of updates."""
+
+    def __init__(self, series: int) -> None:
+        self.series = series
+        self.next_sequence = 0
+        self.waiters: dict[int, _Registration] = {}
+        self.woken: list[int] = []
+        """The ids of the woken waiters of which the node has not been told yet."""
+        self.respond: RelayCallback | None = None
+        """The callback for the response to the node's latest update, or None if it has got that response."""
+        self.active_ns = 0
+        """The monotonic time of the last update or response."""
+        self.ended = False
+        """Whether the series has ended, so that its waiters are being removed."""
+        self.newest_id = 0
+        self.newest_since_ns = 0
+        """The time at which the waiter with `newest_id`, the highest id so far, began to wait."""
+
+    def answer(self, now_ns: int) -> None:
+        """Sends the ids of the woken waiters, if the node waits for a response."""
+        respond = self.respond
+        if respond is not None:
+            woken, self.woken, self.respond, self.active_ns = self.woken, [], None, now_ns
+            respond(encode_woken(woken))
+
+
+class _Registration:
+    """One blocked client in the queues of its keys."""
+
+    def __init__(self, node: _NodeWaiters, waiter: Waiter, since_ns: int, arrival: int) -> None:
+        self.node = node
+        self.id: int = waiter.id
+        self.namespace: int = waiter.namespace
+        self.value_type: int = waiter.value_type
+        self.count: int = waiter.count
+        self.revision: int = waiter.revision
+        self.seniority: tuple[int, int] = (since_ns, arrival)
+        """When the client began to wait by this node's clock, and a unique number. The lowest is woken first."""
+        self.queues: list[_KeyQueue] = []
+        self.is_woken = False
+        self.claimed: _KeyQueue | None = None
+        """The queue of the key that has woken the client, and whose elements it is expected to take."""
+
+
+def _seniority(registration: _Registration) -> tuple[int, int]:
+    """Returns the value by which the blocked clients of a key are sorted, oldest first."""
+    return registration.seniority
+
+
+class _KeyQueue:
+    """The blocked clients that wait for one key."""
+
+    def __init__(self, namespace: int, key: bytes) -> None:
+        self.namespace = namespace
+        self.key = key
+        self.waiters: list[_Registration] = []
+        """The clients, oldest first, including the woken ones."""
+        self.claimed_count = 0
+        """The number of the key's elements that woken clients are expected to take."""
+
+
+class _ShardWaiters:
+    """The blocked clients of all nodes that wait for keys of one shard, during one term of this node as its leader.
+
+    The methods that look at keys raise `Unavailable` once that term has ended.
+    """
+
+    def __init__(self, reader: LeaderReader) -> None:
+        self.reader = reader
+        self.nodes: dict[NodeId, _NodeWaiters] = {}
+        self.queues: dict[tuple[int, bytes], _KeyQueue] = {}
+        """The queue of each key that has waiters, by namespace and key."""
+        self._unswept: list[_KeyQueue] = []
+        self._arrivals = 0
+
+    def apply(self, node: _NodeWaiters, update: WaiterUpdate, now_ns: int) -> None:
+        """Removes and adds the waiters of an update from `node`, and wakes those whose turn it is."""
+        affected: dict[_KeyQueue, None] = {}
+        for waiter_id in update.removed:
+            self.remove(node, waiter_id, affected)
+        for waiter in update.added:
+            registration = node.waiters.get(waiter.id)
+            if registration is None or registration.namespace != waiter.namespace:
+                self.remove(node, waiter.id, affected)
+                registration = self._add(node, waiter, now_ns)
+            _release_claim(registration, affected)
+            registration.revision, registration.is_woken = waiter.revision, waiter.at_once
+            if waiter.at_once:
+                node.woken.append(waiter.id)
+            for queue in registration.queues:
+                affected[queue] = None
+        for queue in affected:
+            self.wake(queue)
+
+    def _add(self, node: _NodeWaiters, waiter: Waiter, now_ns: int) -> _Registration:
+        """Inserts a new waiter of `node` into the queues of its keys, by the time for which it has waited."""
+        since_ns: int = now_ns - waiter.waited_ns
+        if waiter.id > node.newest_id:
+            # Updates take different times to arrive, which must not reorder the waiters of one node.
+            since_ns = max(since_ns, node.newest_since_ns) if node.newest_id else since_ns
+            node.newest_id, node.newest_since_ns = waiter.id, since_ns
+        self._arrivals += 1
+        registration = _Registration(node, waiter, since_ns, self._arrivals)
+        node.waiters[waiter.id] = registration
+        for key in waiter.keys:
+            queue = self.queues.get((waiter.namespace, key))
+            if queue is None:
+                queue = self.queues[waiter.namespace, key] = _KeyQueue(waiter.namespace, key)
+            insort(queue.waiters, registration, key=_seniority)
+            registration.queues.append(queue)
+        return registration
+
+    def remove(self, node: _NodeWaiters, waiter_id: int, affected: dict[_KeyQueue, None]) -> None:
+        """Removes a waiter of `node`, if it is known. The queue on which it had a claim is added to `affected`."""
+        registration = node.waiters.pop(waiter_id, None)
+        if registration is None:
+            return
+        _release_claim(registration, affected)
+        for queue in registration.queues:
+            del queue.waiters[bisect_left(queue.waiters, registration.seniority, key=_seniority)]
+            if not queue.waiters:
+                del self.queues[queue.namespace, queue.key]
+
+    def wake(self, queue: _KeyQueue) -> None:
+        """Looks at the key of `queue`, and wakes the waiters for which it has something."""
+        entry = self.reader.peek(queue.key, queue.namespace) if queue.waiters else None
+        if entry is None or not entry.root:
+            return
+        length, value_type = length_of_root(entry.root), int(entry.value_type)
+        for each in queue.waiters:
+            if each.is_woken or each.node.ended or each.value_type != value_type:
+                continue
+            if each.count:
+                if queue.claimed_count >= length:
+                    break
+                queue.claimed_count += each.count
+                each.claimed = queue
+            elif each.revision >= entry.mod_revision:
+                continue
+            each.is_woken = True
+            each.node.woken.append(each.id)
+
+    def sweep(self) -> None:
+        """Looks at the next `SWEPT_KEYS_MAX` keys that have waiters."""
+        self._unswept = self._unswept or list(self.queues.values())
+        for _ in range(min(SWEPT_KEYS_MAX, len(self._unswept))):
+            self.wake(self._unswept.pop())
+
+    def send_wake_ups(self, now_ns: int) -> None:
+        """Tells each node which of its waiters were woken."""
+        for node in self.nodes.values():
+            if node.woken:
+                node.answer(now_ns)
+
+
+def _release_claim(registration: _Registration, affected: dict[_KeyQueue, None]) -> None:
+    """Stops expecting that a woken client takes elements of the key that woke it, and adds that key's queue to `affected`."""
+    queue = registration.claimed
+    if queue is not None:
+        queue.claimed_count -= registration.count
+        registration.claimed = None
+        affected[queue] = None
+
+
+class WaiterRegistry:
+    """Knows the blocked Redis clients of all nodes that wait for keys of the shards which this node leads, and wakes them
+    in the order in which they began to wait.
+    """
+
+    def __init__(self, env: RedisEnv) -> None:
+        self._env = env
+        self._shards: dict[ShardId, _ShardWaiters] = {}
+        self._ticking = False
+
+    def on_update(self, message: bytes, done: RelayCallback) -> None:
+        """Accepts an encoded `WaiterUpdate` from some node. `done` later gets the ids of that node's woken waiters, or an
+        error, after which the node must begin a new series.
+        """
+        update, now_ns = decode_update(message), self._env.gateway.clock.monotonic_ns()
+        try:
+            shard = self._leading(update.shard, now_ns)
+        except RaftCacheError as refusal:
+            done(refusal)
+            return
+        if not update.sequence:
+            self._end_series(shard, update.node)
+            shard.nodes[update.node] = _NodeWaiters(update.series)
+        node = shard.nodes.get(update.node)
+        if node is None or node.series != update.series or node.next_sequence != update.sequence:
+            done(Unavailable(f"the leader of shard {update.shard} does not know the node's earlier waiters"))
+            return
+        node.answer(now_ns)
+        node.next_sequence, node.respond, node.active_ns = node.next_sequence + 1, done, now_ns
+        try:
+            shard.apply(node, update, now_ns)
+        except Unavailable:
+            self._drop(update.shard)
+        if not update.sequence:
+            node.answer(now_ns)
+        shard.send_wake_ups(now_ns)
+
+    def on_written(self, shard_id: ShardId, namespace: int, keys: set[bytes]) -> None:
+        """Wakes the clients that wait for `keys`, which a commit of this node as the shard's leader has just written."""
+        shard = self._shards.get(shard_id)
+        if shard is None:
+            return
+        try:
+            # Sorted, because the order of a set differs between processes, and a simulation must not.
+            for key in sorted([key for key in keys if (namespace, key) in shard.queues]):
+                shard.wake(shard.queues[namespace, key])
+        except Unavailable:
+            self._drop(shard_id)
+        shard.send_wake_ups(self._env.gateway.clock.monotonic_ns())
+
+    def _leading(self, shard_id: ShardId, now_ns: int) -> _ShardWaiters:
+        """Returns the waiters of a shard in the current term. Raises: `Unavailable` unless this node leads it."""
+        shard = self._shards.get(shard_id)
+        if shard is not None:
+            try:
+                shard.reader.check_leader()
+            except Unavailable:
+                self._drop(shard_id)
+            else:
+                return shard
+        shard = _ShardWaiters(LeaderReader(self._env.relay.require_engine(), shard_id, now_ns))
+        self._shards[shard_id] = shard
+        self._keep_ticking()
+        return shard
+
+    def _keep_ticking(self) -> None:
+        """Schedules the next tick, unless it is scheduled or no shard needs it."""
+        if self._shards and not self._ticking:
+            self._ticking = True
+            self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
+
+    def _tick(self) -> None:
+        """Answers the updates that were held for `HOLD_NS`, and drops the waiters of silent nodes and of ended terms."""
+        self._ticking = False
+        self._keep_ticking()
+        now_ns = self._env.gateway.clock.monotonic_ns()
+        for shard_id, shard in list(self._shards.items()):
+            try:
+                shard.reader.check_leader()
+                shard.sweep()
+            except Unavailable:
+                self._drop(shard_id)
+            for node_id, node in list(shard.nodes.items()):
+                if node.woken or now_ns - node.active_ns >= HOLD_NS:
+                    node.answer(now_ns)
+                if now_ns - node.active_ns >= SILENCE_NS:
+                    self._end_series(shard, node_id)
+            if not shard.nodes:
+                self._drop(shard_id)
+
+    def _drop(self, shard_id: ShardId) -> None:
+        """Forgets all waiters of a shard, and tells their nodes."""
+        shard = self._shards.pop(shard_id, None)
+        if shard is not None:
+            for node in shard.nodes.values():
+                node.ended = True
+            for node_id in list(shard.nodes):
+                self._end_series(shard, node_id)
+
+    def _end_series(self, shard: _ShardWaiters, node_id: NodeId) -> None:
+        """Forgets the waiters that a node has in `shard`, if any, and answers its held update with an error."""
+        node = shard.nodes.pop(node_id, None)
+        if node is not None:
+            respond, node.respond, node.ended = node.respond, None, True
+            if respond is not None:
+                respond(Unavailable("the leader has dropped the node's waiters"))
+            self._env.pacer.start(self._remove_all(shard, node))
+
+    def _remove_all(self, shard: _ShardWaiters, node: _NodeWaiters) -> Steps:
+        """Removes the waiters of a node whose series has ended, and passes their turns on. It yields after each waiter
+        and each key.
+        """
+        affected: dict[_KeyQueue, None] = {}
+        for waiter_id in list(node.waiters):
+            shard.remove(node, waiter_id, affected)
+            yield
+        for queue in affected:
+            shard.wake(queue)
+            yield
+        shard.send_wake_ups(self._env.gateway.clock.monotonic_ns())
+        return None

@@ -1,0 +1,204 @@
+"""Blocked clients that hang up or lose their rights, and whose leader, node or database goes away."""
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from raftcache.auth.authorizer import TableState
+from raftcache.catalog.metadata import without_node
+from raftcache.clock import NS_PER_MS
+from raftcache.gateway.redis.connection import READ_AHEAD_BYTES_MAX
+from raftcache.gateway.redis.state.env import RedisSettings
+from tests.framework.auth import prefix_role
+from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block, is_pop, pass_ticks
+from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SecuredServers, Wire
+from tests.framework.nodes.cluster import join
+
+
+def test_a_client_that_has_hung_up_never_pops() -> None:
+    """That holds for the commands behind the blocked one, and if the client hangs up before it blocks."""
+    servers = RedisServers(1)
+    admin = servers.connect(servers.nodes[1])
+    hang_ups: list[Callable[[Wire], object]] = [
+        lambda wire: wire.connection.eof_received(),
+        Wire.close,
+        lambda wire: admin.call(f"CLIENT KILL ID {wire.connection.client.id}"),
+    ]
+    for hang_up in hang_ups:
+        wire = block(servers.connect(servers.nodes[1]), "BLPOP q 0", "LPOP q", "BLPOP q 0")
+        patient = block(servers.connect(servers.nodes[1]), "BLPOP q 0")
+        hang_up(wire)
+        admin.call("RPUSH q a b")
+        assert ([b"q", b"a"], b"b", b"", True) == (at_once(patient), admin.call("LPOP q"), wire.received, wire.closed)
+    admin.call("RPUSH q a")
+    wire = servers.connect(servers.nodes[1])
+    wire.send("SET k v", "BLPOP q 0", "LPOP q")
+    wire.connection.eof_received()
+    servers.until(lambda: wire.closed)
+    assert (b"+OK\r\n", 1) == (wire.received, admin.call("LLEN q"))
+    assert_nothing_waits(servers)
+
+
+def test_the_socket_of_a_blocked_client_is_read_behind_a_long_pipeline() -> None:
+    """Otherwise the node would not see the client hang up."""
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    wire.pause_reading = lambda: pytest.fail("the node has stopped reading")
+    block(wire, "BLPOP q 0", [b"ECHO", bytes(2 * READ_AHEAD_BYTES_MAX)])
+
+
+@pytest.mark.parametrize("hangs_up", [False, True])
+def test_a_pop_that_is_lost_on_its_way_is_repeated_only_for_a_connected_client(hangs_up: bool) -> None:
+    """The leader dies between the push and the pop that it wakes."""
+    servers = RedisServers()
+    nodes, waiter, writer = servers.nodes, block(servers.connect(), "BLPOP q 0"), servers.connect()
+    nodes.hold_calls = is_pop
+    writer.call("RPUSH q a b")
+    nodes.hold_calls = lambda call: False
+    nodes.lead().kill()
+    if hangs_up:
+        waiter.close()
+    else:
+        assert [[b"q", b"a"]] == waiter.replies(1)
+    assert_nothing_waits(servers)
+    assert [b"a", b"b"][not hangs_up :] == writer.call("LRANGE q 0 -1")
+
+
+def test_a_pop_in_doubt_outlasts_its_deadline_its_timeout_and_a_flush() -> None:
+    """The pop has committed, but its response is lost, and then there is no leader for long. The client gets the element."""
+    servers = RedisServers(settings=RedisSettings(deadline_ms=1000))
+    nodes, waiter, writer = servers.nodes, block(servers.connect(), "BLPOP q 0.5"), servers.connect()
+    nodes.lose_answers = is_pop
+    writer.call("RPUSH q a b")
+    assert ([b"b"], b"OK") == (writer.call("LRANGE q 0 -1"), writer.call("FLUSHDB"))
+    for node in nodes:
+        nodes.isolate(node)
+    pass_ticks(servers, 50)
+    assert not waiter.received
+    nodes.lose_answers = lambda call: False
+    nodes.heal()
+    assert [[b"q", b"a"]] == waiter.replies(1)
+    assert_nothing_waits(servers)
+
+
+@pytest.mark.slow
+def test_without_a_leader_a_client_keeps_waiting_until_its_timeout() -> None:
+    """No client gets TRYAGAIN, whether it has blocked before the leader was lost or after."""
+    servers = RedisServers(settings=RedisSettings(deadline_ms=1000))
+    nodes, writer = servers.nodes, servers.connect()
+    writer.call("SET s 1")
+    early, timed = block(servers.connect(), "BLPOP q 0"), block(servers.connect(), "BLPOP q 4")
+    wires = [servers.connect() for _ in range(4)]
+    begun_ns = nodes[1].clock.monotonic_ns()
+    for node in nodes:
+        nodes.isolate(node)
+    pass_ticks(servers, 25)
+    late, mistyped, reader = map(block, wires, ["BLPOP q 0", "BLPOP s 0", "XREAD BLOCK 0 STREAMS x $"])
+    assert [None, None] == [wires[3].call("BLPOP q 0.1"), *timed.replies(1)]
+    assert 4000 <= (nodes[1].clock.monotonic_ns() - begun_ns) // NS_PER_MS <= 4100
+    nodes.heal()
+    assert "WRONGTYPE" in mistyped.replies(1)[0]
+    writer.pipeline("RPUSH q a b", "XADD x 1 f v")
+    assert [[b"q", b"a"], [b"q", b"b"], [[b"x", [[b"1-0", [b"f", b"v"]]]]]] == [
+        each.replies(1)[0] for each in (early, late, reader)
+    ]
+    assert_nothing_waits(servers)
+
+
+@pytest.mark.slow
+def test_the_turn_of_a_dead_node_s_client_passes_on() -> None:
+    """The leader has woken it in vain."""
+    servers = RedisServers()
+    dead, living = (node for node in servers.nodes if not node.leads())
+    block(servers.connect(dead), "BLPOP q 0")
+    waiter = block(servers.connect(living), "BLPOP q 0")
+    dead.kill()
+    servers.connect(living).call("RPUSH q a")
+    assert [[b"q", b"a"]] == waiter.replies(1)
+
+
+@pytest.mark.slow
+@BOTH_KINDS
+def test_a_waiter_follows_its_database_through_a_flush(kind: str) -> None:
+    """The database gets a new number, and if it is pinned, a new slot."""
+    servers = RedisServers(kind=kind, shards=2)
+    writer = servers.connect()
+    writer.call("XADD s 5 f v")
+    popper, reader = block(servers.connect(), "BLPOP q 0"), block(servers.connect(), "XREAD BLOCK 0 STREAMS s $")
+    writer.pipeline("FLUSHDB", "RPUSH q a", "XADD s 6 f v")
+    assert [[b"q", b"a"], [[b"s", [[b"6-0", [b"f", b"v"]]]]]] == popper.replies(1) + reader.replies(1)
+    assert_nothing_waits(servers)
+
+
+def test_a_blocked_client_loses_its_rights() -> None:
+    """It gets NOPERM at once. Other changes leave it blocked, and so does a copy of the rights that has expired."""
+    servers = SecuredServers()
+    root = servers.signed_in("root")
+    ada, bob, eve = (
+        block(servers.signed_in(name, prefix_role(b"m:")), "BLPOP m:q 0") for name in ("ada", "bob", "eve")
+    )
+    assert 0 == servers.signed_in("ada").call(f"CLIENT UNBLOCK {eve.connection.client.id}")
+    servers.authorizer.set_table(servers.authorizer.table, TableState.EXPIRED)
+    servers.tick()
+    servers.authorizer.set_table(servers.authorizer.table)
+    servers.auth.set_roles("ada", prefix_role(b"other:"))
+    servers.auth.change(lambda table: table.without_user("bob"))
+    assert ("NOPERM", "NOPERM", True) == (at_once(ada).split()[0], at_once(bob).split()[0], bob.closed)
+    root.call("RPUSH m:q a")
+    assert [b"m:q", b"a"] == at_once(eve)
+
+
+def test_a_node_that_stops_answers_nil() -> None:
+    """A connection that has only reached its maximum age stays blocked, and closes after its reply."""
+    servers = RedisServers(1)
+    stopped, aged = (block(servers.connect(servers.nodes[1]), "BLPOP q 0", *more) for more in (["BLPOP q 0"], []))
+    stopped.connection._listener.stopping = True
+    for wire in (stopped, aged):
+        wire.connection.close_gracefully(1)
+    servers.connect(servers.nodes[1]).call("RPUSH q a")
+    assert [None, None, [b"q", b"a"]] == stopped.replies(2) + aged.replies(1)
+    assert (True, True) == (stopped.closed, aged.closed)
+
+
+@pytest.mark.slow
+def test_a_node_without_replicas_serves_waiters_until_it_is_removed() -> None:
+    """They then get TRYAGAIN, because no leader will ever wake them."""
+    servers = RedisServers(1)
+    extra = servers.nodes.add()
+    servers.attach(extra)
+    join(servers.nodes, extra, servers.nodes[1])
+    first, second = (block(servers.connect(extra), "BLPOP q 0") for _ in range(2))
+    servers.connect(servers.nodes[1]).call("RPUSH q a")
+    assert [[b"q", b"a"]] == first.replies(1)
+    metadata = extra.engine.metadata
+    extra.engine.metadata_cache.adopt(replace(without_node(metadata, extra.node), epoch=metadata.epoch + 1))
+    assert second.replies(1)[0].startswith("TRYAGAIN")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(10))
+def test_each_element_arrives_once_under_random_faults(seed: int) -> None:
+    """Responses are lost, nodes are cut off and leaders change, while workers on all nodes pop with short timeouts."""
+    servers, draw = RedisServers(), random.Random(seed)
+    nodes, popped, pushed = servers.nodes, [], 0
+    workers, writer = [servers.connect(node) for node in nodes for _ in range(2)], servers.connect()
+    for step in range(300):
+        is_calm = step >= 200
+        nodes.lose_answers = lambda call, is_calm=is_calm: not is_calm and draw.random() < 0.05
+        if step % 25 == 0:
+            nodes.heal()
+            if not is_calm and draw.random() < 0.7:
+                nodes.isolate(draw.choice(list(nodes)))
+        for worker in workers:
+            if worker.connection.client.is_idle():
+                popped += [reply for reply in worker.replies(bool(worker.received)) if reply is not None]
+                worker.received.clear()
+                worker.send(f"BLPOP q {0 if is_calm else draw.choice([0, 0.2, 1])}")
+        if not is_calm and writer.connection.client.is_idle():
+            writer.send(f"RPUSH q {pushed}")
+            pushed += 1
+        servers.tick()
+    assert all(isinstance(reply, int) for reply in writer.replies(pushed))
+    assert [[b"q", b"%d" % at] for at in range(pushed)] == sorted(popped, key=lambda reply: int(reply[1]))
