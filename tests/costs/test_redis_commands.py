@@ -263,7 +263,7 @@ def test_the_full_sizes_are_the_real_limits() -> None:
 
 def test_every_template_is_a_valid_command() -> None:
     """A load that is refused for its syntax would cost nothing, and prove nothing."""
-    servers, small = RedisServers(1), replace(SIZES, value_bytes=1)
+    servers, small = RedisServers(1, limits=LIMITS), replace(SIZES, value_bytes=1)
     replies = {
         name: servers.connect(servers.nodes[1]).call(command_of(name, small, "largest", 0)) for name in TEMPLATES
     }

@@ -233,6 +233,8 @@ def test_a_script_knows_what_redis_would_let_it_call(redis: socket.socket) -> No
     with Redis(*redis.getpeername(), socket_timeout=None) as real:
         theirs = real.command()
     assert set(theirs) - set(ours) == UNSUPPORTED
+    # Since Redis 7.2, scripts may call all blocking commands, which then do not wait.
+    ours = {name: each for name, each in ours.items() if "blocking" not in each.flags}
     assert [] == [
         name for name, each in ours.items() if ("noscript" in each.flags) != ("noscript" in theirs[name]["flags"])
     ]
