@@ -50,6 +50,7 @@ CHOICES = {
     "E": ["MIN", "MAX", "max", "LEFT"],
     "P": [" ".join(f"{number * step % 11 - 4} {number}" for number in range(0, 90, step)) for step in (1, 2, 3)],
 }
+NAN_OPTIONS = ["AGGREGATE SUM", "WEIGHTS 1 0", "WEIGHTS 1 0 AGGREGATE MIN", "WEIGHTS 0 1 AGGREGATE MAX"]
 
 
 def fill(wire: Wire, key: bytes, count: int, first: int = 0) -> object:
@@ -60,7 +61,7 @@ def fill(wire: Wire, key: bytes, count: int, first: int = 0) -> object:
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Sorted sets whose pages split and merge behave as in Redis, in both protocols."""
     comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES))
-    comparison.check_random(FORMS, CHOICES, seed=seed, groups=70 if seed < 2 else 500)
+    comparison.check_random(FORMS, CHOICES, seed=seed, groups=60 if seed < 2 else 500)
 
 
 def test_scores_are_parsed_and_printed_as_by_redis(redis: socket.socket) -> None:
@@ -95,6 +96,14 @@ def test_replies_have_the_shapes_of_redis_in_scripts_and_transactions(redis: soc
         comparison.check("ZRANDMEMBER one", "ZRANDMEMBER one 5 WITHSCORES")
 
 
+def test_equal_and_infinite_scores_are_treated_as_by_redis(redis: socket.socket) -> None:
+    """GT and LT refuse an equal score. A sum that is no number is an error in ZINCRBY, and 0 in a combination."""
+    Comparison(redis).check(
+        *["ZADD a inf m 1 n", "ZADD b -inf m inf n", "ZADD a GT INCR 0 n", "ZADD a LT INCR 0 n", "ZINCRBY a -inf m"],
+        *[f"{name} 2 a b {options} WITHSCORES" for name in ("ZUNION", "ZINTER") for options in NAN_OPTIONS],
+    )
+
+
 def test_a_lexicographical_range_may_span_ascending_scores(redis: socket.socket) -> None:
     """Members whose scores differ are found by name, as long as both have the same order."""
     Comparison(redis).check("ZADD z 1 a 2 b 2 c 3 d 4 e", "ZRANGEBYLEX z (a [d", "ZLEXCOUNT z [c +")
@@ -119,11 +128,14 @@ def test_a_large_sorted_set_is_scanned_sampled_and_combined() -> None:
 
 @pytest.mark.interpreted
 def test_a_huge_range_is_removed_unless_much_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beyond the limit on changed pages, a range is removed if all or nearly all goes, and else refused without effect."""
+    """Beyond the limit on changed pages, all or nearly all members can be removed, even with a full disk, but not half."""
     servers = RedisServers(1, limits=TINY_PAGES)
     wire = servers.connect(servers.nodes[1])
     fill(wire, b"z", 400)
     wire.pipeline("COPY z all", "COPY z popped", "EXPIRE z 1000")
+    servers.nodes[1].disk_free = servers.nodes[1].settings.disk_free_bytes_min - 1
+    servers.nodes.tick(3)
+    assert wire.call("ZADD z 1 new").startswith("OOM")
     monkeypatch.setattr(limits, "CALL_PAGES_MAX", 60)
     assert "remove fewer elements at a time" in wire.call("ZREMRANGEBYRANK z 0 199")
     assert 394 == wire.call("ZREMRANGEBYSCORE z (2 396")

@@ -66,7 +66,7 @@ _AGGREGATES: Final[dict[bytes, Callable[[float, float], float]]] = {
 
 
 @dataclass(slots=True)
-class _Input:
+class _WeightedSet:
     """A sorted set or a plain set whose members a command combines, and the factor for its scores."""
 
     members: FieldMap
@@ -77,14 +77,14 @@ class _Input:
         return self.weight * decode_score(value) if value else self.weight
 
 
-class _Combination:
+class _SetCombination:
     """One run of a command that combines sets: its inputs, its options, and the memory that it holds."""
 
     def __init__(self, view: SlotView, name: bytes) -> None:
         """Prepares the command whose `name` is given in upper case."""
         self._view = view
         self._name = name
-        self._inputs: list[_Input] = []
+        self._inputs: list[_WeightedSet] = []
         self._aggregate = _AGGREGATES[b"SUM"]
         self._held_bytes = 0
         self.with_scores = False
@@ -98,10 +98,13 @@ class _Combination:
             raise CommandError(f"ERR at least 1 input key is needed for '{self._name.decode().lower()}' command")
         if count >= len(words):
             raise CommandError(SYNTAX_ERROR)
+        opened: dict[bytes, FieldMap] = {}
         for at, key in enumerate(words[1 : count + 1], 1):
-            item = view.look_up(key)
-            is_plain = item is not None and item.value_type is ValueType.SET
-            self._inputs.append(_Input(FieldMap(view.collection(key, ValueType.SET if is_plain else ValueType.ZSET))))
+            if key not in opened:
+                item = view.look_up(key)
+                is_plain = item is not None and item.value_type is ValueType.SET
+                opened[key] = FieldMap(view.collection(key, ValueType.SET if is_plain else ValueType.ZSET))
+            self._inputs.append(_WeightedSet(opened[key]))
             if not at % ELEMENTS_PER_STEP:
                 yield
         yield from self._parse_options(words[count + 1 :])
@@ -138,10 +141,11 @@ class _Combination:
         """Returns the union, intersection or difference of the inputs. Its memory is counted until `release`."""
         scores: Scores = {}
         for each in self._inputs if self._name.startswith(b"ZUNION") else self._inputs[:1]:
-            self._count_work(READ_COST_BYTES * each.members.length())
-            for names, values in each.members.chunks():
-                self._add(scores, each, names, values)
-                yield
+            if length := each.members.length():
+                self._count_work(READ_COST_BYTES * length)
+                for names, values in each.members.chunks():
+                    self._add(scores, each, names, values)
+                    yield
         return scores if self._name.startswith(b"ZUNION") else (yield from self._filter(scores))
 
     def count_up_to_limit(self) -> Generator[None, None, int]:
@@ -167,7 +171,7 @@ class _Combination:
         self._view.meter.release_read(self._held_bytes)
         self._held_bytes = 0
 
-    def _add(self, scores: Scores, source: _Input, names: list[bytes], values: list[bytes]) -> None:
+    def _add(self, scores: Scores, source: _WeightedSet, names: list[bytes], values: list[bytes]) -> None:
         """Adds some members of `source`, which have the stored `values`, to the union `scores`, and counts their memory."""
         size = 0
         for name, value in zip(names, values, strict=True):
@@ -223,7 +227,7 @@ class _Combination:
 
 def _combine(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs ZUNION, ZINTER or ZDIFF. Returns the members of the result in order."""
-    combination = _Combination(view, keyword(arguments[0]))
+    combination = _SetCombination(view, keyword(arguments[0]))
     yield from combination.parse(arguments[1:])
     chunks = yield from _in_order((yield from combination.result()))
     reply = yield from reply_of_members(view, chunks, with_scores=combination.with_scores)
@@ -233,7 +237,7 @@ def _combine(view: SlotView, arguments: list[bytes]) -> Steps:
 
 def _combine_and_store(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs ZUNIONSTORE, ZINTERSTORE or ZDIFFSTORE, which replace their first key by the result. Returns its size."""
-    combination = _Combination(view, keyword(arguments[0]))
+    combination = _SetCombination(view, keyword(arguments[0]))
     yield from combination.parse(arguments[2:])
     # Adding the members in order fills the pages of the second tree completely.
     chunks = yield from _in_order((yield from combination.result()))
@@ -244,7 +248,7 @@ def _combine_and_store(view: SlotView, arguments: list[bytes]) -> Steps:
 
 def _zintercard(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs ZINTERCARD. Returns the size of the intersection, but at most its LIMIT."""
-    combination = _Combination(view, b"ZINTERCARD")
+    combination = _SetCombination(view, b"ZINTERCARD")
     yield from combination.parse(arguments[1:])
     if combination.limit:
         return (yield from combination.count_up_to_limit())

@@ -33,7 +33,7 @@ REBUILT_PAGES_MIN: Final = 64
 MEMBER_OVERHEAD_BYTES: Final = 32
 """The bytes that the two trees of a sorted set take for a member, besides one copy of it in each."""
 
-INSERTION_COST_BYTES: Final = 4096
+INSERTION_COST_BYTES: Final = 8192
 """What adding one member to a new sorted set counts for in `CostMeter.count_scan`."""
 
 RankFinder = Callable[[SortedSet], tuple[int, int]]
