@@ -1,6 +1,7 @@
 """Pinned namespaces through both clients and the command line."""
 
 import json
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
@@ -78,3 +79,16 @@ def test_a_redis_database_may_be_created_sharded(cluster: Cluster) -> None:
     refusal = command(cluster, "namespace", "create", "redis-7", "--pinned", code=ExitCode.PRECONDITION)
     assert "is sharded" in refusal.stderr
     assert "sharded" == json.loads(command(cluster, "namespace", "show", "redis-7", "-o", "json").stdout)["kind"]
+
+
+def test_a_redis_database_is_converted_by_export_and_import(cluster: Cluster, tmp_path: Path) -> None:
+    """These are the documented steps, from sharded to pinned. Values and TTLs stay."""
+    command(cluster, "namespace", "create", "redis-8", "--sharded")
+    with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, namespace="redis-8") as client:
+        for key in KEYS:
+            client.put(key, key, ttl=3600)
+        (tmp_path / "keys.jsonl").write_text(command(cluster, "export", "--namespace=redis-8").stdout)
+        command(cluster, "namespace", "drop", "redis-8", "--yes")
+        assert "pinned" in command(cluster, "namespace", "create", "redis-8", "--pinned").output
+        command(cluster, "import", str(tmp_path / "keys.jsonl"), "--namespace=redis-8")
+        assert (KEYS, True) == ([client.get(key).value for key in KEYS], client.get(KEYS[0]).ttl > 0)

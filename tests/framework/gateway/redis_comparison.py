@@ -24,7 +24,7 @@ class Comparison:
 
     def __init__(self, redis: socket.socket, servers: RedisServers | None = None) -> None:
         self._redis = redis
-        servers = servers or RedisServers(1)
+        servers = servers or RedisServers(1, kind="pinned")
         self.wire = servers.connect(servers.nodes[1])
         self.wire.write = self.wire.received.extend
 

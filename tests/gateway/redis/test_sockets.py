@@ -114,9 +114,10 @@ def test_commands_in_the_socket_of_a_client_that_has_gone_are_run(cluster: Clust
 
 
 @pytest.mark.long
-def test_a_transaction_of_100_000_commands(cluster: Cluster) -> None:
-    """A transaction of 100,000 commands works, since redis-py wraps a pipeline in one by default."""
-    with connect(cluster) as connection:
+def test_a_transaction_of_100_000_commands(tmp_path: Path) -> None:
+    """In a sharded database a transaction of 100,000 commands works, since redis-py wraps a pipeline in one by default."""
+    sharded = settings() | {"redis.database_kind": "sharded"}
+    with running(tmp_path, nodes=1, shards=2, settings=sharded) as cluster, connect(cluster) as connection:
         connection.sendall(packed("MULTI", *[f"INCR t{number}" for number in range(100_000)], "EXEC", "QUIT"))
         assert 100_000 == until_the_end(connection).count(b":1\r\n")
 

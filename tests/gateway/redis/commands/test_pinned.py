@@ -14,7 +14,7 @@ from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.gateway.redis.state.env import RedisSettings
 from raftcache.shard.request import CallbackSink, ReplySink, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, pinned_slot
-from raftcache.statemachine.operations import CheckUnchanged, Delete, Operation, PutMany
+from raftcache.statemachine.operations import Delete, Operation, PutMany
 from raftcache.statemachine.tables.namespaces import NamespaceTable
 from tests.framework.auth import prefix_role
 from tests.framework.fakes.records import MemoryRecords
@@ -225,7 +225,7 @@ def test_a_listing_passes_over_a_bounded_number_of_keys(wire: Wire, monkeypatch:
 
 
 def interfere(servers: RedisServers, write: Callable[[int, int], Operation], most: int) -> list[Request]:
-    """Makes a plain write reach the leader just before each of the next `most` commits and comparisons of its executor.
+    """Makes a plain write reach the leader a tick before each of the next `most` commits and comparisons of its executor.
     `write` gets the write's number and the namespace. Returns the list to which the writes are appended.
     """
     leader, sent = servers.nodes.lead(), []
@@ -237,12 +237,7 @@ def interfere(servers: RedisServers, write: Callable[[int, int], Operation], mos
             slot = SHARD_WIDE if isinstance(operation, PutMany) else first.slot
             sent.append(Request(None, operation, slot, first.deadline_ns, first.shard))
             leader.server.submit(sent[-1:], CallbackSink(lambda _: None))
-            if isinstance(first.operation, CheckUnchanged):
-                leader.scheduler.call_soon(
-                    lambda: servers._timers.append((leader, 0, lambda: leader.server.submit(requests, sink)))
-                )
-                return
-        leader.server.submit(requests, sink)
+        servers.by_node[leader].env.loop.call_later(0, lambda: leader.server.submit(requests, sink))
 
     executor._gateway = replace(executor._gateway, node=SimpleNamespace(submit=submit))
     return sent

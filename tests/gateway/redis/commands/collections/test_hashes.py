@@ -89,7 +89,7 @@ CHOICES = {
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Hashes whose pages split and merge behave as in Redis, also under the commands on keys and on strings."""
-    comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES))
+    comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))
     comparison.check_random(FORMS, CHOICES, seed=seed, groups=80 if seed < 2 else 500)
 
 
@@ -107,7 +107,7 @@ def test_a_small_hash_has_the_order_of_redis(redis: socket.socket) -> None:
 
 def test_a_large_hash_is_scanned_and_sampled() -> None:
     """HSCAN returns each field once, and HRANDFIELD distinct fields or, with a negative count, any."""
-    servers = RedisServers(1, limits=TINY_PAGES)
+    servers = RedisServers(1, limits=TINY_PAGES, kind="pinned")
     wire, names = servers.connect(servers.nodes[1]), [b"%d" % number for number in range(200)]
     wire.call([b"HSET", b"h", *(part for name in names for part in (name, name))])
     cursor, found = b"0", []

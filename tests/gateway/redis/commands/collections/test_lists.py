@@ -34,7 +34,7 @@ CHOICES = {
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Lists whose pages split and merge behave as in Redis."""
-    comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES))
+    comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))
     comparison.check_random(FORMS, CHOICES, seed=seed, groups=60 if seed < 2 else 500)
 
 
@@ -62,7 +62,7 @@ def test_blocking_commands_do_not_wait_in_a_transaction_or_script(redis: socket.
 def test_long_removals_write_little() -> None:
     """LTRIM and LREM remove more pages than one command may write or name, and the key keeps its TTL."""
     limits = KvLimits(collection_page_bytes=64, value_bytes_max=1000, transaction_bytes_max=30_000)
-    servers = RedisServers(1, limits=(limits, GatewaySettings()))
+    servers = RedisServers(1, limits=(limits, GatewaySettings()), kind="pinned")
     wire, element = servers.connect(servers.nodes[1]), b"e" * 70
     for _ in range(45):
         wire.call([b"RPUSH", b"q", *[element] * 200])

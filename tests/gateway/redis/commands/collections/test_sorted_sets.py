@@ -60,7 +60,7 @@ def fill(wire: Wire, key: bytes, count: int, first: int = 0) -> object:
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Sorted sets whose pages split and merge behave as in Redis, in both protocols."""
-    comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES))
+    comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))
     comparison.check_random(FORMS, CHOICES, seed=seed, groups=60 if seed < 2 else 500)
 
 
@@ -111,7 +111,7 @@ def test_a_lexicographical_range_may_span_ascending_scores(redis: socket.socket)
 
 def test_a_large_sorted_set_is_scanned_sampled_and_combined() -> None:
     """ZSCAN returns each member once, and results that are sorted in several runs or counted in several blocks are right."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     assert [1500, 900] == [fill(wire, b"a", 1500), fill(wire, b"b", 900, 1000)]
     cursor, found = b"0", []
@@ -129,7 +129,7 @@ def test_a_large_sorted_set_is_scanned_sampled_and_combined() -> None:
 @pytest.mark.interpreted
 def test_a_huge_range_is_removed_unless_much_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond the limit on changed pages, all or nearly all members can be removed, even with a full disk, but not half."""
-    servers = RedisServers(1, limits=TINY_PAGES)
+    servers = RedisServers(1, limits=TINY_PAGES, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     fill(wire, b"z", 400)
     wire.pipeline("COPY z all", "COPY z popped", "EXPIRE z 1000")
@@ -149,7 +149,7 @@ def test_a_huge_range_is_removed_unless_much_is_kept(monkeypatch: pytest.MonkeyP
 def test_a_combination_beyond_a_limit_is_refused_without_effect(monkeypatch: pytest.MonkeyPatch) -> None:
     """Too much memory, too large a result to store and too much work each get a final error that says which it is."""
     kv_limits = KvLimits(value_bytes_max=10_000, transaction_bytes_max=20_000)
-    servers = RedisServers(1, limits=(kv_limits, GatewaySettings(batch_reply_bytes_max=200_000)))
+    servers = RedisServers(1, limits=(kv_limits, GatewaySettings(batch_reply_bytes_max=200_000)), kind="pinned")
     wire = servers.connect(servers.nodes[1])
     for at, key in enumerate([b"a", b"b", b"c", b"d"]):
         assert 300 == fill(wire, key, 300, 300 * at)
@@ -164,7 +164,7 @@ def test_a_combination_beyond_a_limit_is_refused_without_effect(monkeypatch: pyt
 @pytest.mark.slow
 def test_members_of_a_megabyte_with_a_common_prefix_keep_their_order() -> None:
     """Members that differ only in their last byte, with equal scores, are ranked, ranged, rescored and removed."""
-    servers = RedisServers(1, settings=LONG_DEADLINE)
+    servers = RedisServers(1, settings=LONG_DEADLINE, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     members = [bytes((1 << 20) - 1) + bytes([last]) for last in range(6)]
     assert [1] * 6 == [wire.call([b"ZADD", b"z", b"1", members[at]]) for at in (3, 0, 5, 1, 4, 2)]
@@ -180,7 +180,7 @@ def test_members_of_a_megabyte_with_a_common_prefix_keep_their_order() -> None:
 
 def test_keyspace_events_and_watches_see_only_real_changes() -> None:
     """Each write publishes Redis' event, and a ZADD or a removal that changes nothing does not abort a transaction."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     listener, wire, watcher = (servers.connect(servers.nodes[1]) for _ in range(3))
     wire.call("CONFIG SET notify-keyspace-events Kz")
     listener.call("SUBSCRIBE __keyspace@0__:z")

@@ -25,7 +25,7 @@ def fill(wire: Wire, key: bytes, count: int, value: bytes = b"value") -> object:
 
 @pytest.fixture(scope="module")
 def shared() -> RedisServers:
-    return RedisServers(limits=TINY_PAGES)
+    return RedisServers(limits=TINY_PAGES, kind="pinned")
 
 
 @pytest.fixture
@@ -104,7 +104,7 @@ def test_other_clients_cannot_read_a_collection_as_a_value(servers: RedisServers
 @pytest.mark.parametrize("write", ["HSET h 1 new 199 new", "SET h plain"])
 def test_a_long_read_sees_one_version(write: str) -> None:
     """An HGETALL that pauses after every page runs again when its hash changes, and ends although the writes go on."""
-    servers = RedisServers(1, limits=TINY_PAGES, settings=replace(LONG_DEADLINE, turn_ns=0))
+    servers = RedisServers(1, limits=TINY_PAGES, settings=replace(LONG_DEADLINE, turn_ns=0), kind="pinned")
     node = servers.nodes[1]
     reader, writer = servers.connect(node), servers.connect(node)
     fill(writer, b"h", 200, b"old")
@@ -127,7 +127,7 @@ def test_a_long_read_sees_one_version(write: str) -> None:
 
 def test_a_full_quota_refuses_growth_and_allows_removal() -> None:
     """Pages count for the quota, a refused HSET adds no field, and deleting the key frees its quota at once."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     assert 300 == fill(wire, b"h", 300, bytes(100))
     used = wire.call("MEMORY USAGE h")
@@ -143,7 +143,7 @@ def test_a_full_quota_refuses_growth_and_allows_removal() -> None:
 def test_limits_refuse_a_command_whole() -> None:
     """An element beyond the value limit, or more bytes than one commit holds, get an error and change nothing."""
     limits = KvLimits(value_bytes_max=10_000, transaction_bytes_max=50_000)
-    servers = RedisServers(1, limits=(limits, LIMITS[1]))
+    servers = RedisServers(1, limits=(limits, LIMITS[1]), kind="pinned")
     wire = servers.connect(servers.nodes[1])
     for key in range(7):
         assert 1 == wire.call([b"HSET", b"h", b"%d" % key, bytes(10_000)])
@@ -177,7 +177,7 @@ def test_operators_see_no_page_as_a_key(servers: RedisServers) -> None:
 
 def test_a_full_disk_accepts_only_what_removes() -> None:
     """Pops and deletes go on. An overwrite of equal size is refused, or it could use up the log's reserve for deletes."""
-    servers = RedisServers(limits=TINY_PAGES)
+    servers = RedisServers(limits=TINY_PAGES, kind="pinned")
     wire = servers.connect()
     fill(wire, b"h", 100)
     wire.pipeline("RPUSH l a b c", "XADD s 1 f v", "XADD s 2 f v")
@@ -194,7 +194,7 @@ def test_a_full_disk_accepts_only_what_removes() -> None:
 
 def test_a_full_quota_undoes_a_whole_script() -> None:
     """A script whose pushes do not fit has not popped either."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     wire.pipeline("RPUSH waiting job", "CONFIG SET maxmemory 5000")
     servers.until(lambda: bool(servers.nodes[1].replica().machine.namespaces.limited))
@@ -206,7 +206,7 @@ def test_a_full_quota_undoes_a_whole_script() -> None:
 @pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-lfu", "volatile-ttl"])
 def test_eviction_takes_whole_collections(policy: str) -> None:
     """Under every policy the collections that remain are complete and fit the quota, and the others leave no page."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     wire, machine = servers.connect(servers.nodes[1]), servers.nodes[1].replica().machine
     assert b"OK" == wire.call(f"CONFIG SET maxmemory 50000 maxmemory-policy {policy}")
     servers.until(lambda: bool(machine.namespaces.evicting))
@@ -222,7 +222,7 @@ def test_eviction_takes_whole_collections(policy: str) -> None:
 @pytest.mark.parametrize("removal", ["expiry", "flush"])
 def test_a_huge_collection_does_not_slow_the_removal_of_other_keys(removal: str) -> None:
     """Its pages raise the mean size of its database's keys, but small keys still go many to a log entry."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     wire, machine = servers.connect(servers.nodes[1]), servers.nodes[1].replica().machine
     assert 3 == wire.call([b"RPUSH", b"z", *[bytes(1 << 20)] * 3])
     wire.pipeline("MULTI", *[f"SET {number} v PX 500" for number in range(60)], "EXEC")
@@ -241,7 +241,7 @@ def test_a_huge_collection_does_not_slow_the_removal_of_other_keys(removal: str)
 @pytest.mark.slow
 def test_garbage_is_deleted_across_snapshots_and_restarts() -> None:
     """A replica that gets a snapshot with garbage in it, and restarts, deletes that garbage when it leads."""
-    servers = RedisServers(limits=TINY_PAGES)
+    servers = RedisServers(limits=TINY_PAGES, kind="pinned")
     nodes, leader = servers.nodes, servers.nodes.lead()
     late, wire = next(node for node in nodes if node is not leader), servers.connect(leader)
     nodes.away(late)
@@ -268,7 +268,7 @@ def test_garbage_is_deleted_across_snapshots_and_restarts() -> None:
 @pytest.mark.slow
 def test_a_damaged_page_is_repaired_and_never_served() -> None:
     """A leader that reads a damaged page gives up its state and gets a sound one, and the client gets the whole hash."""
-    servers = RedisServers(limits=TINY_PAGES)
+    servers = RedisServers(limits=TINY_PAGES, kind="pinned")
     wire, leader = servers.connect(), servers.nodes.lead()
     fill(wire, b"h", 50)
     machine = leader.replica().machine
@@ -281,7 +281,7 @@ def test_a_damaged_page_is_repaired_and_never_served() -> None:
 
 def test_a_huge_collection_does_not_starve_eviction() -> None:
     """Small keys are evicted in few log entries, although the mean size of the database's keys is far above theirs."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     wire, machine = servers.connect(servers.nodes[1]), servers.nodes[1].replica().machine
     wire.call([b"RPUSH", b"z", *[bytes(1 << 20)] * 3])
     quota = wire.call("MEMORY USAGE z") + 5000

@@ -72,7 +72,7 @@ def check_info(comparison: Comparison, *commands: str) -> None:
 @pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 30))])
 def test_random_commands_get_the_replies_of_redis(redis: socket.socket, seed: int) -> None:
     """Streams whose pages split and merge behave as in Redis, and XINFO shows the same state."""
-    comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES))
+    comparison = Comparison(redis, RedisServers(1, limits=TINY_PAGES, kind="pinned"))
     for part in range(2 if seed < 2 else 15):
         comparison.check("DEL a b")
         comparison.check_random(FORMS, CHOICES, seed=seed + 100 * part, groups=30)
@@ -94,7 +94,7 @@ def test_ids_at_their_limits_and_empty_streams(redis: socket.socket) -> None:
 
 def test_generated_ids_follow_the_clock_and_ascend() -> None:
     """`*` gives the time of day, and a sequence number within one millisecond."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     ids = [tuple(map(int, each.split(b"-"))) for each in wire.pipeline("MULTI", *["XADD s * f v"] * 3, "EXEC")[-1]]
     assert [(ids[0][0], sequence) for sequence in range(3)] == ids
@@ -104,7 +104,7 @@ def test_generated_ids_follow_the_clock_and_ascend() -> None:
 
 def test_approximate_trimming_keeps_a_bounded_surplus() -> None:
     """`~` never removes too much, obeys LIMIT, and keeps fewer than 100 small entries, or no large one, too many."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     wire.pipeline("MULTI", *["XADD s * f v"] * 350, "EXEC")
     assert [100, 100, 150] == wire.pipeline("XTRIM s MAXLEN ~ 60 LIMIT 199", "XTRIM s MAXLEN ~ 60", "XLEN s")
@@ -116,7 +116,7 @@ def test_approximate_trimming_keeps_a_bounded_surplus() -> None:
 
 def test_an_entry_is_bounded_as_a_whole() -> None:
     """The fields and values of one entry together may be as large as a value, and no larger."""
-    servers = RedisServers(1, limits=(KvLimits(value_bytes_max=1000), LIMITS[1]))
+    servers = RedisServers(1, limits=(KvLimits(value_bytes_max=1000), LIMITS[1]), kind="pinned")
     wire = servers.connect(servers.nodes[1])
     assert b"1-0" == wire.call([b"XADD", b"s", b"1", b"a", bytes(499), b"b", bytes(499)])
     assert "1001 bytes together; limits.value_bytes_max" in wire.call(
@@ -127,7 +127,7 @@ def test_an_entry_is_bounded_as_a_whole() -> None:
 
 def test_xread_takes_a_bounded_number_of_streams() -> None:
     """More than 1,000 streams are refused with the limit, and COMMAND GETKEYS finds the keys of fewer."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes[1])
     assert [b"a", b"b"] == wire.call("COMMAND GETKEYS XREAD COUNT 1 STREAMS a b 0 0")
     for prefix in ("", "COMMAND GETKEYS "):
@@ -136,7 +136,7 @@ def test_xread_takes_a_bounded_number_of_streams() -> None:
 
 def test_keyspace_events_are_those_of_redis() -> None:
     """XADD also publishes `xtrim` if it has trimmed, and a command that changes nothing publishes nothing."""
-    servers = RedisServers(1)
+    servers = RedisServers(1, kind="pinned")
     listener, wire = servers.connect(servers.nodes[1]), servers.connect(servers.nodes[1])
     wire.call("CONFIG SET notify-keyspace-events Kt")
     listener.call("SUBSCRIBE __keyspace@0__:s")
