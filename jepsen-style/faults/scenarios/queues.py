@@ -47,7 +47,8 @@ class ReliableQueues(Scenario):
             ("LMOVE", f"{key}:{source}", f"{key}:{target}", "RIGHT", "LEFT") for source, target in hops
         ]
         way = "MULTI" if len(hops) > 1 else self.random.choice(["BLMOVE", "BLMOVE", "BRPOPLPUSH", "LMOVE", "WATCH"])
-        return Exchange("move", key, hops, way, _move(way, moves, self.random.choice(BLOCK_SECONDS)))
+        steps = _move(way, moves, self.random.choice(BLOCK_SECONDS))
+        return Exchange("move", key, hops, way, steps, extra={"blocks": way in ("BLMOVE", "BRPOPLPUSH")})
 
     def read(self, key: str) -> Exchange:
         return Exchange("snapshot", key, None, "MULTI", _snapshot(key))
@@ -77,7 +78,7 @@ class PoppedQueues(ReliableQueues):
         key = f"p{client}.{self._pops[client] // (OPS_PER_QUEUE // 2)}"
         self.keys[key] = None
         self._recent.append(key)
-        return Exchange("pop", key, None, "BRPOP", _pop(key, self.random.choice(BLOCK_SECONDS)))
+        return Exchange("pop", key, None, "BRPOP", _pop(key, self.random.choice(BLOCK_SECONDS)), extra={"blocks": True})
 
     def count(self, history: Sequence[Op]) -> dict[str, int]:
         return count_pop_losses(history)

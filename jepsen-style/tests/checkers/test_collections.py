@@ -70,6 +70,7 @@ def hget(*values: int | None) -> Op:
         in_turn(push(1), move(TAKE, None, "info"), lists(waiting=[1]), move(FINISH, 1), lists(done=[1])),
         in_turn(push(1), [move(TAKE, 1), push(2, side="right")], lists(waiting=[2], working0=[1])),
         in_turn(push(1, 2), pop(1), unknown_pop(OWN_NODE), lists()),
+        in_turn(push(1), step("pop", None, blocks=True), lists(waiting=[1])),
         in_turn(hset(1), hget(1, 1), hset(2, "info"), hget(1, 1), hget(2, 2), hset(None), hget(None, None)),
         in_turn(hset(1, expires=True), hget(1, 1), hget(None, None)),
         in_turn(hincrby(status="info"), hincrby(2, 2), hget(2, 2)),

@@ -218,7 +218,8 @@ class _Queue:
 
     def _overlooked(self) -> Iterator[Finding]:
         for op in self.ops:
-            for source, _, taken in _hops(op) if op.ok else ():
+            # A blocking command also returns nil if it reaches no leader before its timeout.
+            for source, _, taken in _hops(op) if op.ok and not op.extra.get("blocks") else ():
                 for element, places in self.stays.items() if taken is None else ():
                     if source in places and _spans(places[source], op):
                         stay = places[source]
