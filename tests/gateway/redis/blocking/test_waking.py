@@ -20,6 +20,7 @@ WAKE_UPS: list[tuple[str, list[Words], object]] = [
     ("BLPOP {t}q 0", ["RPUSH {t}x a", "COPY {t}x {t}q"], [b"{t}q", b"a"]),
     ("BLPOP {t}q 0", ["MULTI", "RPUSH {t}q a b", "LPOP {t}q", "EXEC"], [b"{t}q", b"b"]),
     ("BLPOP {t}q 0", ["SET {t}q a", "ZADD {t}x 1 a", "RENAME {t}x {t}q", "DEL {t}q", "LPUSH {t}q b"], [b"{t}q", b"b"]),
+    ("BLPOP {t}q 0", ["RPUSH {t}x 2 1", "SORT {t}x STORE {t}q"], [b"{t}q", b"1"]),
     ("BZPOPMIN {t}q 0", ["ZADD {t}q 1 a 2 b"], [b"{t}q", b"a", b"1"]),
     ("BZPOPMAX {t}q 0", ["ZADD {t}x 1 a 2 b", "ZUNIONSTORE {t}q 1 {t}x"], [b"{t}q", b"b", b"2"]),
     ("BZMPOP 0 1 {t}q MIN COUNT 2", ["ZADD {t}q 1 a"], [b"{t}q", [[b"a", b"1"]]]),
