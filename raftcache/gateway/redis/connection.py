@@ -77,6 +77,8 @@ class RedisConnection(ClientSocket):
         """The bytes that the client's running commands still hold after it has disconnected. They are counted in
         `Gateway.in_flight`.
         """
+        self._unsent_bytes = 0
+        """The bytes in the transport's write buffer when the connection last reported its memory."""
         self._scheduler = scheduler
         self._env = scheduler.env
         self._listener = listener
@@ -309,13 +311,11 @@ class RedisConnection(ClientSocket):
             self._listener.limiter.anonymous.pop(self, None)
         return True
 
-    def _own_bytes(self) -> int:
-        """Returns the memory of this connection's input, commands and transaction, without the transport's buffer."""
-        return self._parser.held_bytes() + self.client.held_bytes + self.client.transaction.held_bytes
-
     def _report_memory(self) -> None:
         """Reports the memory of this connection's buffers, commands and transaction to the `ClientLimiter`."""
-        held = self.buffered_bytes() + self._own_bytes()
+        self._unsent_bytes = self.buffered_bytes()
+        held = self._unsent_bytes + self._parser.held_bytes()
+        held += self.client.held_bytes + self.client.transaction.held_bytes
         self._listener.limiter.charge(held - self.held_bytes)
         self.held_bytes = held
 
@@ -359,7 +359,7 @@ class RedisConnection(ClientSocket):
             self._abort_unauthenticated(f"it has had {SIGN_IN_TIMEOUT_NS // NS_PER_SECOND} s")
         elif self._listener.stopping and now_ns - self._draining_since_ns > DRAIN_TIMEOUT_NS:
             self.quit()
-        elif self._closed_ns or self.held_bytes > (0 if self.client.blocking is None else self._own_bytes()):
+        elif self._closed_ns or self._unsent_bytes or (self.held_bytes and self.client.blocking is None):
             # The transport does not say when its buffer has drained.
             self.request_turn()
 
