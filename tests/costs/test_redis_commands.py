@@ -69,6 +69,7 @@ SCALED = {
     "ORDERED_BYTES_MAX": (128 << 10) // SCALE,
     # The sizes of batches.
     "SCAN_COUNT_MAX": 1000 // SCALE,
+    "REMOVED_AT_ONCE_MAX": 256,
     "ENCODED_AT_ONCE_MAX": 8,
     "DELETED_AT_ONCE_MAX": 256 // SCALE,
     "PAGES_PER_ENTRY_MAX": 4096 // SCALE,
@@ -85,6 +86,7 @@ SCALED = {
 PATCHED = (
     "raftcache.gateway.redis.",
     "raftcache.shard.cache.page_gc",
+    "raftcache.statemachine.collections.tree",
     "raftcache.statemachine.tables.pages",
     "raftcache.statemachine.indexes.slot_index",
     "raftcache.statemachine.operations.ranges.keyspace",

@@ -1,13 +1,8 @@
 """A list in one counted tree: each element is the value of an item with an empty key, at the element's position."""
 
 from collections.abc import Iterator
-from typing import Final
 
 from raftcache.statemachine.collections.collection import Collection
-
-_REMOVED_PER_STEP_MIN: Final = 2048
-_REMOVAL_STEPS_MAX: Final = 500
-"""About how many parts a long removal has at most, because each counts a few pages as changed."""
 
 
 class ElementList:
@@ -63,12 +58,7 @@ class ElementList:
 
     def remove_end(self, count: int, *, left: bool) -> Iterator[None]:
         """Removes `count` elements from the left or the right end, and yields between the parts of a long removal."""
-        step = max(_REMOVED_PER_STEP_MIN, count // _REMOVAL_STEPS_MAX)
-        while count > step:
-            self.remove_range(0, step, left=left)
-            count -= step
-            yield
-        self.remove_range(0, count, left=left)
+        return self._tree.remove_end(count, first=left)
 
     def remove_equal(self, element: bytes, count_max: int, *, left: bool) -> Iterator[None]:
         """Removes the `count_max` elements equal to `element` that are nearest to the left or the right end, or all if

@@ -55,9 +55,11 @@ class EntryStream:
         if self._tree.remove(entry_id) is not None:
             self.set_state(self.last_id, max(entry_id, self.max_deleted_id), self.entries_added)
 
-    def remove_oldest(self, count: int) -> None:
-        """Removes the first `count` entries, which must exist. It reads hardly any of them."""
-        self._tree.remove_range(0, count)
+    def remove_oldest(self, count: int) -> Iterator[None]:
+        """Removes the first `count` entries, which must exist, and yields between the parts of a long removal. It reads
+        hardly any of them.
+        """
+        return self._tree.remove_end(count, first=True)
 
     def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:
         """Sets the attributes of these names, and stores them in the collection. No entry's id may be above `last_id`."""

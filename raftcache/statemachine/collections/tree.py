@@ -41,6 +41,12 @@ a megabyte cannot make branches that large.
 _SPLIT_CHILDREN_MIN: Final = 4
 """A branch with fewer children is never split, so that the depth of a tree stays logarithmic with any bounds."""
 
+REMOVED_AT_ONCE_MAX: Final = 2048
+"""The most items whose removal as a range needs no pause."""
+
+_REMOVAL_STEPS_MAX: Final = 500
+"""About how many parts a long removal has at most, because each counts a few pages as changed."""
+
 Item = tuple[bytes, bytes]
 """The key and the value of one item of a tree."""
 
@@ -76,7 +82,7 @@ class CountedTree:
         self.count = count
         """The number of items."""
         self._last_read: Leaf | None = None
-        """The leaf that was read last. Commands often look at an item before they change it."""
+        """The leaf of ordinary size that was read last. Commands often look at an item before they change it."""
 
     def fork(self, pager: Pager) -> "CountedTree":
         """Returns a tree with the same items that can be changed through `pager` without changing this one."""
@@ -146,6 +152,17 @@ class CountedTree:
             self._remove_below(self._top, lo, hi)
             self.count -= hi - lo
             self._rebalance_top(0)
+
+    def remove_end(self, count: int, *, first: bool) -> Iterator[None]:
+        """Removes the `first` or else the last `count` items, and yields between the parts of a long removal."""
+        step = max(REMOVED_AT_ONCE_MAX, count // _REMOVAL_STEPS_MAX)
+        while count:
+            part = min(step, count)
+            lo = 0 if first else self.count - part
+            self.remove_range(lo, lo + part)
+            count -= part
+            if count:
+                yield
 
     def chunks(self, lo: int, hi: int, *, reverse: bool = False) -> Iterator[Chunk]:
         """Yields the items at the positions `[lo, hi)`, one leaf at a time, as new lists of keys and of values. With
@@ -241,12 +258,14 @@ class CountedTree:
         page = self._pager.source.read_page(number)
         child = node_of(branch.level - 1, decode_fields(page))
         child.number, child.stored = number, page
-        if isinstance(child, Leaf):
-            # A large leaf is not kept, because no limit counts it, and a command may read thousands of trees.
-            self._last_read = child if len(page) <= 4 * self._pager.page_bytes else None
-        else:
+        if isinstance(child, Branch):
             self._pager.source.count_kept_page(len(page), len(child.keys))
             branch.children[at] = child
+        elif isinstance(child, Leaf) and len(page) <= 4 * self._pager.page_bytes:
+            # Only the first leaf is counted. Later ones replace it, and have about its size.
+            if self._last_read is None:
+                self._pager.source.count_kept_page(len(page), len(child.keys))
+            self._last_read = child
         return child
 
     # --- Changing -----------------------------------------------------------------------------------------------------

@@ -271,8 +271,9 @@ class SlotView:
             return changed.fork(self._pages_of(earlier.stored))
         stored = self._stored_entry(key)
         assert stored is not None, "a collection is neither stored nor changed"
-        self.meter.count_read(len(stored.root))
-        return decode_collection(stored.root, self._pages_of(stored), self.limits.collection_page_bytes)
+        collection = decode_collection(stored.root, self._pages_of(stored), self.limits.collection_page_bytes)
+        self.meter.count_kept_page(len(stored.root), min(collection.length(), len(stored.root) // 8))
+        return collection
 
     def _pages_of(self, stored: KeyEntry | None) -> CollectionPages:
         """Returns the source from which these commands read the pages of the collection that the shard stores as

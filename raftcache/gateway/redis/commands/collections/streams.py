@@ -25,6 +25,7 @@ from raftcache.gateway.redis.execution.command_table import (
     ONE_KEY,
     Needs,
     RedisCommand,
+    SteppedReply,
     Steps,
     Wait,
     in_steps,
@@ -83,8 +84,8 @@ def _xadd(view: SlotView, arguments: list[bytes]) -> object:
     entry_id = _next_id(stream.last_id, options, view.now_ms)
     stream.append(entry_id, fields)
     view.save(key, stream.collection, b"xadd")
-    _trim(view, key, stream, options)
-    return format_id(entry_id)
+    count = _trimmed_count(stream, options)
+    return SteppedReply(_trim(view, key, stream, count, format_id(entry_id))) if count else format_id(entry_id)
 
 
 def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
@@ -102,8 +103,8 @@ def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
     return following
 
 
-def _trim(view: SlotView, key: bytes, stream: EntryStream, options: AddOptions) -> int:
-    """Removes the oldest entries of the `stream` under `key` as MAXLEN or MINID demand, and returns their number."""
+def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
+    """Returns how many of the oldest entries of `stream` the option MAXLEN or MINID removes."""
     length = stream.length()
     if options.id_min:
         count = stream.count_below(options.id_min)
@@ -114,16 +115,21 @@ def _trim(view: SlotView, key: bytes, stream: EntryStream, options: AddOptions) 
     if options.approximate and 0 < count < length:
         entry_bytes = 1 + stream.collection.stored_footprint // length
         count -= count % max(1, min(BLOCK_ENTRIES_MAX, BLOCK_BYTES_MAX // entry_bytes))
-    if count:
-        stream.remove_oldest(count)
-        view.save(key, stream.collection, b"xtrim")
     return count
+
+
+def _trim(view: SlotView, key: bytes, stream: EntryStream, count: int, reply: object) -> Steps:
+    """Removes the oldest `count` entries of the `stream` under `key`, and then returns `reply`."""
+    yield from stream.remove_oldest(count)
+    view.save(key, stream.collection, b"xtrim")
+    return reply
 
 
 def _xtrim(view: SlotView, arguments: list[bytes]) -> object:
     """Runs XTRIM, which removes the oldest entries. Returns their number."""
-    options = AddOptions(arguments, adds=False)
-    return _trim(view, arguments[1], _stream_to_write(view, arguments[1]), options)
+    options, stream = AddOptions(arguments, adds=False), _stream_to_write(view, arguments[1])
+    count = _trimmed_count(stream, options)
+    return SteppedReply(_trim(view, arguments[1], stream, count, count)) if count else 0
 
 
 def _xdel(view: SlotView, arguments: list[bytes]) -> Steps:
