@@ -11,6 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from pathlib import Path
 
 import redis
@@ -67,39 +68,46 @@ def measure(root: Path, is_wanted: Callable[[str], bool], *, quick: bool) -> Ite
                 ending = "answered with more memory" if answered else "disconnected"
             yield f"redis {load.name}", cost, ending
         if is_wanted("redis collections:"):
-            yield from _collection_costs(large, QUICK if quick else Sizes())
+            yield from _collection_costs(small, QUICK if quick else Sizes())
         if bugs := bugs_of(small.nodes[0]) + bugs_of(large.nodes[0]):
             raise RuntimeError(f"the node has logged bugs: {bugs}")
 
 
 def _collection_costs(cluster: Cluster, sizes: Sizes) -> Iterator[tuple[str, Cost, str]]:
-    """Yields the name, the cost and the first reply of the representative loads on large collections. Filling these is not
-    measured, and is repeated only after a load has changed their size.
+    """Yields the name and the cost of each representative load on large collections, and how it ended. Filling these is
+    not measured, and is repeated only after a load has changed their size.
     """
     usages: dict[str, tuple[Stored, object]] = {}
     with redis.Redis(port=port_of(cluster, "redis"), socket_timeout=TIMEOUT_SECONDS, retry=None) as client:
-
-        def send(command: list[bytes], ending: list[str]) -> None:
-            began = time.monotonic()
-            try:
-                with client.pipeline(transaction=False) as pipeline:
-                    pipeline.execute_command(command[0].lower(), *command[1:]).execute()
-                ending.append("answered")
-            except redis.ResponseError as error:
-                ending.append(str(error).partition("caused error: ")[2][:70])
-            ending.append(f"after {time.monotonic() - began:.1f} s")
-
         for shape in ("small", "large"):
             for load, collections in representative_loads(shape, sizes):
                 for stored in collections:
                     if usages.get(stored.key) != (stored, client.memory_usage(stored.key)):
-                        with socket.create_connection(
-                            ("127.0.0.1", port_of(cluster, "redis")), TIMEOUT_SECONDS
-                        ) as filler:
-                            _exchange(filler, encoded(list(filling_of(stored))))
+                        _fill(client, stored)
                         usages[stored.key] = stored, client.memory_usage(stored.key)
-                ending: list[str] = []
-                yield f"redis {load.name}", cost_of(cluster, partial(send, load.commands[0], ending)), " ".join(ending)
+                endings: list[str] = []
+                cost = cost_of(cluster, partial(_send, client, load.commands[0], endings))
+                yield f"redis {load.name}", cost, endings[0]
+
+
+def _fill(client: redis.Redis, stored: Stored) -> None:
+    """Creates a collection. Raises: `redis.RedisError` if a command fails."""
+    commands = filling_of(stored)
+    while part := list(islice(commands, 1000 if (stored.key, stored.shape) == ("{t}stream", "small") else 1)):
+        with client.pipeline(transaction=False) as pipeline:
+            for command in part:
+                pipeline.execute_command(*command)
+            pipeline.execute()
+
+
+def _send(client: redis.Redis, command: list[bytes], endings: list[str]) -> None:
+    """Runs a command, and appends to `endings` how and when it ended."""
+    began, ending = time.monotonic(), "answered"
+    try:
+        client.execute_command(*command)
+    except (redis.ResponseError, redis.ConnectionError) as error:
+        ending = str(error)[:70]
+    endings.append(f"after {time.monotonic() - began:.1f} s: {ending}")
 
 
 def _ports() -> dict[str, object]:

@@ -84,7 +84,15 @@ LINES = {
 """
 
 REPRESENTATIVE = (
-    *("hset", "hgetall", "hscan", "hrandfield", "sinter of two", "spop of a part", "lrem of every other"),
+    *(
+        "hset",
+        "hgetall",
+        "hscan",
+        "hrandfield of distinct fields",
+        "sinter of two",
+        "spop of a part",
+        "lrem of every other",
+    ),
     *("ltrim to half", "zadd", "zunion with a set", "xrange", "xtrim to one", "sort of a set", "del of collections"),
 )
 """Lines that together use every mechanism that bounds the cost of a command on a collection."""
