@@ -99,11 +99,7 @@ class NamespaceList:
         Raises: `InvalidRequest` for an invalid name or invalid settings; `PreconditionFailed` if the namespace exists
         with other settings, or if there are too many.
         """
-        if len(name) > NAME_BYTES_MAX or not _NAME.fullmatch(name):
-            raise InvalidRequest(
-                f"the name of a namespace has 1 to {NAME_BYTES_MAX} of a-z 0-9 _ . - and begins with a letter or digit",
-                metadata={"field": "name"},
-            )
+        check_name(name)
         if (old := self.by_name.get(name)) is not None:
             _check_kind(old, settings)
             if old != settings.apply_to(Namespace(old.number, name)):
@@ -144,6 +140,25 @@ class NamespaceList:
                 listed = NamespaceList(self.epoch + 1, serial_of(number) + 1, by_name)
         return listed
 
+    def with_replaced(self, name: str, *, replacement: str, old_name: str) -> "NamespaceList":
+        """Returns the list in which the namespace `name` is called `old_name`, and `replacement` has its name and its
+        settings. Returns `self` if that was done already.
+
+        Raises: `InvalidRequest` for invalid names or the default namespace; `NamespaceNotFound`; `PreconditionFailed` if
+        `old_name` is taken.
+        """
+        check_name(old_name)
+        if len({name, replacement, old_name, DEFAULT_NAME}) < 4:
+            raise InvalidRequest("the three names must differ, and the default namespace cannot be renamed")
+        old = self.named(name)
+        if old_name in self.by_name:
+            if replacement in self.by_name:
+                raise PreconditionFailed(f"namespace {old_name} exists: drop it first")
+            return self
+        renamed = {name: replace(old, name=old_name), replacement: replace(old, number=self.named(replacement).number)}
+        listed = [renamed.get(each.name, each) for each in self.by_name.values()]
+        return replace(self, epoch=self.epoch + 1, by_name={each.name: each for each in listed})
+
     def without(self, namespace: Namespace) -> "NamespaceList":
         """Returns the list without `namespace`. It is matched by number, so a newer namespace of the same name stays.
 
@@ -177,6 +192,15 @@ class NamespaceList:
         )
 
 
+def check_name(name: str) -> None:
+    """Raises `InvalidRequest` unless a namespace may have this name."""
+    if len(name) > NAME_BYTES_MAX or not _NAME.fullmatch(name):
+        raise InvalidRequest(
+            f"the name of a namespace has 1 to {NAME_BYTES_MAX} of a-z 0-9 _ . - and begins with a letter or digit",
+            metadata={"field": "name"},
+        )
+
+
 def kind_of(number: int) -> str:
     """Returns "pinned" or "sharded", for the namespace with this number."""
     return "pinned" if is_pinned(number) else "sharded"
@@ -192,8 +216,8 @@ def _check_kind(old: Namespace, change: NamespaceChange) -> None:
     """Raises `PreconditionFailed` if `change` would make the pinned namespace `old` sharded, or the reverse."""
     if change.pinned is not None and change.pinned != is_pinned(old.number):
         raise PreconditionFailed(
-            f"namespace {old.name} exists and is {kind_of(old.number)}, which cannot be changed in place: export its "
-            "keys, drop it, create it anew, and import them"
+            f"namespace {old.name} exists and is {kind_of(old.number)}, which cannot be changed in place: "
+            "`raftcache namespace convert` copies its keys into one of the other kind"
         )
 
 

@@ -4,7 +4,8 @@
 - `shell`: `raftcache shell`, which runs many commands in one process.
 - `login`: `raftcache login`, `logout` and `profile`, which save clusters with credentials.
 - `__main__`: makes `python -m raftcache.cli` work.
-- `data`: commands on keys, such as `get`, `put`, `scan`, `watch`, `lock` and `import`.
+- `data`: commands on keys, such as `get`, `put`, `scan`, `watch` and `lock`.
+- `transfer`: `export`, `import`, and the conversion of a namespace.
 - `cluster`: commands that show and change a running cluster, such as `status`, `init`, `node` and `shard`.
 - `auth`: commands that manage access control: `auth`, `user`, `role` and `token`.
 - `upgrade`: rolling restarts and upgrades.

@@ -50,8 +50,8 @@ class Event:
 
     @property
     def value(self) -> bytes | None:
-        """The new value; None if the key is gone."""
-        return None if self.entry is None else self.entry.value
+        """The new value; None if the key is gone or holds a collection, which `entry.type` names."""
+        return None if self.entry is None or self.entry.type != "string" else self.entry.value
 
 
 def watch_request(

@@ -147,15 +147,8 @@ def build_listeners(
         on_bug=telemetry.request_failed,
     )
     telemetry.metrics.count_blocked_clients = lambda: clients.blocked
-    grpc = partial(
-        build_grpc_server,
-        config.grpc.server,
-        build_handlers(gateway, ClusterAdmin(node), health, lambda: node.require_engine().watches),
-        clients,
-        message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
-    )
     # The Redis server is built even without a Redis port: it runs the transactions that other nodes send to the leaders
-    # here.
+    # here, and the commands of exports and imports.
     settings = RedisSettings(
         config.redis.deadline_ms,
         config.redis.strict_multi,
@@ -168,6 +161,13 @@ def build_listeners(
         keyspace_events=config.redis.keyspace_events,
     )
     redis = RedisServer(gateway, node.relay, NamespaceUpdater(node), clients, settings, asyncio.get_running_loop())
+    grpc = partial(
+        build_grpc_server,
+        config.grpc.server,
+        build_handlers(gateway, ClusterAdmin(node), health, lambda: node.require_engine().watches, redis.run_commands),
+        clients,
+        message_bytes_max=config.limits.batch_bytes_max + MESSAGE_SLACK_BYTES,
+    )
     if config.listen.redis_cluster:
         redis.services.topology.advertise(config.listen.advertise_redis_cluster or config.listen.redis_cluster)
 

@@ -84,9 +84,47 @@ COMPARISON_LESS: Comparison.ValueType  # 4
 """Stored < given."""
 Global___Comparison: _TypeAlias = Comparison  # noqa: Y015
 
+class _ValueType:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ValueTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ValueType.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    VALUE_TYPE_UNSPECIFIED: _ValueType.ValueType  # 0
+    """The default: a plain value, which Redis calls a string."""
+    VALUE_TYPE_HASH: _ValueType.ValueType  # 1
+    """A Redis hash."""
+    VALUE_TYPE_SET: _ValueType.ValueType  # 2
+    """A Redis set."""
+    VALUE_TYPE_LIST: _ValueType.ValueType  # 3
+    """A Redis list."""
+    VALUE_TYPE_ZSET: _ValueType.ValueType  # 4
+    """A Redis sorted set."""
+    VALUE_TYPE_STREAM: _ValueType.ValueType  # 5
+    """A Redis stream."""
+
+class ValueType(_ValueType, metaclass=_ValueTypeEnumTypeWrapper):
+    """What a key holds. The elements of a collection, such as a hash, can be read and changed only by Redis clients."""
+
+VALUE_TYPE_UNSPECIFIED: ValueType.ValueType  # 0
+"""The default: a plain value, which Redis calls a string."""
+VALUE_TYPE_HASH: ValueType.ValueType  # 1
+"""A Redis hash."""
+VALUE_TYPE_SET: ValueType.ValueType  # 2
+"""A Redis set."""
+VALUE_TYPE_LIST: ValueType.ValueType  # 3
+"""A Redis list."""
+VALUE_TYPE_ZSET: ValueType.ValueType  # 4
+"""A Redis sorted set."""
+VALUE_TYPE_STREAM: ValueType.ValueType  # 5
+"""A Redis stream."""
+Global___ValueType: _TypeAlias = ValueType  # noqa: Y015
+
 @_typing.final
 class Condition(_message.Message):
-    """One comparison on one key. An absent key has version 0 and revisions 0; a comparison of its value is false."""
+    """One comparison on one key. An absent key has version 0 and revisions 0; a comparison of its value is false, as is that
+    of a collection.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -210,10 +248,11 @@ class KeyEntry(_message.Message):
     EXPIRY_MS_FIELD_NUMBER: _builtins.int
     TTL_MS_FIELD_NUMBER: _builtins.int
     SLIDING_TTL_MS_FIELD_NUMBER: _builtins.int
+    TYPE_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     """The key."""
     value: _builtins.bytes
-    """The value; empty in responses that leave values out."""
+    """The value; empty in responses that leave values out, and if `type` is set."""
     version: _builtins.int
     """How often the key was written since it was created; 1 for a new key."""
     create_revision: _builtins.int
@@ -228,6 +267,8 @@ class KeyEntry(_message.Message):
     """Milliseconds that the key had left when it was read; 0: it does not expire."""
     sliding_ttl_ms: _builtins.int
     """The sliding TTL that each read renews, in milliseconds; 0 if the TTL is fixed."""
+    type: Global___ValueType.ValueType
+    """Set if the key holds a collection and no plain value."""
     def __init__(
         self,
         *,
@@ -240,10 +281,11 @@ class KeyEntry(_message.Message):
         expiry_ms: _builtins.int = ...,
         ttl_ms: _builtins.int = ...,
         sliding_ttl_ms: _builtins.int = ...,
+        type: Global___ValueType.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "expiry_ms", b"expiry_ms", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "sliding_ttl_ms", b"sliding_ttl_ms", "ttl_ms", b"ttl_ms", "value", b"value", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create_revision", b"create_revision", "expiry_ms", b"expiry_ms", "key", b"key", "lease", b"lease", "mod_revision", b"mod_revision", "sliding_ttl_ms", b"sliding_ttl_ms", "ttl_ms", b"ttl_ms", "type", b"type", "value", b"value", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

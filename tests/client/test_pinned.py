@@ -1,7 +1,6 @@
 """Pinned namespaces through both clients and the command line."""
 
 import json
-from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
@@ -81,14 +80,14 @@ def test_a_redis_database_may_be_created_sharded(cluster: Cluster) -> None:
     assert "sharded" == json.loads(command(cluster, "namespace", "show", "redis-7", "-o", "json").stdout)["kind"]
 
 
-def test_a_redis_database_is_converted_by_export_and_import(cluster: Cluster, tmp_path: Path) -> None:
-    """These are the documented steps, from sharded to pinned. Values and TTLs stay."""
+def test_a_connected_client_follows_a_conversion(cluster: Cluster) -> None:
+    """Its reads and writes reach the keys in their new slots. Values and TTLs stay."""
     command(cluster, "namespace", "create", "redis-8", "--sharded")
     with Client(cluster.endpoints, timeout=TIMEOUT_SECONDS, namespace="redis-8") as client:
         for key in KEYS:
             client.put(key, key, ttl=3600)
-        (tmp_path / "keys.jsonl").write_text(command(cluster, "export", "--namespace=redis-8").stdout)
-        command(cluster, "namespace", "drop", "redis-8", "--yes")
-        assert "pinned" in command(cluster, "namespace", "create", "redis-8", "--pinned").output
-        command(cluster, "import", str(tmp_path / "keys.jsonl"), "--namespace=redis-8")
-        assert (KEYS, True) == ([client.get(key).value for key in KEYS], client.get(KEYS[0]).ttl > 0)
+        command(cluster, "namespace", "convert", "redis-8", "--pinned")
+        assert (KEYS, True) == ([client.get(key).value for key in KEYS], client.get(KEYS[0]).ttl < 3600)
+        assert all(client.delete(key) for key in KEYS)
+    for name in ("redis-8", "redis-8.old"):
+        command(cluster, "namespace", "drop", name, "--yes")

@@ -135,6 +135,16 @@ class AdminServiceStub(object):
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceRequest.SerializeToString,
                 response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceResponse.FromString,
                 _registered_method=True)
+        self.ReplaceNamespace = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/ReplaceNamespace',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNamespaceRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNamespaceResponse.FromString,
+                _registered_method=True)
+        self.RunRedisCommands = channel.unary_unary(
+                '/raftcache.admin.v1.AdminService/RunRedisCommands',
+                request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsRequest.SerializeToString,
+                response_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsResponse.FromString,
+                _registered_method=True)
         self.ListNamespaces = channel.unary_unary(
                 '/raftcache.admin.v1.AdminService/ListNamespaces',
                 request_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ListNamespacesRequest.SerializeToString,
@@ -321,6 +331,20 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ReplaceNamespace(self, request, context):
+        """Gives the name of a namespace to another one, in one step.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RunRedisCommands(self, request, context):
+        """Runs Redis commands on the keys of a namespace, for tools that export and import collections.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def ListNamespaces(self, request, context):
         """Returns the namespaces with their settings and statistics.
         """
@@ -479,6 +503,16 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.DropNamespace,
                     request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceRequest.FromString,
                     response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceResponse.SerializeToString,
+            ),
+            'ReplaceNamespace': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplaceNamespace,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNamespaceRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNamespaceResponse.SerializeToString,
+            ),
+            'RunRedisCommands': grpc.unary_unary_rpc_method_handler(
+                    servicer.RunRedisCommands,
+                    request_deserializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsRequest.FromString,
+                    response_serializer=raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsResponse.SerializeToString,
             ),
             'ListNamespaces': grpc.unary_unary_rpc_method_handler(
                     servicer.ListNamespaces,
@@ -1062,6 +1096,60 @@ class AdminService(object):
             '/raftcache.admin.v1.AdminService/DropNamespace',
             raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceRequest.SerializeToString,
             raftcache_dot_admin_dot_v1_dot_admin__pb2.DropNamespaceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplaceNamespace(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/ReplaceNamespace',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNamespaceRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.ReplaceNamespaceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RunRedisCommands(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/raftcache.admin.v1.AdminService/RunRedisCommands',
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsRequest.SerializeToString,
+            raftcache_dot_admin_dot_v1_dot_admin__pb2.RunRedisCommandsResponse.FromString,
             options,
             channel_credentials,
             insecure,

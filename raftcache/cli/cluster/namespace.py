@@ -106,8 +106,8 @@ def create(
     """Create a namespace.
 
     Without options it has no limits, no eviction and no default TTL. It is sharded, unless it is a Redis database (redis-0 to
-    redis-15): that gets the kind of new databases. The kind cannot be changed later. The command may be repeated with the same
-    options.
+    redis-15): that gets the kind of new databases. `raftcache namespace convert` changes the kind. The command may be repeated
+    with the same options.
 
     \b
     raftcache namespace create sessions --max-bytes 4G --evict s3fifo --default-ttl 1h
@@ -157,6 +157,29 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
     _change(name, target, output, lambda admin: admin.drop_namespace(name))
 
 
+@namespace.command()
+@click.argument("name")
+@click.option("--pinned/--sharded", default=None, help="The kind that the namespace is to get.")
+@target_options
+@output_option
+def convert(name: str, pinned: bool | None, target: Target, output: str) -> None:
+    """Make a namespace pinned or sharded.
+
+    Stop the clients that write to it first. The command copies its keys with their TTLs, checks that none has changed, and gives the
+    copy its name and settings in one step. The original stays as NAME.old until you drop it. Here --timeout is the time for each
+    request.
+
+    \b
+    raftcache namespace convert redis-0 --sharded
+    """
+    from raftcache.cli.transfer.convert import convert_namespace
+
+    if pinned is None:
+        raise click.UsageError("give --pinned or --sharded")
+    with translate_errors(writes=True):
+        _print_change(name, convert_namespace(name, target, pinned=pinned), output)
+
+
 @namespace.command("list")
 @target_options
 @output_option
@@ -200,7 +223,11 @@ def _change(name: str, target: Target, output: str, call: "Callable[[AdminClient
 
     with translate_errors(writes=True), AdminClient(target) as admin:
         admin.choose_endpoint()
-        description = call(admin)
+        _print_change(name, call(admin), output)
+
+
+def _print_change(name: str, description: str, output: str) -> None:
+    """Prints the `description` of a change of the namespace `name`, plain or as JSON."""
     if output == JSON:
         write_json("namespace-change", {"name": name, "description": description})
     else:

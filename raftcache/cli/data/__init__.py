@@ -8,9 +8,6 @@
 - `watch`: `raftcache watch`.
 - `lease`: `raftcache lease`.
 - `lock`: `raftcache lock`, which runs a program under a distributed lock.
-- `export_import`: `raftcache export` and `raftcache import`, with keys as JSON lines.
-- `redis_import`: copies the strings of a running Redis into the cluster.
-- `redis_source`: reads that Redis, through redis-py.
 - `bench`: `raftcache bench`, a simple load generator.
 - `latencies`: the latency histogram of `bench`.
 """

@@ -124,13 +124,20 @@ def condition_options(function: Decorated) -> Decorated:
     return result
 
 
+def printable_value(entry: "Entry") -> str:
+    """Returns the value of `entry` for a table, or the type of a collection in the form `(hash)`."""
+    return printable(entry.value) if entry.type == "string" else f"({entry.type})"
+
+
 def entry_document(entry: "Entry | None") -> Document | None:
-    """Returns a key with its value, version, revisions and TTL as a JSON document, or None if `entry` is None."""
+    """Returns a key with its value, version, revisions and TTL as a JSON document, or None if `entry` is None. A collection
+    has its type in place of a value.
+    """
     if entry is None:
         return None
     return {
         "key": bytes_document(entry.key),
-        "value": bytes_document(entry.value),
+        **({"value": bytes_document(entry.value)} if entry.type == "string" else {"type": entry.type}),
         "version": str(entry.version),
         "revision": str(entry.revision),
         "create_revision": str(entry.create_revision),
@@ -324,7 +331,9 @@ def _condition_failed(schema: str, key: bytes, current: "Entry | None", output: 
     return CliError(
         f"nothing was changed: {printable(key)} has version {current.version}, revision {current.revision}",
         code=ExitCode.PRECONDITION,
-        hint=f"its value: {_abbreviate(current.value)}",
+        hint=f"its value: {_abbreviate(current.value)}"
+        if current.type == "string"
+        else f"it holds a Redis {current.type}",
     )
 
 

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.data.keys import consistency_option, entry_document
+from raftcache.cli.data.keys import consistency_option, entry_document, printable_value
 from raftcache.cli.toolkit.connect import complete_key, open_client
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
@@ -48,7 +48,7 @@ def scan(
     """List keys and values, in key order.
 
     There is no common snapshot of all shards: a concurrent write may appear in one part and not in another. The table escapes bytes
-    that are not text; JSON has them exactly.
+    that are not text; JSON has them exactly. A Redis collection shows its type in place of a value.
 
     \b
     raftcache scan
@@ -104,11 +104,11 @@ def _print_entries(entries: "Iterable[Entry]", limit: int, keys_only: bool, outp
             document = entry_document(entry)
             assert document is not None
             if keys_only:
-                del document["value"]
+                document.pop("value", None)
             click.echo((", " if shown else "") + json.dumps(document, ensure_ascii=False), nl=False)
         else:
             # A tab, not columns that line up: they cannot before the last key is known.
-            click.echo(printable(entry.key) + ("" if keys_only else f"\t{printable(entry.value)}"))
+            click.echo(printable(entry.key) + ("" if keys_only else f"\t{printable_value(entry)}"))
         shown += 1
     if output == JSON:
         click.echo(f'], "count": "{shown}", "more": {json.dumps(more)}}}')

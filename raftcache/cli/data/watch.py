@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcache.cli.data.keys import entry_document
+from raftcache.cli.data.keys import entry_document, printable_value
 from raftcache.cli.toolkit.connect import complete_key, require_cluster
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
@@ -97,8 +97,8 @@ def _print_event_line(event: "Event") -> None:
     """Prints one change of a watched key as a line with tabs between its kind, key, value and, if present, previous
     value.
     """
-    values = [event.value or b"", *([] if event.previous is None else [event.previous.value])]
-    click.echo("\t".join([event.kind, printable(event.key), *map(printable, values)]).rstrip("\t"))
+    values = ["" if entry is None else printable_value(entry) for entry in (event.entry, event.previous)]
+    click.echo("\t".join([event.kind, printable(event.key), *values]).rstrip("\t"))
 
 
 def _print_event_json(event: "Event", position: str) -> None:

@@ -1,7 +1,8 @@
 """A client of the admin service that fails over between nodes.
 
 Rules of this file:
-- Every admin call is idempotent (see `admin.proto`), so a call that gets no response is sent to the next node.
+- Admin calls are idempotent (see `admin.proto`), so a call that gets no response is sent to the next node. `change` does
+  that only if the call certainly had no effect.
 - A node that responds may be partitioned from the others. Its view of the cluster is used only if no other endpoint
   sees more.
 - Transport failures end here. Callers get a `CliError` or a `RaftCacheError`, which is the node's own if it sent one.
@@ -60,7 +61,7 @@ class AdminClient:
     responds.
 
     Use it as a context manager. All calls share one deadline, `target.timeout` seconds after construction, except
-    `query`, `read` and `call_with_retries`, which start a new one.
+    `query`, `read`, `write` and `call_with_retries`, which start a new one.
     """
 
     def __init__(self, target: Target, cluster: int = 0) -> None:
@@ -230,6 +231,13 @@ class AdminClient:
         """
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
         return self._read(name, request, response)
+
+    def write(self, name: str, request: Message, response: type[Response]) -> Response:
+        """Calls the admin method `name` as `change` does, with a fresh deadline. A call that may have had an effect is not
+        repeated.
+        """
+        self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
+        return self.change(name, request, response)
 
     def choose_endpoint(self) -> None:
         """Selects the endpoint that later calls try first: the node that sees most of the cluster or, if the user may

@@ -14,7 +14,7 @@ may be used many times.
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Generic, NamedTuple, SupportsIndex, TypeVar, overload
+from typing import Any, Final, Generic, NamedTuple, SupportsIndex, TypeVar, overload
 
 from google.protobuf.message import Message
 
@@ -26,6 +26,7 @@ from raftcache.client.model.results import (
     CasResult,
     DeleteResult,
     Entry,
+    EntryType,
     Guard,
     OperationValue,
     PutResult,
@@ -593,6 +594,10 @@ def fill_operation(message: kv_pb2.Operation, operation: Operation[Any]) -> Any:
     return copy
 
 
+_ENTRY_TYPES: Final[tuple[EntryType, ...]] = ("string", "hash", "set", "list", "zset", "stream")
+"""The name of each protobuf `ValueType`, at the index of its number."""
+
+
 def parse_entry(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
     """Converts a protobuf `KeyEntry` to an `Entry`. `age` is the staleness of the read in seconds."""
     left = message.ttl_ms / 1000 or math.inf
@@ -605,6 +610,7 @@ def parse_entry(message: types_pb2.KeyEntry, age: float = 0.0) -> Entry:
         age,
         left,
         message.lease,
+        _ENTRY_TYPES[message.type],
     )
 
 

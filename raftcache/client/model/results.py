@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 else:
     V_co = TypeVar("V_co")  # a default needs Python 3.13; only type checkers read it
 
+EntryType: TypeAlias = Literal["string", "hash", "set", "list", "zset", "stream"]
+"""What a key holds, in the words of Redis' TYPE."""
+
 
 @dataclass(frozen=True, slots=True)
 class Entry:
@@ -24,7 +27,7 @@ class Entry:
 
     key: bytes
     value: bytes
-    """The stored bytes. Empty in a scan with `keys_only`."""
+    """The stored bytes. Empty in a scan with `keys_only`, and unless `type` is `string`."""
     version: int
     """How often the key was written since it was created; 1 for a new key."""
     revision: int
@@ -39,6 +42,10 @@ class Entry:
     """Seconds that the key had left when it was read; infinite if it does not expire."""
     lease: int = 0
     """The id of the lease whose end deletes the key, or 0 if there is none."""
+    type: EntryType = "string"
+    """What the key holds: `string` for a plain value, or `hash`, `set`, `list`, `zset` or `stream` for a collection, whose
+    elements only Redis clients can read.
+    """
 
 
 @dataclass(frozen=True, slots=True)

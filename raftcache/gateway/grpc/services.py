@@ -5,6 +5,7 @@ from typing import Final
 
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.grpc.admin import service
+from raftcache.gateway.grpc.admin.redis_commands import RedisRunner
 from raftcache.gateway.grpc.admin.service import admin_methods
 from raftcache.gateway.grpc.kv import convert
 from raftcache.gateway.grpc.kv.service import PIPELINE, KvService
@@ -21,10 +22,14 @@ SERVICES: Final = (convert.SERVICE, service.SERVICE, service.AUTH_SERVICE)
 
 
 def build_handlers(
-    gateway: Gateway, admin: ClusterAdmin, health: HealthService, watches: Callable[[], WatchHub]
+    gateway: Gateway,
+    admin: ClusterAdmin,
+    health: HealthService,
+    watches: Callable[[], WatchHub],
+    run_redis: RedisRunner | None = None,
 ) -> Handlers:
     """Returns the table of all gRPC methods that a node serves: the key-value, admin, health and reflection
-    services.
+    services. `run_redis` runs the Redis commands of an admin call.
     """
     kv = KvService(gateway)
     return Handlers(
@@ -33,7 +38,7 @@ def build_handlers(
         authorizer=gateway.authorizer,
         open_methods=frozenset((*health.awaited_methods(), *health.stream_methods())),
         unary=dict.fromkeys(kv.unary_methods, kv),
-        awaited=admin_methods(admin, gateway) | health.awaited_methods(),
+        awaited=admin_methods(admin, gateway, run_redis) | health.awaited_methods(),
         streams={
             PIPELINE: kv,
             WATCH: WatchService(gateway, watches),

@@ -5,6 +5,7 @@ one write. The connections, the dispatcher, the executor and the `Pacer` each ha
 what does not fit to the next turn.
 """
 
+from raftcache.auth.login import Login
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.blocking.blocked_clients import BlockedClients
@@ -28,13 +29,14 @@ from raftcache.gateway.redis.commands.server import auth, clients, config, gener
 from raftcache.gateway.redis.commands.server.info import InfoCommand
 from raftcache.gateway.redis.connection import ConnectionScheduler, RedisConnection
 from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.detached import run_detached
 from raftcache.gateway.redis.dispatch.dispatcher import Dispatcher
 from raftcache.gateway.redis.execution import leader_call
 from raftcache.gateway.redis.execution.command_table import CommandTable, RedisCommand
 from raftcache.gateway.redis.execution.executor import LeaderExecutor
 from raftcache.gateway.redis.lua.interpreter import LuaInterpreter
 from raftcache.gateway.redis.lua.speculation import Speculator
-from raftcache.gateway.redis.state.client_socket import ClientSocket
+from raftcache.gateway.redis.state.client_socket import ClientSocket, NoSocket
 from raftcache.gateway.redis.state.env import CallbackLoop, RedisEnv, RedisSettings
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.node.namespaces import NamespaceUpdater
@@ -125,6 +127,14 @@ class RedisServer:
         client.mode, client.table, client.strict = "cluster", self._cluster_table, True
         client.filters.append(cluster.redirect)
         return connection
+
+    async def run_commands(self, login: Login, namespace: str, commands: list[list[bytes]]) -> list[bytes]:
+        """Runs Redis commands on the keys of any namespace with the rights of `login`, atomically within each slot. Returns
+        their replies in RESP2. Raises: `RaftCacheError`, as `run_detached` says.
+        """
+        client = RedisClient(self.services, self.dispatcher, self.table, NoSocket(login), 0, self._blocked.start)
+        client.namespace = namespace
+        return await run_detached(client, commands)
 
     def _new_client(self, connection: ClientSocket) -> RedisClient:
         """Creates the state of a newly connected Redis client, with the next client id."""

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from raftcache.catalog.metadata import ClusterMetadata
-from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
+from raftcache.catalog.namespaces import NamespaceChange, NamespaceList, kind_of
 from raftcache.errors import InvalidRequest, PreconditionFailed
 from raftcache.ids import ShardId
 from raftcache.node.admin.model import NamespaceInfo, ShareInfo
@@ -106,6 +106,18 @@ class NamespaceAdmin:
         listed = await self._update(lambda old: old if namespace is None else old.without(namespace))
         outcome = "does not exist: nothing to do" if namespace is None else "is dropped"
         return await self._wait_until_propagated(listed, f"namespace {name} {outcome}")
+
+    async def replace(self, name: str, *, replacement: str, old_name: str) -> str:
+        """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. It waits until the
+        nodes and shards know that, and returns a message for the operator.
+
+        Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken.
+        """
+        listed = await self._update(lambda old: old.with_replaced(name, replacement=replacement, old_name=old_name))
+        kind = kind_of(listed.named(name).number)
+        return await self._wait_until_propagated(
+            listed, f"namespace {name} is {kind} now, and the earlier one is {old_name}"
+        )
 
     async def describe(self, name: str, visible: Callable[[str], bool] = lambda _: True) -> list[NamespaceInfo]:
         """Returns the settings and statistics of the namespace `name`. If that is empty, it returns those of all

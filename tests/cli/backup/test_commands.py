@@ -2,7 +2,6 @@
 
 import re
 from dataclasses import replace
-from io import BytesIO
 from pathlib import Path
 
 import pytest
@@ -10,7 +9,6 @@ import pytest
 from raftcache.auth.hashing import new_token
 from raftcache.auth.table import AuthTable
 from raftcache.cli.backup.restore import REQUEST_KEYS_MAX, restore_requests
-from raftcache.cli.data.export_import import BATCH_LINES, _read_batches
 from raftcache.cli.toolkit.target import Target
 from raftcache.client.model.credentials import Credentials
 from raftcache.client.model.options import Tls
@@ -112,14 +110,6 @@ def test_the_newest_list_of_namespaces_counts(tmp_path: Path) -> None:
     listed = [Namespace(), Namespace(number=FIRST_NAMED_NAMESPACE, name="new")]
     manifest.shards[8] = replace(old, head=replace(old.head, namespaces_epoch=1, namespaces=listed))
     assert listed == manifest.namespaces
-
-
-def test_an_import_of_several_batches_has_every_line() -> None:
-    """An import of several batches writes each line once and in order."""
-    file = BytesIO(b'{"key": "k", "value": ""}\n' * (BATCH_LINES + 1))
-    assert list(range(1, BATCH_LINES + 2)) == [
-        number for batch in _read_batches(file, lambda _: False) for number in batch
-    ]
 
 
 @pytest.mark.parametrize(

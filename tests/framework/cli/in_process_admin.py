@@ -18,7 +18,7 @@ def serve_admin_calls(
 ) -> None:
     """Makes every `AdminClient` call the first node of `servers`. `before` sees each request first."""
     node = servers.nodes[1]
-    methods = admin_methods(node.administration, servers.by_node[node].env.gateway)
+    methods = admin_methods(node.administration, servers.by_node[node].env.gateway, servers.by_node[node].run_commands)
     caller = AdminCaller(servers.authorizer, Login("nowhere"), "test")
 
     def ask(_: AdminClient, endpoint: str, name: str, request: Any, *rest: Any) -> Any:

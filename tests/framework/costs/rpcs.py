@@ -210,6 +210,12 @@ EXAMPLES: dict[str, dict[str, Any]] = {
     "AdminService/CreateNamespace": {"name": "costs"},
     "AdminService/ChangeNamespace": {"name": "costs", "settings": {"keys_max": 10}},
     "AdminService/DropNamespace": {"name": "absent"},
+    "AdminService/ReplaceNamespace": {"name": "absent", "replacement": "new", "old_name": "old"},
+    "AdminService/RunRedisCommands": {
+        "commands": [
+            {"arguments": [b"SADD", b"set%d" % key, *[b"%d" % each for each in range(95)]]} for key in range(512)
+        ]
+    },
     "AdminService/ListNamespaces": {},
     "AdminService/CopyShard": _COPY,
     "AdminService/ReadCopy": _COPY,

@@ -1,19 +1,23 @@
 """`raftcache import redis://`, from a real Redis into a real node."""
 
+import math
 import re
 import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from redis import Redis
+from redis import Redis, ResponseError
 
 from raftcache.cli import main
-from raftcache.cli.data import redis_import
 from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.transfer import redis_import
+from raftcache.cli.transfer.collection_writer import CollectionWriter
 from tests.framework.processes.cluster import running, wait_until
 from tests.framework.processes.ports import free_port
 
@@ -68,12 +72,95 @@ def test_strings_arrive_with_their_ttls_and_the_rest_is_named(both: Both) -> Non
     """Keys beyond our limits fail the command, and stop no others."""
     both.old.mset({b"\xff\r\n": b"\0\r\n", "": 1, "k" * 65_537: 1, "large": bytes(2 << 20), "huge": bytes(9 << 20)})
     both.old.set("mortal", "", ex=9000)
-    both.old.rpush("list", 1)
+    both.old.rpush("list", 1, bytes(2 << 20))
+    both.old.sadd("set", 1)
+    both.new.set("list", "kept")
     said = both.run("import", both.url, code=ExitCode.FAILURE)
-    assert "imported 2 keys into namespace redis-2; skipped 1 non-string key" in said
-    assert "4 keys could not be imported" in said
+    assert "imported 3 keys into namespace redis-2; skipped 0 keys of other types" in said
+    assert "5 keys could not be imported" in said
+    assert (b"kept", 4) == (both.new.get("list"), both.new.dbsize())
     assert [b"\0\r\n", b""] == both.new.mget(b"\xff\r\n", "mortal")
     assert (-1, 9000) == (both.new.ttl(b"\xff\r\n"), round(both.new.ttl("mortal"), -3))
+
+
+def fill(redis: Redis, size: int) -> None:
+    """Writes a small and a large collection of each type, of which the large ones have a TTL, and an empty stream."""
+    for name, count in (("small", 3), ("large{x", size)):
+        words = [b"\xff%d" % number for number in range(count)]
+        with redis.pipeline(transaction=False) as commands:
+            commands.hset(f"{name}:hash", mapping=dict(zip(words, reversed(words), strict=True)))
+            commands.sadd(f"{name}:set", *words, "")
+            commands.rpush(f"{name}:list", *words, *words)
+            commands.zadd(f"{name}:zset", {word: at / 3 for at, word in enumerate(words)} | {"top": math.inf})
+            for at, word in enumerate(words):
+                commands.xadd(f"{name}:stream", {word: "", "f": at}, id=f"{at + 1}-{(1 << 64) - 1}")
+            commands.xdel(f"{name}:stream", f"{count}-{(1 << 64) - 1}")
+            commands.execute()
+    for key in redis.keys("large*"):
+        redis.expire(key, 9000)
+    redis.xadd("empty", {"a": 1}, id="7-7", maxlen=0)
+
+
+def content(redis: Redis) -> dict[bytes, object]:
+    """Returns the elements and the rounded TTL of each key, all of which must be collections."""
+
+    def stream(key: bytes) -> object:
+        info = redis.xinfo_stream(key)
+        return redis.xrange(key), [
+            info[name] for name in ("last-generated-id", "entries-added", "max-deleted-entry-id")
+        ]
+
+    read = {
+        b"hash": redis.hgetall,
+        b"set": redis.smembers,
+        b"list": lambda key: redis.lrange(key, 0, -1),
+        b"zset": lambda key: redis.zrange(key, 0, -1, withscores=True),
+        b"stream": stream,
+    }
+    return {key: (read[redis.type(key)](key), redis.ttl(key) // 5000) for key in redis.keys("*")}
+
+
+@pytest.mark.slow
+def test_collections_arrive_whole_however_often_they_are_copied(both: Both, tmp_path: Path) -> None:
+    """From Redis, and again through an export. No list is doubled, and no temporary key stays."""
+    fill(both.old, 300)
+    both.old.xgroup_create("small:stream", "workers")
+    both.new.set("small:list", "another type")
+    said = both.run("import", both.url)
+    assert ("imported 11 keys" in said, "left out: 1 consumer group" in said) == (True, True)
+    assert content(both.old) == content(both.new)
+    *lines, _ = both.run("export", "--namespace", "redis-2").splitlines()
+    (tmp_path / "keys").write_text("\n".join(lines))
+    both.new.rpush("large{x:list", "surplus")
+    assert "imported 11 keys" in both.run("import", str(tmp_path / "keys"), "--namespace", "redis-2")
+    assert content(both.old) == content(both.new)
+
+
+@pytest.mark.long
+def test_elements_of_the_largest_size_are_copied(both: Both, tmp_path: Path) -> None:
+    """The list exceeds every limit on one request or reply."""
+    large = [bytes([65 + number]) * (1 << 20) for number in range(40)]
+    both.old.rpush("list", *[b"small"] * 40, *large)
+    both.old.hset("hash", mapping={large[0]: large[1], large[2]: large[3]})
+    both.old.zadd("zset", {each: at for at, each in enumerate(large[:5])})
+    both.old.sadd("set", *large[:5])
+    both.old.xadd("stream", {"": large[1]})
+    both.run("import", both.url)
+    (tmp_path / "keys").write_text("\n".join(both.run("export", "--namespace", "redis-2").splitlines()[:-1]))
+    both.new.flushdb()
+    both.run("import", str(tmp_path / "keys"), "--namespace", "redis-2")
+    assert [b"small", *large] == [both.new.lindex("list", at) for at in range(39, 80)]
+    assert (80, 1, 1) == (both.new.llen("list"), both.new.delete("list"), both.old.delete("list"))
+    assert content(both.old) == content(both.new)
+
+
+@pytest.mark.slow
+def test_a_collection_that_changes_in_redis_is_named(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Reading a list in parts could skip or repeat elements then."""
+    both.old.rpush("list", *range(200))
+    write = CollectionWriter.write
+    monkeypatch.setattr(CollectionWriter, "write", lambda *given: (both.old.lpop("list"), write(*given)))
+    assert "the list b'list' changed while it was read" in both.run("import", both.url, code=ExitCode.FAILURE)
 
 
 def test_an_import_goes_on_where_its_connection_broke(both: Both, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -104,6 +191,19 @@ def test_a_namespace_that_is_too_small_fails_the_import(both: Both) -> None:
     assert "the namespace is full" in both.run("import", both.url, "--namespace", "small", code=ExitCode.FAILURE)
 
 
+@pytest.mark.long
+def test_a_connected_client_follows_a_conversion(both: Both) -> None:
+    """The database never vanishes, so the client cannot create it anew with the default kind."""
+    fill(both.new, 40)
+    before = content(both.new)
+    for kind in ("sharded", "pinned"):
+        both.run("namespace", "convert", "redis-2", f"--{kind}")
+        assert before == content(both.new)
+        both.run("namespace", "drop", "redis-2.old", "--yes")
+        with nullcontext() if kind == "pinned" else pytest.raises(ResponseError, match="slot"):
+            both.new.sinter("small:set", "large{x:set")
+
+
 def url_of_user(both: Both, *rules: str) -> str:
     """Returns the URL of a new user of the source, with these ACL rules."""
     both.old.execute_command("ACL", "SETUSER", "app", "reset", "on", ">p@ss", *rules)
@@ -120,7 +220,7 @@ def test_a_user_who_can_only_read_imports_and_is_told_what_stays(both: Both, rul
     said = both.run("import", url_of_user(both, "~*", *rules.split()))
     assert (b"hello", 9000) == (both.new.get("greeting"), round(both.new.ttl("greeting"), -3))
     if "@" in rules:
-        assert "left out by type: 1 list" in said
+        assert [b"1"] == both.new.lrange("list", 0, -1)
         assert "left out: database 13 with 3 keys;" in said
     else:
         assert "left out by type: 1 unknown" in said
@@ -138,7 +238,10 @@ def test_a_user_with_a_prefix_imports_its_keys(both: Both, monkeypatch: pytest.M
     """Keys that it may not write fail the command and stop no others. For a missing namespace it is told what to do."""
     both.old.mset({f"{prefix}:{number}": 1 for prefix in ("app", "other") for number in range(15)})
     both.new.set("app:0", 0)
-    both.run("role", "create", "app", "--write", "--namespace", "redis-*", "--prefix", "app:")
+    for prefix in ("app", "other"):
+        both.old.rpush(f"{prefix}:large", *range(40))
+        both.old.sadd(f"{prefix}:small", 1)
+    both.run("role", "create", "app", "--read", "--write", "--namespace", "redis-*", "--prefix", "app:")
     both.run("user", "add", "app", "--role", "app", "--no-password")
     both.run("user", "add", "ada", "--role", "admin", "--generate-password")
     app, ada = (re.findall(r"rct_\w+", both.run("token", "create", user))[0] for user in ("app", "ada"))
@@ -151,7 +254,7 @@ def test_a_user_with_a_prefix_imports_its_keys(both: Both, monkeypatch: pytest.M
             missing = both.run("import", both.url.removesuffix("2") + "9", code=ExitCode.PERMISSION)
     finally:
         both.run("auth", "disable")
-    assert ("15 keys could not be imported" in said, 15) == (True, len(both.new.keys("app:*")))
+    assert ("17 keys could not be imported" in said, 17) == (True, len(both.new.keys("app:*")))
     assert "raftcache namespace create redis-9" in missing
 
 

@@ -8,6 +8,7 @@ convert messages, and call `node.admin`, which decides.
 - `cluster`: the methods for the cluster, its nodes and its shards.
 - `jobs`: the methods that submit, list and cancel jobs.
 - `namespaces`: the methods that manage namespaces.
+- `redis_commands`: the method that runs Redis commands, for exports and imports.
 - `backup`: the methods that save and restore backups.
 - `diagnostics`: the methods that list events and examine a node.
 """

@@ -66,6 +66,15 @@ class NamespaceService:
         description = await self._admin.namespaces.drop(request.name)
         return admin_pb2.DropNamespaceResponse(description=description)
 
+    async def replace_namespace(self, request: admin_pb2.ReplaceNamespaceRequest) -> admin_pb2.ReplaceNamespaceResponse:
+        """Gives the name and the settings of a namespace (a separate key space) to another one. The first keeps its keys
+        under a new name.
+        """
+        description = await self._admin.namespaces.replace(
+            request.name, replacement=request.replacement, old_name=request.old_name
+        )
+        return admin_pb2.ReplaceNamespaceResponse(description=description)
+
     async def list_namespaces(
         self, request: admin_pb2.ListNamespacesRequest, caller: AdminCaller
     ) -> admin_pb2.ListNamespacesResponse:

@@ -52,6 +52,12 @@ def _namespace_admin_or_operator(caller: AdminCaller, request: Any) -> None:
         caller.require_namespace_admin(request.name)
 
 
+def _admin_of_all_three(caller: AdminCaller, request: Any) -> None:
+    """Admits a caller who may administer each of the namespaces that a request to replace one names."""
+    for name in (request.name, request.replacement, request.old_name):
+        caller.require_namespace_admin(name)
+
+
 def _own_user_or_admin(caller: AdminCaller, request: Any) -> None:
     """Admits an administrator, and a caller whose request names no user but itself."""
     if request.user not in ("", caller.permissions().user):
@@ -84,6 +90,8 @@ RULES: Final = {
     "CreateNamespace": MethodRule(_namespace_admin_or_operator, Audit.ALWAYS),
     "ChangeNamespace": MethodRule(_namespace_admin_or_operator, Audit.ALWAYS),  # An operator must not make keys vanish.
     "DropNamespace": MethodRule(_namespace_admin, Audit.ALWAYS),
+    "ReplaceNamespace": MethodRule(_admin_of_all_three, Audit.ALWAYS),
+    "RunRedisCommands": MethodRule(_any_user),  # Each command needs the rights on its keys.
     "ListNamespaces": MethodRule(_any_user),  # Without the privilege monitor, users see only their own.
     "CopyShard": _BACKUP,
     "ReadCopy": _BACKUP,

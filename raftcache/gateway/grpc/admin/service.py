@@ -28,6 +28,7 @@ from raftcache.gateway.grpc.admin.cluster import ClusterService
 from raftcache.gateway.grpc.admin.diagnostics import DiagnosticsService
 from raftcache.gateway.grpc.admin.jobs import JobService
 from raftcache.gateway.grpc.admin.namespaces import NamespaceService
+from raftcache.gateway.grpc.admin.redis_commands import RedisCommandService, RedisRunner
 from raftcache.gateway.grpc.admin.rules import RULES
 from raftcache.gateway.grpc.server.handlers import AwaitedMethod, ErrorStatus, GrpcCall
 from raftcache.gateway.grpc.server.parsing import parse
@@ -50,8 +51,9 @@ CALLS_AT_ONCE_MAX = 8
 """The maximum number of concurrent calls of one admin method. All may continue in the same event loop iteration, and
 each takes milliseconds."""
 REQUEST_BYTES_MAX = 64 << 10
-"""The maximum size of every admin request except `BeginRestore` and `RestoreKeys`. Requests hold names, addresses and
+"""The maximum size of every admin request except those of `_LARGE_METHODS`. Requests hold names, addresses and
 reasons, some of which are stored in the cluster metadata."""
+_LARGE_METHODS = ("/BeginRestore", "/RestoreKeys", "/RunRedisCommands")
 
 
 class _AdminMethod:
@@ -79,7 +81,7 @@ class _AdminMethod:
             self._gateway.check_cluster(call.peer.cluster)
             caller = AdminCaller(self._gateway.authorizer, call.peer.login, self._action)
             await self._admit(caller)
-            if len(call.message) > REQUEST_BYTES_MAX and not call.method.endswith(("/BeginRestore", "/RestoreKeys")):
+            if len(call.message) > REQUEST_BYTES_MAX and not call.method.endswith(_LARGE_METHODS):
                 raise InvalidRequest(
                     f"the request has {len(call.message)} bytes; at most {REQUEST_BYTES_MAX} are allowed"
                 )
@@ -121,13 +123,18 @@ class _AdminMethod:
             self._call_slots.release()
 
 
-def admin_methods(admin: ClusterAdmin, gateway: Gateway) -> dict[str, AwaitedMethod]:
-    """Returns the handler of every method in `admin.proto` and `auth.proto`, by its full gRPC path."""
+def admin_methods(
+    admin: ClusterAdmin, gateway: Gateway, run_redis: RedisRunner | None = None
+) -> dict[str, AwaitedMethod]:
+    """Returns the handler of every method in `admin.proto` and `auth.proto`, by its full gRPC path. Without `run_redis`,
+    `RunRedisCommands` is refused.
+    """
     services = (
         ClusterService(admin, gateway),
         JobService(admin),
         NamespaceService(admin, gateway.settings.pinned_by_default),
         BackupService(admin, gateway.authorizer),
+        RedisCommandService(run_redis),
         DiagnosticsService(admin),
         AuthService(admin, gateway.clock),
     )

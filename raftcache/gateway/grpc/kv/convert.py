@@ -284,11 +284,17 @@ def consistency_of(number: types_pb2.Consistency.ValueType) -> Consistency:
 # --- Results --------------------------------------------------------------------------------------------------------
 
 
+_VALUE_TYPES: Final = types_pb2.ValueType.values()
+"""The protobuf enum value of each `ValueType`, at the index of its number."""
+
+
 def fill_entry(message: types_pb2.KeyEntry, entry: KeyEntry) -> None:
-    """Copies a stored key, with its value, revisions, lease and expiry, into the protobuf `message`."""
+    """Copies a stored key, with its value or type, revisions, lease and expiry, into the protobuf `message`."""
     message.key = entry.key
     if entry.value:
         message.value = entry.value
+    elif entry.value_type:
+        message.type = _VALUE_TYPES[entry.value_type]
     message.version = entry.version
     message.create_revision = entry.create_revision
     message.mod_revision = entry.mod_revision

@@ -42,6 +42,7 @@ from raftcache.errors import (
     Unavailable,
     UnsupportedVersion,
     WrongShard,
+    WrongType,
 )
 from raftcache.gateway.grpc.server.handlers import ErrorStatus
 from raftcache.v1 import types_pb2
@@ -52,6 +53,7 @@ DOMAIN = "raftcache"
 CODES: dict[type[RaftCacheError], StatusCode] = {
     RaftCacheError: StatusCode.INTERNAL,
     InvalidRequest: StatusCode.INVALID_ARGUMENT,
+    WrongType: StatusCode.FAILED_PRECONDITION,
     UnsupportedVersion: StatusCode.FAILED_PRECONDITION,
     ConfigError: StatusCode.INVALID_ARGUMENT,
     NotLeader: StatusCode.UNAVAILABLE,

@@ -3,6 +3,7 @@ once.
 
 This package runs on the node to which the client is connected.
 
+- `detached`: runs commands that have arrived without a Redis connection.
 - `client`: validates and starts the commands of one client.
 - `multi_shard`: runs commands that read whole shards, such as SCAN.
 - `multi_slot`: splits commands such as MGET by slot, and merges their replies.

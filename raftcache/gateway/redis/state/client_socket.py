@@ -64,3 +64,14 @@ class ClientSocket(asyncio.Protocol):
     def abort(self) -> None:
         """Closes the connection at once, and drops the replies that are not sent yet."""
         raise NotImplementedError
+
+
+class NoSocket(ClientSocket):
+    """Stands for the connection of a Redis client whose commands arrive by another protocol. It has only the credentials."""
+
+    def __init__(self, login: Login) -> None:
+        super().__init__(0)
+        self.login, self.address = login, login.address
+
+    def request_turn(self) -> None:
+        """Does nothing, because the sender of the commands gets their replies by a callback."""

@@ -4,7 +4,7 @@ from functools import partial
 
 from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.state.client_state import ClientState
-from raftcache.gateway.redis.state.databases import Databases
+from raftcache.gateway.redis.state.databases import DATABASE_NAMESPACES, Databases
 from raftcache.gateway.redis.state.env import RedisEnv
 from raftcache.gateway.redis.state.notifications import KeyspaceNotifier
 from raftcache.gateway.redis.state.subscriptions import PubSub
@@ -36,8 +36,10 @@ class RedisServices:
 
     def refresh_database(self, client: ClientState, name: str = "") -> RaftCacheError:
         """Starts fetching the namespace `name`, by default that of the client's database, after `NamespaceNotFound`.
-        Returns the retryable error to report meanwhile. It creates a missing namespace if the client's user has a right in it.
+        Returns the retryable error to report meanwhile. It creates a missing database if the client's user has a right in it.
         """
         name, access = name or client.namespace, client.access
         audit = partial(access.record_change, "redis.create_database", f"namespace {name}")
-        return self.databases.refresh(name, audit if access.has_right_in(name) else None)
+        return self.databases.refresh(
+            name, audit if name in DATABASE_NAMESPACES and access.has_right_in(name) else None
+        )

@@ -54,18 +54,18 @@ ADMITTED: dict[str, set[str]] = {
         ("DropNamespace", {"shop-admin"}),
         ("ListNamespaces", MONITORS | {"readwrite", "readonly", "reader", "writer", "shop-admin"}),
         ("CopyShard ReadCopy ReleaseCopy CopyAuthTable", {"backup", "only-backup"}),
-        ("Init BeginRestore RestoreKeys FinishRestore EnableAuth DisableAuth", set()),
+        ("Init ReplaceNamespace BeginRestore RestoreKeys FinishRestore EnableAuth DisableAuth", set()),
         ("AddUser ChangeUser DeleteUser ListUsers CreateRole ChangeRole DeleteRole ListRoles", set()),
         ("ChangePassword CreateToken", set()),
         ("ListTokens", {"nothing"}),
-        ("WhoAmI RevokeToken", set(USERS)),
+        ("WhoAmI RevokeToken RunRedisCommands", set(USERS)),
     )
     for name in names.split()
 }
 """The users besides `admin` whom each method admits, if they sign in by token, and the request is about the namespace
 `shop` or the user `nothing`.
 """
-READ_ONLY = {name for name in METHOD_BY_NAME if name.startswith(("Get", "List", "Locate", "Examine", "Who"))}
+READ_ONLY = {name for name in METHOD_BY_NAME if name.startswith(("Get", "List", "Locate", "Examine", "Who", "Run"))}
 
 
 @pytest.fixture

@@ -1,12 +1,12 @@
-"""`raftcache import redis://...`: copies the strings of one database of a running Redis.
+"""`raftcache import redis://...`: copies the keys of one database of a running Redis.
 
 Rules of this file:
 - The position is Redis' SCAN cursor, which advances only when all keys before it are written. A cursor is valid for one
   run of one Redis, so the token for `--resume` also has a checksum of that run, the database and the namespace.
 - A TTL is copied as a duration, so no two clocks have to agree. A TTL beyond 100 years is shortened, as on the Redis
   port.
-- No string is lost silently. One that is refused or evicted fails the command, after all others are copied.
-- Everything that is left out is reported: keys of other types, and other databases.
+- No key is lost silently. One that is refused or evicted fails the command, after all others are copied.
+- Everything that is left out is reported: the types of modules, consumer groups, and other databases.
 """
 
 import math
@@ -17,13 +17,17 @@ from dataclasses import asdict, dataclass, replace
 import click
 
 from raftcache.admin.v1 import admin_pb2
-from raftcache.cli.data.redis_source import NO_TTL, RedisSource, open_source
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import JSON, note, plural, write_json
+from raftcache.cli.transfer.collection_reader import UnreadableKey, first_read, read_parts, whole_collection
+from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
+from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.cli.transfer.parts import COLLECTION_TYPES, CollectionPart
+from raftcache.cli.transfer.redis_source import NO_TTL, RedisSource, open_source
 from raftcache.client.model.ops import Operation, put
 from raftcache.client.model.results import PutResult
 from raftcache.client.sync_client import Client
@@ -51,10 +55,10 @@ class ImportCounts:
 
 
 def import_redis(url: str, resume: str, target: Target, output: str) -> None:
-    """Copies the strings of the Redis database at `url` into the cluster `target`, and prints a summary. `resume` is
+    """Copies the keys of the Redis database at `url` into the cluster `target`, and prints a summary. `resume` is
     the token of an interrupted run, or empty.
 
-    Raises: `CliError`, also if some keys were refused or evicted.
+    Raises: `CliError`, also if some keys were refused or evicted, or if a collection changed while it was read.
     """
     with translate_errors(writes=True), open_source(url, target.timeout) as source:
         info, named = source.info(), bool(target.namespace)
@@ -74,11 +78,14 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
             others = {}
             note("this is one node of a Redis Cluster: import from each of its masters")
         evicted_before = _eviction_count(target, create=not named)
-        with open_client(target) as client:
-            copy = _RedisCopier(source, client)
+        with open_client(target) as client, AdminClient(target) as admin:
+            copy = _RedisCopier(source, client, NamespaceCommands(admin, target.namespace))
             counts = copy.run(token_prefix, resume.removeprefix(token_prefix) or "0")
-        _note_differences(copy, others)
+        _note_differences(copy, source, others)
         _report_result(counts, others, target.namespace, _eviction_count(target, create=False) - evicted_before, output)
+        if copy.changed:
+            message = f"{plural(copy.changed, 'collection')} may lack or repeat elements"
+            raise CliError(message, hint="all other keys are right; stop the writers, and import again")
 
 
 def _eviction_count(target: Target, *, create: bool) -> int:
@@ -108,8 +115,8 @@ def _eviction_count(target: Target, *, create: bool) -> int:
     return 0
 
 
-def _note_differences(copy: "_RedisCopier", others: dict[int, int] | None) -> None:
-    """Prints notes on what the import shortened or left out: TTLs, keys of other types, and other databases.
+def _note_differences(copy: "_RedisCopier", source: RedisSource, others: dict[int, int] | None) -> None:
+    """Prints notes on what the import shortened or left out: TTLs, keys of other types, consumer groups and other databases.
 
     `others` maps each other database to its number of keys. It is None if Redis refused to tell.
     """
@@ -117,6 +124,10 @@ def _note_differences(copy: "_RedisCopier", others: dict[int, int] | None) -> No
         note(f"shortened {plural(copy.cut_ttls, 'TTL')} to 100 years")
     if copy.skipped_types:
         note("left out by type: " + ", ".join(f"{count:,} {name}" for name, count in copy.skipped_types.most_common()))
+    if copy.groups:
+        note(f"left out: {plural(copy.groups, 'consumer group')} of streams")
+    if not source.can_watch:
+        note("a large collection may have changed unnoticed while it was read: this user may not call WATCH and MULTI")
     if others is None:
         note("other databases may have keys: this user may call neither INFO, nor SELECT and DBSIZE")
     elif others:
@@ -134,23 +145,28 @@ def _report_result(
     else:
         click.echo(
             f"imported {plural(counts.imported, 'key')} into namespace {namespace}; "
-            f"skipped {plural(counts.other_types, 'non-string key')} and {plural(counts.expired, 'expired key')}"
+            f"skipped {plural(counts.other_types, 'key')} of other types and {plural(counts.expired, 'expired key')}"
         )
     if evicted > 0:
         hint = f"to keep all: raftcache namespace set {namespace} --max-bytes SIZE, and import again"
         raise CliError("the namespace is full, and has evicted keys meanwhile", hint=hint)
     if counts.refused:
-        raise CliError(f"{plural(counts.refused, 'key')} could not be imported", hint="all other strings are imported")
+        raise CliError(f"{plural(counts.refused, 'key')} could not be imported", hint="all other keys are imported")
 
 
 class _RedisCopier:
-    """Scans one Redis database, and writes its strings into the cluster page by page."""
+    """Scans one Redis database, and writes its keys into the cluster page by page."""
 
-    def __init__(self, source: RedisSource, client: Client) -> None:
+    def __init__(self, source: RedisSource, client: Client, commands: NamespaceCommands) -> None:
         self.skipped_types = Counter[str]()
-        """The number of skipped keys that are not strings, by the name of their type."""
+        """The number of keys that were skipped because of their type, by the name of their type."""
         self.cut_ttls = 0
+        self.groups = 0
+        """The number of consumer groups that the copied streams have in Redis."""
+        self.changed = 0
+        """The number of collections that changed while they were read."""
         self._source = source
+        self._collections = CollectionWriter(commands, lambda key, error: self._refuse(key, error.message))
         self._client = client
         self._clock = SystemClock()
         self._counts = ImportCounts()
@@ -177,13 +193,11 @@ class _RedisCopier:
             raise
 
     def _copy_page(self, keys: list[bytes]) -> None:
-        """Reads the values and TTLs of one SCAN page from Redis, writes the strings into the cluster, and counts the
-        other keys.
-        """
+        """Reads the values and TTLs of one SCAN page from Redis, and writes its keys into the cluster."""
         batch: dict[bytes, Operation[PutResult]] = {}
         size, asked_ns = 0, self._clock.monotonic_ns()
         no_strings: list[bytes] = []
-        for key, value, ttl_ms in self._source.read(keys):
+        for key, value, ttl_ms in self._source.read_strings(keys):
             if isinstance(value, CliError):
                 self._refuse(key, value.message)
                 continue
@@ -194,7 +208,6 @@ class _RedisCopier:
             if left_ms <= 0:  # Also PTTL's -2: the key is gone.
                 self._counts.expired += 1
             elif value is None:
-                self._counts.other_types += 1
                 no_strings.append(key)
             else:
                 if ttl_ms != NO_TTL and left_ms > TTL_MS_MAX:
@@ -205,7 +218,44 @@ class _RedisCopier:
                 except (InvalidRequest, ValueError) as error:
                     self._refuse(key, str(error))
         self._write_batch(batch)
-        self.skipped_types.update(self._source.types(no_strings))
+        written = self._collections.written
+        for key, type_name in zip(no_strings, self._source.types(no_strings), strict=True):
+            if type_name in COLLECTION_TYPES:
+                self._copy_collection(key, type_name)
+            elif type_name == "none":
+                self._counts.expired += 1
+            else:
+                self._counts.other_types += 1
+                self.skipped_types[type_name] += 1
+        self._collections.flush()
+        self._counts.imported += self._collections.written - written
+
+    def _copy_collection(self, key: bytes, type_name: str) -> None:
+        """Reads one collection from Redis and writes it part by part. It gets the TTL that it has after the last."""
+        first, ttl_ms = self._source.read([first_read(key, type_name), [b"PTTL", key]])
+        whole = whole_collection(key, type_name, first)
+        try:
+            for part in read_parts(self._source, key, type_name) if whole is None else whole:
+                if whole is None and not part.more:
+                    ttl_ms = self._source.call(b"PTTL", key)
+                if not part.more and ttl_ms != NO_TTL and ttl_ms <= 0:
+                    break
+                self._collections.write(part, CollectionTtl(None if ttl_ms == NO_TTL else min(ttl_ms, TTL_MS_MAX)))
+                if not part.more:
+                    self._note_losses(part, ttl_ms)
+                    return
+            self._counts.expired += 1
+        except UnreadableKey as error:
+            self._refuse(key, f"Redis says: {error}")
+        self._collections.abandon()
+
+    def _note_losses(self, last: CollectionPart, ttl_ms: int) -> None:
+        """Counts what the copy of a collection lacks, given its `last` part and its TTL in Redis."""
+        self.cut_ttls += ttl_ms > TTL_MS_MAX
+        self.groups += last.groups
+        self.changed += last.changed
+        if last.changed and self.changed <= REFUSALS_SHOWN:
+            note(f"the {last.type} {last.key[:80]!r} changed while it was read")
 
     def _write_batch(self, batch: dict[bytes, Operation[PutResult]]) -> None:
         """Writes a batch of puts, by key. An invalid key or value, or a key that the user may not write, is counted as

@@ -8,8 +8,8 @@ import pytest
 from click.testing import CliRunner
 
 from raftcache.cli import main
-from raftcache.cli.data.redis_source import open_source
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.transfer.redis_source import open_source
 
 
 @pytest.mark.parametrize(
@@ -46,7 +46,7 @@ def test_a_missing_library_names_its_extra(monkeypatch: pytest.MonkeyPatch) -> N
     """Without redis-py the command says how to install it."""
     monkeypatch.setitem(sys.modules, "redis", None)
     for module in ("redis_import", "redis_source"):
-        monkeypatch.delitem(sys.modules, f"raftcache.cli.data.{module}", raising=False)
+        monkeypatch.delitem(sys.modules, f"raftcache.cli.transfer.{module}", raising=False)
     result = CliRunner().invoke(main, ["import", "redis://localhost", "--endpoints", "127.0.0.1:1"])
     assert (ExitCode.FAILURE, True) == (result.exit_code, "pip install '.[redis]'" in result.output)
 

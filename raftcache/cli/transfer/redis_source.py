@@ -1,7 +1,8 @@
 """Reads a running Redis for `raftcache import`, through redis-py. Nothing is written to it.
 
 Rules of this file:
-- An import needs only SCAN, MGET and PTTL, and SELECT for a database other than 0. Every other command may be denied,
+- An import of strings needs only SCAN, MGET and PTTL, and SELECT for a database other than 0. Collections also need TYPE
+  and the commands that read their type. Every other command may be denied,
   renamed or missing.
 - It uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys silently.
 - Replies are read one at a time, so only one value of a page is in memory.
@@ -9,7 +10,7 @@ Rules of this file:
 
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 from urllib.parse import SplitResult, unquote_to_bytes, urlsplit
@@ -33,6 +34,8 @@ class RedisSource:
 
     def __init__(self, connection: Connection) -> None:
         self.database = int(connection.db)
+        self.can_watch = True
+        """Whether Redis has allowed every check for changes of a key so far."""
         self._connection = connection
 
     def call(self, *words: bytes) -> Any:
@@ -83,7 +86,7 @@ class RedisSource:
         self.call(b"SELECT", b"%d" % self.database)
         return sizes if all(isinstance(size, int) for size in sizes.values()) else None
 
-    def read(self, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | CliError | None, int]]:
+    def read_strings(self, keys: list[bytes]) -> Iterator[tuple[bytes, bytes | CliError | None, int]]:
         """Yields `(key, value, TTL in milliseconds or NO_TTL)` for each key.
 
         The value is None if the key is gone or is not a string, and an error if the user may not read the key. If the
@@ -107,7 +110,21 @@ class RedisSource:
         replies = [self._receive() for _ in keys]
         return [reply.decode(errors="replace") if isinstance(reply, bytes) else "unknown" for reply in replies]
 
-    def _send(self, commands: Sequence[tuple[bytes, ...]]) -> None:
+    def read(self, commands: list[list[bytes]]) -> list[Any]:
+        """Sends `commands` as one pipeline, and returns their replies. An error reply is returned as a `ResponseError`."""
+        self._send(commands)
+        return [self._receive() for _ in commands]
+
+    def watch(self, key: bytes) -> Callable[[], bool]:
+        """Returns a function that says, once, whether `key` has been changed since this call. If the user may not use
+        WATCH and MULTI, it says no, and `can_watch` is cleared.
+        """
+        # A refused EXEC ends an open MULTI too. An accepted one ends the watch of a key whose reading has failed.
+        replies = self.read([[b"MULTI"], [b"EXEC"], [b"WATCH", key]]) if self.can_watch else []
+        self.can_watch = self.can_watch and not any(isinstance(reply, ResponseError) for reply in replies)
+        return lambda: self.can_watch and self.read([[b"MULTI"], [b"EXEC"]])[1] is None
+
+    def _send(self, commands: Sequence[Sequence[bytes]]) -> None:
         """Sends `commands` to Redis as one pipeline, without reading their replies. Raises: `CliError`."""
         try:
             packed = self._connection.pack_commands(commands)  # type: ignore[no-untyped-call] # redis-py leaves it untyped

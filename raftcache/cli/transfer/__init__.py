@@ -1,0 +1,16 @@
+"""The commands that copy keys between namespaces, files and Redis.
+
+- `convert`: `raftcache namespace convert`, which copies a namespace into one of the other kind.
+- `export_import`: `raftcache export` and `raftcache import`.
+- `redis_import`: copies the keys of a running Redis into the cluster.
+- `redis_source`: reads that Redis, through redis-py.
+- `exporter`: reads the keys of a namespace as JSON lines.
+- `importer`: writes such lines into a namespace.
+- `lines`: the format of the lines.
+- `collection_writer`: writes collections so that no client sees a part of one.
+- `collection_reader`: reads collections in parts, from the cluster or from Redis.
+- `namespace_commands`: runs Redis commands in a namespace, through the admin service.
+- `parts`: a part of a collection, which is what readers and writers exchange.
+
+Imports point down this list.
+"""

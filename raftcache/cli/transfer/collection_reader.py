@@ -1,0 +1,146 @@
+"""Reads collections by Redis commands, from a real Redis or from a namespace.
+
+Rules of this file:
+- A collection that one command returns whole is consistent. Any other is checked for changes while it was read.
+- Nothing says in advance how large elements are. So the first read asks for few, and the number adapts to the replies.
+"""
+
+from collections.abc import Callable, Iterator
+from typing import Any, Protocol
+
+from raftcache.cli.transfer.namespace_commands import Command
+from raftcache.cli.transfer.parts import (
+    PART_BYTES_MAX,
+    CollectionPart,
+    Element,
+    StreamState,
+    bytes_of,
+    split_elements,
+)
+
+FIRST_COUNT = 32
+COUNT_MAX = 256
+"""The most elements that one command reads. It bounds the memory if large elements follow small ones."""
+
+_SCANS = {"hash": b"HSCAN", "set": b"SSCAN", "zset": b"ZSCAN"}
+_START = b"0"
+_UINT64_MAX = (1 << 64) - 1
+
+
+class CollectionSource(Protocol):
+    """A Redis database or a namespace from which collections are read."""
+
+    def read(self, commands: list[Command]) -> list[Any]:
+        """Runs commands that change nothing, and returns their replies. An error reply is returned as an exception."""
+        ...
+
+    def watch(self, key: bytes) -> Callable[[], bool]:
+        """Returns a function that says, once, whether `key` has been written or removed since this call."""
+        ...
+
+
+class UnreadableKey(Exception):
+    """Raised when the source refuses to return a collection. The text is its error reply."""
+
+
+def first_read(key: bytes, type_name: str) -> Command:
+    """Returns the command that reads the first elements of a collection, for `whole_collection`."""
+    return _read_command(key, type_name, _START, FIRST_COUNT)
+
+
+def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionPart] | None:
+    """Returns the parts of a collection if the `reply` to its `first_read` has all of it, and no parts if it is gone.
+    Returns None if `read_parts` must read it.
+    """
+    if isinstance(reply, Exception) or type_name == "stream":
+        return None
+    elements, following = _parse(type_name, reply, _START, FIRST_COUNT)
+    if following is not None:
+        return None
+    groups = list(split_elements(elements))
+    return [CollectionPart(key, type_name, group, at, at + 1 < len(groups)) for at, group in enumerate(groups)]
+
+
+def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator[CollectionPart]:
+    """Yields the parts of the collection under `key`, or nothing if it is gone. An element of a hash, a set or a sorted set
+    may be there twice. Raises: `UnreadableKey`, possibly after some parts.
+    """
+    has_changed = source.watch(key)
+    part = CollectionPart(key, type_name)
+    for elements in _read_elements(source, key, type_name):
+        if part.elements:
+            part.more = True
+            yield part
+            part = CollectionPart(key, type_name, number=part.number + 1)
+        part.elements = elements
+    if type_name == "stream":
+        _read_stream_state(source, part)
+    part.changed = has_changed()
+    if part.elements or part.stream is not None:
+        yield part
+
+
+def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iterator[list[Element]]:
+    """Yields the elements of a collection, one part at a time. It ends early if the key gets another type."""
+    position: bytes | None = _START
+    count = FIRST_COUNT
+    while position is not None:
+        (reply,) = source.read([_read_command(key, type_name, position, count)])
+        if isinstance(reply, Exception):
+            if str(reply).startswith("WRONGTYPE"):
+                return
+            if count == 1:
+                raise UnreadableKey(str(reply))
+            count = 1  # The reply may have been too large.
+            continue
+        elements, position = _parse(type_name, reply, position, count)
+        yield from split_elements(elements)
+        count = max(1, min(4 * count, COUNT_MAX, count * 4 * PART_BYTES_MAX // max(1, bytes_of(elements))))
+
+
+def _read_command(key: bytes, type_name: str, position: bytes, count: int) -> Command:
+    """Returns the command that reads about `count` elements from `position` on, which is a cursor, an index or an id."""
+    if type_name == "list":
+        return [b"LRANGE", key, position, b"%d" % (int(position) + count - 1)]
+    if type_name == "stream":
+        return [b"XRANGE", key, position, b"+", b"COUNT", b"%d" % count]
+    return [_SCANS[type_name], key, position, b"COUNT", b"%d" % count]
+
+
+def _parse(type_name: str, reply: Any, position: bytes, count: int) -> tuple[list[Element], bytes | None]:
+    """Returns the elements in the `reply` to a read of `count` elements from `position` on, and the position of the next
+    read, which is None at the end.
+    """
+    if type_name == "list":
+        return [[each] for each in reply], None if len(reply) < count else b"%d" % (int(position) + count)
+    if type_name == "stream":
+        entries = [[entry_id, *fields] for entry_id, fields in reply]
+        return entries, None if len(reply) < count else _id_after(entries[-1][0])
+    cursor, words = reply
+    width = 1 if type_name == "set" else 2
+    return [words[at : at + width] for at in range(0, len(words), width)], None if cursor == _START else cursor
+
+
+def _id_after(entry_id: bytes) -> bytes | None:
+    """Returns the lowest id of a stream entry above `entry_id`, or None if there is none. Redis before 6.2 has no ranges
+    that exclude their start.
+    """
+    time, sequence = map(int, entry_id.split(b"-"))
+    if sequence < _UINT64_MAX:
+        return b"%d-%d" % (time, sequence + 1)
+    return b"%d-0" % (time + 1) if time < _UINT64_MAX else None
+
+
+def _read_stream_state(source: CollectionSource, part: CollectionPart) -> None:
+    """Sets the state and the number of consumer groups in the last `part` of a stream, unless the stream is gone.
+
+    Raises: `UnreadableKey`.
+    """
+    (reply,) = source.read([[b"XINFO", b"STREAM", part.key]])
+    if isinstance(reply, Exception):
+        if not str(reply).removeprefix("ERR ").startswith(("no such key", "WRONGTYPE")):
+            raise UnreadableKey(str(reply))
+        return
+    info = dict(zip(reply[::2], reply[1::2], strict=True))
+    part.stream = StreamState(info[b"last-generated-id"], info.get(b"entries-added"), info.get(b"max-deleted-entry-id"))
+    part.groups = info[b"groups"]

@@ -1,0 +1,192 @@
+"""Writes collections into a namespace. Each replaces its key in one step, so an import may be interrupted and repeated.
+
+    one part    DEL key, add the elements, set the TTL      one transaction, together with other small collections
+    more        add each part to a temporary key; then set the TTL, and RENAME it
+
+The temporary key is in the slot of the real one and begins like it, so the same rights cover both. It expires if the import
+dies. A stream always uses one, because each of its entries is a command that can fail.
+"""
+
+import secrets
+from collections.abc import Callable
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, NamespaceCommands
+from raftcache.cli.transfer.parts import (
+    PART_BYTES_MAX,
+    CollectionPart,
+    Element,
+    StreamState,
+    bytes_of,
+    split_elements,
+)
+from raftcache.errors import InvalidRequest, PermissionDenied, PreconditionFailed, RaftCacheError
+from raftcache.statemachine.model.lease_records import tag_of
+from raftcache.statemachine.model.slots import slot_of
+
+TEMPORARY_MARK = b":raftcache-import:"
+TEMPORARY_PREFIX_BYTES = 400
+"""How many bytes of the real key a temporary key begins with, so that it is never too long."""
+TEMPORARY_TTL_MS = 600_000
+"""How long a temporary key outlives its last part."""
+BATCH_KEYS_MAX = 100
+BATCH_ELEMENTS_MAX = 2000
+"""With `BATCH_KEYS_MAX` and `PART_BYTES_MAX`, the size of a call that writes several small collections."""
+
+_ADD = {"hash": b"HSET", "set": b"SADD", "list": b"RPUSH", "zset": b"ZADD"}
+_REFUSALS = (InvalidRequest, PermissionDenied, PreconditionFailed)
+"""The errors that concern one key. Any other one ends the import."""
+
+
+@dataclass(slots=True, frozen=True)
+class CollectionTtl:
+    """When an imported collection expires: `left_ms` from now, at `at_ms` since 1970, or never if both are None."""
+
+    left_ms: int | None = None
+    at_ms: int | None = None
+
+    def command(self, key: bytes) -> Command:
+        """Returns the Redis command that gives `key` this TTL."""
+        if self.left_ms is not None:
+            return [b"PEXPIRE", key, b"%d" % self.left_ms]
+        return [b"PERSIST", key] if self.at_ms is None else [b"PEXPIREAT", key, b"%d" % self.at_ms]
+
+
+class CollectionWriter:
+    """Writes collections, part by part, over the keys of one namespace. Call `flush` at the end.
+
+    A key that is invalid, too large or forbidden keeps what it held, and is passed to `on_refused` with the error. The
+    methods raise every other `RaftCacheError`, and `CliError`.
+    """
+
+    def __init__(self, commands: NamespaceCommands, on_refused: Callable[[bytes, RaftCacheError], None]) -> None:
+        self.written = 0
+        """The number of collections that are complete under their keys."""
+        self._commands = commands
+        self._on_refused = on_refused
+        self._batch: dict[bytes, list[Command]] = {}
+        """The commands that write each small collection that is not sent yet, by key."""
+        self._batch_bytes = self._batch_elements = 0
+        self._temporary = b""
+        """The key under which a large collection is being built, or empty if there is none or it was refused."""
+        self._is_created = False
+        """Whether that key has been written."""
+
+    def write(self, part: CollectionPart, ttl: CollectionTtl) -> None:
+        """Writes the next part of a collection, or keeps it for a later call. Only the `ttl` of the last part counts."""
+        groups = list(split_elements(part.elements))
+        if not part.number and not part.more and len(groups) == 1 and part.type != "stream":
+            self._add_to_batch(part, ttl)
+            return
+        if not part.number:
+            self.flush()
+            self._temporary, self._is_created = temporary_key(part.key), False
+        if not self._temporary:
+            return
+        try:
+            for elements in groups:
+                self._extend(_add_commands(self._temporary, part.type, elements))
+            if not part.more:
+                self._finish(part, ttl)
+        except _REFUSALS as error:
+            self.abandon()
+            self._on_refused(part.key, error)
+
+    def abandon(self) -> None:
+        """Deletes what was written of an unfinished collection, and ignores its further parts."""
+        temporary, self._temporary = self._temporary, b""
+        if temporary and self._is_created:
+            self._commands.write([[b"DEL", temporary]])
+
+    def flush(self) -> None:
+        """Writes the small collections that `write` has kept. After an error it writes each alone, to find the cause."""
+        batch, self._batch, self._batch_bytes, self._batch_elements = self._batch, {}, 0, 0
+        if len(batch) > 1 and self._try([command for commands in batch.values() for command in commands]) is None:
+            self.written += len(batch)
+            return
+        for key, commands in batch.items():
+            if (error := self._try(commands)) is None:
+                self.written += 1
+            else:
+                self._on_refused(key, error)
+
+    def _add_to_batch(self, part: CollectionPart, ttl: CollectionTtl) -> None:
+        """Keeps the commands that replace a key by the collection in its only `part`, and sends them once there are enough."""
+        key, size = part.key, 3 * len(part.key) + bytes_of(part.elements)
+        if self._batch_bytes + size > PART_BYTES_MAX:
+            self.flush()
+        self._batch[key] = [[b"DEL", key], *_add_commands(key, part.type, part.elements), ttl.command(key)]
+        self._batch_bytes += size
+        self._batch_elements += len(part.elements)
+        if len(self._batch) >= BATCH_KEYS_MAX or self._batch_elements >= BATCH_ELEMENTS_MAX:
+            self.flush()
+
+    def _extend(self, commands: list[Command]) -> None:
+        """Runs `commands` that add to the temporary key, and renews its TTL. Raises: `PreconditionFailed` if it was gone."""
+        renew = CollectionTtl(TEMPORARY_TTL_MS).command(self._temporary)
+        existed, *replies = self._commands.write([renew, *commands, renew])
+        was_created, self._is_created = self._is_created, True
+        _check(replies)
+        if was_created and existed != 1:
+            raise _vanished_error()
+
+    def _finish(self, part: CollectionPart, ttl: CollectionTtl) -> None:
+        """Gives the collection under the temporary key its state, its TTL and its real key, after its last `part`."""
+        key = self._temporary
+        if part.stream is not None:
+            # XSETID needs a stream, and only XADD creates one.
+            create = [] if self._is_created else [[b"XADD", key, b"MAXLEN", b"0", b"0-1", b"", b""]]
+            self._extend([*create, _state_command(key, part.stream)])
+        existed, _, renamed = self._commands.write([[b"EXISTS", key], ttl.command(key), [b"RENAME", key, part.key]])
+        if existed != 1:
+            raise _vanished_error()
+        # RENAME finds no key if the TTL has just run out.
+        if "no such key" not in str(renamed):
+            _check([renamed])
+            self.written += 1
+        self._temporary = b""
+
+    def _try(self, commands: list[Command]) -> RaftCacheError | None:
+        """Runs `commands`, and returns None if all succeed. Otherwise it returns an error that concerns their keys."""
+        try:
+            _check(self._commands.write(commands))
+        except _REFUSALS as error:
+            return error
+        return None
+
+
+def temporary_key(key: bytes) -> bytes:
+    """Returns a new random key that begins like `key` and has the same slot."""
+    head, slot = key[:TEMPORARY_PREFIX_BYTES] + TEMPORARY_MARK + secrets.token_hex(8).encode(), slot_of(key)
+    if b"{" not in head:
+        return head + tag_of(slot)
+    return next(each for each in (head + b"%x" % number for number in count()) if slot_of(each) == slot)
+
+
+def _check(replies: list[Any]) -> None:
+    """Raises `InvalidRequest` with the text of the first error among `replies`, if there is one."""
+    for reply in replies:
+        if isinstance(reply, ErrorReply):
+            raise InvalidRequest(str(reply))
+
+
+def _vanished_error() -> PreconditionFailed:
+    """Returns the error for a temporary key that is gone before its collection is complete."""
+    return PreconditionFailed("its temporary key was evicted, was deleted or has expired before it was complete")
+
+
+def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[Command]:
+    """Returns the commands that add `elements` to the collection of this type under `key`."""
+    if type_name == "stream":
+        return [[b"XADD", key, *entry] for entry in elements]
+    step = -1 if type_name == "zset" else 1
+    return [[_ADD[type_name], key, *(word for element in elements for word in element[::step])]]
+
+
+def _state_command(key: bytes, state: StreamState) -> Command:
+    """Returns the command that gives the stream under `key` this last id and these counters."""
+    added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
+    deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]
+    return [b"XSETID", key, state.last_id, *added, *deleted]

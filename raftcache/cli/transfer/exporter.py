@@ -1,0 +1,80 @@
+"""Reads the keys of a namespace, with the elements of its collections, as the lines of an export."""
+
+import math
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
+
+from raftcache.cli.toolkit.exits import CliError
+from raftcache.cli.toolkit.output import printable
+from raftcache.cli.transfer.collection_reader import UnreadableKey, first_read, read_parts, whole_collection
+from raftcache.cli.transfer.lines import KeyLine
+from raftcache.cli.transfer.namespace_commands import Command, ErrorReply, NamespaceCommands
+from raftcache.cli.transfer.parts import CollectionPart
+from raftcache.client.model.results import Entry
+from raftcache.client.sync_client import Client
+from raftcache.errors import InvalidRequest
+
+GROUP_KEYS = 64
+"""The most keys whose first elements one call reads."""
+
+
+class Exporter:
+    """Reads the keys of one namespace in order, and counts them. `now_ms` returns the time in milliseconds since 1970."""
+
+    def __init__(self, client: Client, commands: NamespaceCommands, now_ms: Callable[[], int]) -> None:
+        self.exported = 0
+        self.leased = 0
+        """The number of keys that were left out because they have a lease."""
+        self._client = client
+        self._commands = commands
+        self._now_ms = now_ms
+
+    def entries(self, prefix: bytes | None = None) -> Iterator[list[tuple[Entry, int | None]]]:
+        """Yields the entries of the keys with `prefix` in groups, each with the time at which it expires, or None."""
+        for page in self._client._scan_pages(prefix):
+            now_ms = self._now_ms()  # TTLs count from here, however long the output blocks.
+            timed = [(each, None if each.ttl == math.inf else now_ms + round(each.ttl * 1000)) for each in page]
+            for at in range(0, len(timed), GROUP_KEYS):
+                yield timed[at : at + GROUP_KEYS]
+
+    def lines(self, groups: Iterable[list[tuple[Entry, int | None]]]) -> Iterator[KeyLine]:
+        """Yields the lines of the keys in `groups`, as `entries` yields them. Raises: `RaftCacheError`, `CliError`."""
+        for group in groups:
+            reads = {entry.key: first_read(entry.key, entry.type) for entry, _ in group if entry.type != "string"}
+            replies = dict(zip(reads, self.read(list(reads.values())) if reads else [], strict=True))
+            for entry, at_ms in group:
+                if entry.lease:
+                    self.leased += 1
+                elif entry.type == "string":
+                    self.exported += 1
+                    yield KeyLine(entry.key, entry.value, at_ms)
+                else:
+                    for part in self._parts(entry, replies[entry.key]):
+                        self.exported += not part.more
+                        # An import skips a collection that has expired meanwhile.
+                        part.changed = part.changed and (at_ms is None or at_ms > self._now_ms())
+                        yield KeyLine(entry.key, part, at_ms)
+
+    def _parts(self, entry: Entry, first_reply: Any) -> Iterator[CollectionPart]:
+        """Yields the parts of the collection of `entry`, given the reply to its `first_read`."""
+        whole = whole_collection(entry.key, entry.type, first_reply)
+        try:
+            yield from read_parts(self, entry.key, entry.type) if whole is None else whole
+        except UnreadableKey as error:
+            raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
+
+    def read(self, commands: list[Command]) -> list[Any]:
+        """Runs Redis commands that change nothing, and returns their replies. If they exceed a limit, each is that error."""
+        try:
+            return self._commands.read(commands)
+        except InvalidRequest as error:
+            return [ErrorReply(error.message)] * len(commands)
+
+    def watch(self, key: bytes) -> Callable[[], bool]:
+        """Returns a function that says whether `key` has been written or removed since this call."""
+
+        def revisions() -> list[int]:
+            return [entry.revision for entry in self._client.scan(start=key, end=key + b"\0", keys_only=True)]
+
+        before = revisions()
+        return lambda: revisions() != before

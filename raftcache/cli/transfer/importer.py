@@ -1,0 +1,166 @@
+"""Writes the lines of an export into a namespace."""
+
+import math
+import uuid
+from collections.abc import Iterable
+from datetime import UTC, datetime
+from functools import cache
+from typing import NoReturn
+
+from raftcache.cli.toolkit.exits import CliError
+from raftcache.cli.toolkit.failures import to_cli_error
+from raftcache.cli.toolkit.output import printable
+from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
+from raftcache.cli.transfer.lines import KeyLine
+from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.cli.transfer.parts import CollectionPart
+from raftcache.client.model.ops import Operation, get, put
+from raftcache.client.model.results import Entry, PutResult
+from raftcache.client.sync_client import Client
+from raftcache.clock import NS_PER_MS, SystemClock
+from raftcache.errors import InvalidRequest, RaftCacheError
+from raftcache.statemachine.model.ttl import TtlKind, check_ttl
+
+BATCH_LINES = 500
+BATCH_BYTES = 1 << 20
+"""With `BATCH_LINES`, the size of one batch of an import: a quarter of the bytes and half of the operations that a node
+accepts by default.
+"""
+PROBE_EXPIRY_MS = 4_102_444_800_000
+"""The expiry time (the year 2100) of the temporary key from whose TTL an import learns the cluster's clock."""
+_PARTLY_IMPORTED = "the lines before it are imported, and perhaps some after it"
+
+
+class ClusterClock:
+    """The cluster's time of day, since the local clock may be wrong. Its first use writes and deletes a key."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._clock = SystemClock()
+        self._offset_ms: int | None = None
+        """The cluster's time of day minus the local monotonic time, once it is known."""
+
+    def has_passed(self, at_ms: int) -> bool:
+        """Returns whether this time, in milliseconds since 1970, has passed. The cluster is asked only once the local clock
+        says so. Raises: `RaftCacheError`.
+        """
+        return (self._offset_ms is not None or at_ms <= self._clock.wall_ms()) and at_ms <= self.now_ms()
+
+    def now_ms(self) -> int:
+        """Returns the cluster's time in milliseconds since 1970. No call returns it, so it is computed from the TTL of a
+        temporary key that expires at a known time. Raises: `RaftCacheError`.
+        """
+        if self._offset_ms is None:
+            key = f"raftcache-import-clock:{uuid.uuid4().hex}"
+            probe = put(key, b"", ttl=datetime.fromtimestamp(PROBE_EXPIRY_MS / 1000, UTC))
+            _, entry = self._client.txn(then=[probe, get(key)]).results
+            assert isinstance(entry, Entry), "the transaction reads the key that it has written"
+            self._offset_ms = PROBE_EXPIRY_MS - round(entry.ttl * 1000) - self._clock.monotonic_ns() // NS_PER_MS
+            self._client.delete(key)
+        return self._offset_ms + self._clock.monotonic_ns() // NS_PER_MS
+
+
+class Importer:
+    """Writes lines over the keys of one namespace, in batches, and skips those that have expired."""
+
+    def __init__(self, client: Client, commands: NamespaceCommands, clock: ClusterClock) -> None:
+        self.expired = 0
+        self._client = client
+        self._clock = clock
+        self._default_ttl_ms = cache(commands.default_ttl_ms)
+        self._collections = CollectionWriter(commands, _raise_refusal)
+        self._puts: dict[int, Operation[PutResult]] = {}
+        """The plain values that are not sent yet, by line number."""
+        self._put_count = self._batch_bytes = 0
+        self._batch_keys: set[bytes] = set()
+        """The keys that were seen since everything was last sent. Lines of the same key must not overtake each other."""
+        self._previous: CollectionPart | None = None
+        """The last part of a collection if another must follow it, and otherwise None."""
+        self._skips = False
+        """Whether the key of the last line has expired."""
+
+    @property
+    def imported(self) -> int:
+        """The number of keys that are written."""
+        return self._put_count + self._collections.written
+
+    def run(self, lines: Iterable[KeyLine | None]) -> None:
+        """Imports `lines`, among which None stands for a blank line. Iterating may raise `ValueError` for a bad line.
+
+        Raises: `CliError` that names the first line or key that fails; `RaftCacheError`.
+        """
+        done = 0
+        try:
+            for line in lines:
+                if line is not None:
+                    self._add(done + 1, line)
+                done += 1
+            if self._previous is not None:
+                raise ValueError(
+                    f"the rest of the {self._previous.type} {printable(self._previous.key[:80])} is missing"
+                )
+        except (ValueError, RecursionError, InvalidRequest) as error:
+            self._collections.abandon()
+            self._flush()
+            hint = (
+                "the keys before it are imported"
+                if done
+                else "nothing is imported; FILE must be uncompressed JSON lines"
+            )
+            raise CliError(f"line {done + 1}: {error}", hint=hint) from error
+        self._flush()
+
+    def _add(self, number: int, line: KeyLine) -> None:
+        """Writes the line with this number, or keeps it for the next batch. Raises: `ValueError` or `InvalidRequest` if it
+        is invalid.
+        """
+        content, at_ms = line.content, line.expire_at_ms
+        part = content if isinstance(content, CollectionPart) else None
+        self._check_order(part)
+        if at_ms is not None:
+            check_ttl(at_ms, TtlKind.UNTIL)
+        if part is None or not part.number:
+            if line.key in self._batch_keys or len(self._batch_keys) >= BATCH_LINES or self._batch_bytes >= BATCH_BYTES:
+                self._flush()
+            self._batch_keys.add(line.key)
+            self._skips = at_ms is not None and self._clock.has_passed(at_ms)
+            self.expired += self._skips
+        if self._skips:
+            return
+        if isinstance(content, CollectionPart):
+            left_ms = (self._default_ttl_ms() or None) if line.has_default_ttl else None
+            self._collections.write(content, CollectionTtl(left_ms, at_ms))
+            return
+        forever = None if line.has_default_ttl else math.inf
+        ttl = forever if at_ms is None else datetime.fromtimestamp(at_ms / 1000, UTC)
+        self._puts[number] = put(line.key, content, ttl=ttl)
+        self._batch_bytes += len(line.key) + len(content)
+
+    def _check_order(self, part: CollectionPart | None) -> None:
+        """Raises `ValueError` unless `part` may follow the previous line. None stands for a line with a plain value."""
+        previous = self._previous
+        if previous is None:
+            if part is not None and part.number:
+                raise ValueError(f"the lines before part {part.number} of this {part.type} are missing")
+        elif part is None or (part.key, part.type, part.number) != (previous.key, previous.type, previous.number + 1):
+            raise ValueError(
+                f"part {previous.number + 1} of the {previous.type} {printable(previous.key[:80])} is missing"
+            )
+        self._previous = part if part is not None and part.more else None
+
+    def _flush(self) -> None:
+        """Sends the plain values and the small collections that wait. Raises: `CliError` for the first that fails."""
+        puts, self._puts, self._batch_keys, self._batch_bytes = self._puts, {}, set(), 0
+        outcomes = self._client.batch(list(puts.values()))
+        self._collections.flush()
+        for number, outcome in zip(puts, outcomes, strict=True):
+            if isinstance(outcome, RaftCacheError):
+                code = to_cli_error(outcome, writes=True).code
+                raise CliError(f"line {number}: {outcome.message}", code=code, hint=_PARTLY_IMPORTED)
+        self._put_count += len(puts)
+
+
+def _raise_refusal(key: bytes, error: RaftCacheError) -> NoReturn:
+    """Raises the `CliError` for a collection that the cluster has refused with `error`."""
+    hint = "that key is unchanged; some other lines are imported, and the import may be repeated"
+    raise CliError(f"key {printable(key[:80])}: {error.message}", code=to_cli_error(error).code, hint=hint) from error

@@ -1,0 +1,130 @@
+"""The JSON lines of `raftcache export` and `raftcache import`.
+
+    {"key": {"text": "user:1"}, "value": {"b64": "/w=="}, "expire_at_ms": 1798761600000}
+    {"key": {"text": "cart:1"}, "type": "hash", "elements": [["apples", "3"]], "expire_at_ms": null}
+
+`expire_at_ms` is a time of day, or null for never. Without the field, an imported key gets its namespace's default TTL.
+
+A large collection takes consecutive lines. Each but the first has its number in `part`, and each but the last has `more`.
+So a line that is missing is noticed.
+"""
+
+import base64
+import json
+import math
+from dataclasses import dataclass
+from typing import Any
+
+from raftcache.cli.toolkit.output import bytes_document
+from raftcache.cli.transfer.parts import COLLECTION_TYPES, CollectionPart, Element, StreamState
+
+_VALUE_FIELDS = {"key", "value", "expire_at_ms"}
+_PART_FIELDS = {"key", "type", "elements", "expire_at_ms", "part", "more", "changed"}
+_STREAM_FIELDS = {"last_id", "entries_added", "max_deleted_id"}
+
+
+@dataclass(slots=True)
+class KeyLine:
+    """One line: a key with its plain value, or with a part of its collection."""
+
+    key: bytes
+    content: bytes | CollectionPart
+    expire_at_ms: int | None = None
+    """When the key expires, in milliseconds since 1970. None means never, unless `has_default_ttl` is set."""
+    has_default_ttl: bool = False
+
+
+def encode_line(line: KeyLine) -> str:
+    """Returns `line` as JSON, without a newline."""
+    content = line.content
+    fields = {"value": bytes_document(content)} if isinstance(content, bytes) else _part_fields(content)
+    return json.dumps({"key": bytes_document(line.key), **fields, "expire_at_ms": line.expire_at_ms})
+
+
+def _part_fields(part: CollectionPart) -> dict[str, Any]:
+    """Returns the JSON fields for a part of a collection. Text is a plain string there, which keeps the lines short."""
+    elements = [[_short_document(word) for word in element] for element in part.elements]
+    fields: dict[str, Any] = {
+        "type": part.type,
+        "elements": [word for (word,) in elements] if part.type in ("set", "list") else elements,
+    }
+    optional = {"part": part.number, "more": part.more, "changed": part.changed}
+    fields |= {name: value for name, value in optional.items() if value}
+    if (state := part.stream) is not None:
+        fields |= {"last_id": state.last_id.decode(), "entries_added": state.entries_added}
+        fields["max_deleted_id"] = state.max_deleted_id and state.max_deleted_id.decode()
+    return fields
+
+
+def _short_document(data: bytes) -> str | dict[str, str]:
+    """Returns bytes as a string if they are valid UTF-8, and otherwise as `{"b64": ...}`."""
+    document = bytes_document(data)
+    return document.get("text", document)
+
+
+def parse_line(data: bytes) -> KeyLine:
+    """Parses one line. Raises: `ValueError`, `RecursionError`."""
+    fields = json.loads(data)
+    names = fields.keys() if isinstance(fields, dict) else set()
+    if not ({"key", "value"} <= names <= _VALUE_FIELDS or {"key", "type", "elements"} <= names):
+        raise ValueError(
+            'a line is an object with "key", with "value" or "type" and "elements", and perhaps "expire_at_ms"'
+        )
+    key, at_ms = _parse_bytes(fields["key"]), fields.get("expire_at_ms")
+    if at_ms is not None and not isinstance(at_ms, int):
+        raise ValueError('"expire_at_ms" is a whole number or null')
+    content = _parse_part(key, fields) if "type" in fields else _parse_bytes(fields["value"])
+    return KeyLine(key, content, at_ms, "expire_at_ms" not in fields)
+
+
+def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
+    """Returns the part of a collection that a line with these JSON `fields` holds. Raises: `ValueError`."""
+    name, elements, number = fields["type"], fields["elements"], fields.get("part", 0)
+    if name not in COLLECTION_TYPES:
+        raise ValueError(f'"type" is one of {", ".join(COLLECTION_TYPES)}')
+    if unknown := fields.keys() - _PART_FIELDS - (_STREAM_FIELDS if name == "stream" else set()):
+        raise ValueError(f'a {name} has no field "{min(unknown)}"')
+    if not isinstance(elements, list) or not (elements or (name == "stream" and "last_id" in fields)):
+        raise ValueError('"elements" is a list, which is empty only in a stream with "last_id"')
+    added, deleted = fields.get("entries_added"), fields.get("max_deleted_id")
+    if not isinstance(number, int) or not isinstance(added, int | None):
+        raise ValueError('"part" and "entries_added" are whole numbers')
+    parsed = [_parse_element(name, each) for each in elements]
+    part = CollectionPart(key, name, parsed, number, bool(fields.get("more")), bool(fields.get("changed")))
+    if "last_id" in fields:
+        part.stream = StreamState(
+            _parse_bytes(fields["last_id"]), added, None if deleted is None else _parse_bytes(deleted)
+        )
+    return part
+
+
+def _parse_element(type_name: str, field: object) -> Element:
+    """Returns an element of a collection of this type. It is checked in full, because a small collection is written in
+    place of the old one. Raises: `ValueError`.
+    """
+    match type_name, field:
+        case "set" | "list", _:
+            return [_parse_bytes(field)]
+        case "hash", [name, value]:
+            return [_parse_bytes(name), _parse_bytes(value)]
+        case "zset", [member, str() | int() | float() as score] if not math.isnan(float(str(score))):
+            return [_parse_bytes(member), repr(float(str(score))).encode()]
+        case "stream", [_, _, _, *rest] as entry if len(rest) % 2 == 0:
+            return [_parse_bytes(word) for word in entry]
+        case _:
+            raise ValueError(
+                "elements are [FIELD, VALUE] in a hash, [MEMBER, SCORE] in a zset, and [ID, FIELD, VALUE, ...] in a stream"
+            )
+
+
+def _parse_bytes(field: object) -> bytes:
+    """Returns the bytes of a key or value in an imported line: a string, `{"text": ...}` or `{"b64": ...}`. Raises:
+    `ValueError`.
+    """
+    match field:
+        case str(text) | {"text": str(text)}:
+            return text.encode()
+        case {"b64": str(encoded)}:
+            return base64.b64decode(encoded, validate=True)
+        case _:
+            raise ValueError('keys and values are "...", {"text": "..."} or {"b64": "..."}')

@@ -1,0 +1,65 @@
+"""The parts in which collections (Redis' hashes, sets, lists, sorted sets and streams) are copied, so that one of any size
+needs little memory.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+COLLECTION_TYPES = ("hash", "set", "list", "zset", "stream")
+PART_ELEMENTS_MAX = 500
+PART_BYTES_MAX = 256 << 10
+"""With `PART_ELEMENTS_MAX`, the size of a part, unless it has a single element. A node writes that in some milliseconds."""
+
+Element = list[bytes]
+"""One element of a collection: a hash's field and value, a member of a set or a list, a sorted set's member and score, or
+a stream entry's id with its fields and values.
+"""
+
+
+@dataclass(slots=True)
+class StreamState:
+    """What a stream holds besides its entries, as XINFO STREAM shows it. Redis before 7.0 has only the last id."""
+
+    last_id: bytes
+    entries_added: int | None = None
+    max_deleted_id: bytes | None = None
+
+
+@dataclass(slots=True)
+class CollectionPart:
+    """Some consecutive elements of the collection under `key`. The parts of one collection follow each other."""
+
+    key: bytes
+    type: str
+    """One of `COLLECTION_TYPES`."""
+    elements: list[Element] = field(default_factory=list)
+    number: int = 0
+    """The position among the collection's parts, from 0."""
+    more: bool = False
+    """Whether another part follows. The fields below are set only in the last."""
+    changed: bool = False
+    """Whether the collection changed while it was read, so that the parts may not add up to any version of it."""
+    stream: StreamState | None = None
+    groups: int = 0
+    """The number of a stream's consumer groups, which are not copied."""
+
+
+def bytes_of(elements: list[Element]) -> int:
+    """Returns the total length of all strings in `elements`."""
+    return sum(len(word) for element in elements for word in element)
+
+
+def split_elements(elements: list[Element]) -> Iterator[list[Element]]:
+    """Splits `elements` into lists that have the size of a part. It yields no empty list."""
+    part: list[Element] = []
+    size = 0
+    for element in elements:
+        # The constant stands for the encoding of a string, so that many empty ones are bounded too.
+        own = sum(8 + len(word) for word in element)
+        if part and (len(part) == PART_ELEMENTS_MAX or size + own > PART_BYTES_MAX):
+            yield part
+            part, size = [], 0
+        part.append(element)
+        size += own
+    if part:
+        yield part

@@ -1,0 +1,44 @@
+"""The gRPC admin method that runs Redis commands. By it, `raftcache export` and `import` reach the elements of collections
+in any namespace, and without a Redis port.
+"""
+
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.auth.login import Login
+from raftcache.errors import BatchTooLarge, InvalidRequest, Unavailable
+from raftcache.node.admin.auth.caller import AdminCaller
+from raftcache.statemachine.tables.namespaces import DEFAULT_NAME
+
+COMMANDS_MAX: Final = 512
+"""The most commands in one call. They are checked in one step, which takes a few milliseconds."""
+ARGUMENTS_MAX: Final = 50_000
+"""The most arguments of all commands of one call. It is as many as a Redis transaction may have in one slot."""
+
+RedisRunner = Callable[[Login, str, list[list[bytes]]], Awaitable[list[bytes]]]
+"""A function that runs Redis commands for a login in the named namespace, and returns their replies in RESP2."""
+
+
+class RedisCommandService:
+    """Implements the gRPC admin method `RunRedisCommands`, by passing its commands to the node's Redis server."""
+
+    def __init__(self, run: RedisRunner | None) -> None:
+        self._run = run
+
+    async def run_redis_commands(
+        self, request: admin_pb2.RunRedisCommandsRequest, caller: AdminCaller
+    ) -> admin_pb2.RunRedisCommandsResponse:
+        """Runs Redis commands on the keys of a namespace with the caller's rights, and returns their encoded replies."""
+        commands = request.commands
+        if len(commands) > COMMANDS_MAX or sum(len(each.arguments) for each in commands) > ARGUMENTS_MAX:
+            raise BatchTooLarge(
+                f"a call may have {COMMANDS_MAX} Redis commands with {ARGUMENTS_MAX} arguments together"
+            )
+        if not commands or not all(each.arguments for each in commands):
+            raise InvalidRequest("a Redis command is missing or empty", metadata={"field": "commands"})
+        if self._run is None:
+            raise Unavailable("this node runs no Redis commands")
+        namespace = request.namespace or DEFAULT_NAME
+        replies = await self._run(caller.login, namespace, [list(each.arguments) for each in commands])
+        return admin_pb2.RunRedisCommandsResponse(replies=replies)

@@ -1,0 +1,46 @@
+"""Runs Redis commands that have arrived without a Redis connection, such as those of `raftcache import`."""
+
+from raftcache.errors import CrossSlot, InvalidRequest
+from raftcache.gateway.redis.dispatch.client import RedisClient
+from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
+from raftcache.gateway.redis.execution.command_table import CommandCall, Needs, slots_of
+from raftcache.gateway.redis.protocol.replies import CommandError
+from raftcache.node.admin.peer_client import wait_for_callback
+
+
+async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list[bytes]:
+    """Runs commands on keys in the namespace of the new `client`, atomically within each slot, and returns their encoded
+    replies. They continue if the caller is cancelled.
+
+    Raises: `InvalidRequest`, `PermissionDenied` or `NamespaceNotFound` before anything has run. If all keys are in one slot,
+    it also raises the error with which that slot's commands have failed together.
+    """
+    pinned = bool(client.services.databases.is_pinned(client.namespace))
+    try:
+        client.access.admit("redis.exec")
+        calls = [_checked_call(client, arguments, pinned=pinned) for arguments in commands]
+    except CommandError as error:
+        raise InvalidRequest(str(error)) from error
+    client.env.gateway.routes.namespace(client.namespace)
+    request: MultiSlotRequest = await wait_for_callback(
+        lambda done: client.env.pacer.start(client.multi_slot(calls, done).start())
+    )
+    if request.failure is not None and len(slots_of(calls)) == 1:
+        raise request.failure
+    return request.replies
+
+
+def _checked_call(client: RedisClient, arguments: list[bytes], *, pinned: bool) -> CommandCall:
+    """Returns the command with these `arguments`, after checking that it is a command on the keys of one slot, and that
+    `client` may run it. Raises: `CommandError`, `InvalidRequest`, `PermissionDenied`.
+    """
+    command = client.table.find(arguments)
+    if command.run is None or command.needs is not Needs.KEYS:
+        raise InvalidRequest(f"'{command.name}' works only at a Redis port")
+    if command.paced and len(arguments) > 2:
+        raise InvalidRequest(f"'{command.name}' takes several keys only at a Redis port")
+    call = CommandCall(command, arguments, command.checked_keys(arguments, client.env.gateway.kv_limits), pinned)
+    client.access.require(call, client.namespace)
+    if len(slots_of([call])) > 1:
+        raise CrossSlot(f"the keys of '{command.name}' are in different slots")
+    return call

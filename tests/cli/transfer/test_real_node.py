@@ -1,0 +1,287 @@
+"""Collections as the Python client and the command line see, export, import and convert them, on a node without a Redis
+port.
+"""
+
+import json
+import math
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from raftcache import Client, ConditionFailed, WrongType, cached, ops, when
+from raftcache.catalog.namespaces import NamespaceChange, initial_namespaces
+from raftcache.cli import main
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.exits import ExitCode
+from raftcache.cli.toolkit.options import Target
+from raftcache.cli.transfer import convert
+from raftcache.cli.transfer.collection_writer import CollectionWriter, temporary_key
+from raftcache.cli.transfer.importer import BATCH_LINES
+from raftcache.cli.transfer.namespace_commands import NamespaceCommands
+from raftcache.errors import BatchTooLarge, CrossSlot, InvalidRequest, NamespaceNotFound, PreconditionFailed
+from raftcache.statemachine.model.slots import slot_of
+from tests.framework.processes.cluster import running
+
+NAMES = (f"space{number}" for number in count())
+
+
+@dataclass
+class Space:
+    """A new sharded namespace with the hash `h`."""
+
+    name: str
+    endpoints: str
+    client: Client
+    commands: NamespaceCommands
+
+    def cli(self, *words: str, code: ExitCode = ExitCode.OK, stdin: str = "") -> str:
+        """Returns the standard output of a command, or its standard error if it is to fail."""
+        where = [] if words[0] == "namespace" else ["--namespace", self.name]
+        done = CliRunner().invoke(main, [*words, *where, "--endpoints", self.endpoints, "--timeout", "60s"], stdin)
+        assert code == done.exit_code, (done.output, done.exception)
+        return done.stderr if code else done.stdout
+
+    def redis(self, command: str) -> Any:
+        return self.commands.write([command.encode().split()])[0]
+
+    def push(self, key: str, length: int) -> None:
+        self.redis(f"RPUSH {key} " + " ".join(map(str, range(length))))
+
+    def keys(self) -> list[bytes]:
+        return [entry.key for entry in self.client.scan()]
+
+    def described(self) -> dict[str, Any]:
+        return {each["name"]: each for each in json.loads(self.cli("namespace", "list", "-o", "json"))["namespaces"]}
+
+
+@pytest.fixture(scope="module")
+def endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    settings = {"redis.deadline_ms": 60_000}
+    with running(tmp_path_factory.mktemp("transfer"), nodes=1, shards=2, settings=settings) as cluster:
+        yield cluster.endpoints
+
+
+@pytest.fixture
+def space(endpoints: str) -> Iterator[Space]:
+    name = next(NAMES)
+    with (
+        Client(endpoints, timeout=60, namespace=name) as client,
+        AdminClient(Target((endpoints,), "", 60.0, None)) as admin,
+    ):
+        space = Space(name, endpoints, client, NamespaceCommands(admin, name))
+        space.cli("namespace", "create", name)
+        space.redis("HSET h field value")
+        yield space
+
+
+def test_operations_on_values_refuse_a_collection(space: Space) -> None:
+    """In a batch only they fail. TTLs, puts and deletes work."""
+    rc = space.client
+    refused = [ops.get("h"), ops.incr("h"), ops.append("h", b"x"), ops.cas("h", b"", b"x"), ops.get_and_delete("h")]
+    *errors, _, entry = rc.batch([*refused, ops.put("h", b"", return_previous=True), ops.put("k", b"v"), ops.get("k")])
+    assert ([WrongType] * 6, b"v") == (list(map(type, errors)), entry.value)
+    assert "holds a Redis hash" in space.cli("get", "h", code=ExitCode.PRECONDITION)
+    assert not rc.txn([when.value("h") == b""], [ops.delete("h")])
+    assert (True, 900) == (rc.touch("h", 900), round(rc.ttl("h"), -2))
+    assert (True, math.inf, b"value") == (rc.persist("h"), rc.ttl("h"), space.redis("HGET h field"))
+    space.redis("SADD {cached:c} 1")
+    with pytest.raises(WrongType):
+        cached(rc, ttl=60, key="c", fail_open=False)(lambda: 2)()
+    assert (2, 1) == (cached(rc, ttl=60, key="c")(lambda: 2)(), space.redis("DEL {cached:c}"))
+    space.redis("SADD s 1")
+    space.push("l", 1)
+    rc.put("h", b"plain")
+    assert (b"plain", True) == (rc.get("h").value, bool(rc.delete("s")))
+    space.cli("del-range", "--prefix", "l")
+    assert {b"h", b"k"} == set(space.keys())
+
+
+def test_scans_watches_and_failed_conditions_show_the_type(space: Space) -> None:
+    """None of them shows an empty value."""
+    rc = space.client
+    position = space.cli("watch", "--events", "0").strip()
+    for command in ("SADD s 1", "RPUSH l 1", "ZADD z 1 a", "XADD x * a 1", "SET v 1"):
+        space.redis(command)
+    assert ["hash", "list", "set", "string", "stream", "zset"] == [entry.type for entry in rc.scan()]
+    assert "h\t(hash)\n" == space.cli("scan", "h")
+    (entry,) = json.loads(space.cli("scan", "h", "-o", "json"))["entries"]
+    assert ("hash", False) == (entry["type"], "value" in entry)
+    with pytest.raises(ConditionFailed) as failed:
+        rc.put("h", b"", if_absent=True)
+    assert "hash" == failed.value.current.type
+    assert "it holds a Redis hash" in space.cli("put", "h", "x", "--if-absent", code=ExitCode.PRECONDITION)
+    with rc.watch("h", previous=True) as events:
+        space.redis("HSET h other value")
+        event = next(iter(events))
+    assert (None, "hash", "hash") == (event.value, event.entry.type, event.previous.type)
+    assert "put\th\t(hash)\t(hash)\n" == space.cli("watch", "h", "--position", position, "--previous", "--events", "1")
+
+
+@pytest.mark.parametrize(
+    ("commands", "error"),
+    [
+        ([], InvalidRequest),
+        ([[]], InvalidRequest),
+        ([[b"FLUSHALL"]], InvalidRequest),
+        ([[b"EVAL", b"return 1", b"1", b"h"]], InvalidRequest),
+        ([[b"DEL", b"h"], [b"HSET", b"h"]], InvalidRequest),
+        ([[b"RENAME", b"h", b"elsewhere"]], CrossSlot),
+        ([[b"DEL", b"h"]] * 513, BatchTooLarge),
+    ],
+)
+def test_the_admin_call_runs_only_commands_on_keys(endpoints: str, commands: list[list[bytes]], error: type) -> None:
+    """It refuses everything else before it runs a command, and creates no namespace."""
+    with AdminClient(Target((endpoints,), "", 60.0, None)) as admin:
+        with pytest.raises(error):
+            NamespaceCommands(admin, "").write(commands)
+        with pytest.raises(NamespaceNotFound):
+            NamespaceCommands(admin, "redis-5").write([[b"SADD", b"s", b"1"]])
+
+
+@pytest.mark.parametrize("key", [b"k", b"{tag}k", b"a{}b", b"open{", b"x" * 500 + b"{tag}"])
+def test_a_temporary_key_has_the_slot_and_the_prefix_of_its_key(key: bytes) -> None:
+    """So it can be renamed in a sharded namespace, by a user with rights on a prefix."""
+    temporary = temporary_key(key)
+    assert (slot_of(key), key[:400]) == (slot_of(temporary), temporary[: min(400, len(key))])
+
+
+def test_a_file_that_lacks_a_part_changes_no_key(space: Space) -> None:
+    """That holds if the file ends early, or lacks its first or a middle line. The whole file replaces the key."""
+    space.push("l", 200)
+    first, second, last = space.cli("export", "--prefix", "l").splitlines(keepends=True)
+    space.redis("LTRIM l 0 0")
+    for lines in (first + second, first + last, second + last):
+        assert "missing" in space.cli("import", stdin=lines, code=ExitCode.FAILURE)
+        assert (1, [b"h", b"l"]) == (space.redis("LLEN l"), space.keys())
+    space.cli("import", stdin=first + second + last)
+    assert ([b"%d" % at for at in range(200)], -1) == (space.redis("LRANGE l 0 -1"), space.redis("TTL l"))
+
+
+@pytest.mark.slow
+def test_lines_take_effect_in_order_and_get_the_default_ttl(space: Space) -> None:
+    """A collection and a plain value of one key do not overtake each other, also across batches."""
+    space.cli("namespace", "set", space.name, "--default-ttl", "1h")
+    lines = [{"key": f"k{number}", "value": ""} for number in range(BATCH_LINES + 1)]
+    lines += [{"key": "h", "type": "set", "elements": ["a"]}, {"key": "h", "value": "last"}]
+    lines += [
+        {"key": "z", "type": "zset", "elements": [["a", 1.5]]},
+        {"key": "x", "type": "stream", "elements": [["1-1", "a", ""]]},
+    ]
+    assert f"imported {len(lines)} keys" in space.cli("import", stdin="\n".join(map(json.dumps, lines)))
+    assert (b"last", b"1.5") == (space.redis("GET h"), space.redis("ZSCORE z a"))
+    assert {3600} == {round(entry.ttl, -2) for entry in space.client.scan()}
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"type": "tree", "elements": ["a"]},
+        {"type": "set", "elements": []},
+        {"type": "hash", "elements": ["a"]},
+        {"type": "zset", "elements": [["a", "nan"]]},
+        {"type": "stream", "elements": [["2-0", "a", "1"], ["1-0", "a", "1"]]},
+    ],
+)
+@pytest.mark.long
+def test_a_bad_collection_leaves_its_key_as_it_was(space: Space, fields: dict[str, object]) -> None:
+    """The import fails, and leaves no temporary key."""
+    code = ExitCode.USAGE if fields["type"] == "stream" else ExitCode.FAILURE
+    space.cli("import", stdin=json.dumps({"key": "h", **fields}), code=code)
+    assert (b"value", [b"h"]) == (space.redis("HGET h field"), space.keys())
+
+
+@pytest.mark.slow
+def test_an_evicted_temporary_key_fails_the_import(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise the key would get only the later elements."""
+    space.push("l", 200)
+    lines, write = space.cli("export", "--prefix", "l"), CollectionWriter.write
+
+    def evicting(writer: CollectionWriter, part: Any, ttl: Any) -> None:
+        if part.number == 1:
+            space.cli("del-range", "--prefix", "l:")
+        write(writer, part, ttl)
+
+    monkeypatch.setattr(CollectionWriter, "write", evicting)
+    assert "temporary key" in space.cli("import", stdin=lines, code=ExitCode.PRECONDITION)
+    assert (200, [b"h", b"l"]) == (space.redis("LLEN l"), space.keys())
+
+
+@pytest.mark.slow
+def test_an_export_says_which_collection_has_changed(space: Space, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So does an import of its file."""
+    space.push("l", 200)
+    lines: list[str] = []
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            "raftcache.cli.transfer.export_import.click.echo",
+            lambda line, err=False, **_: err or (lines.append(line), space.redis("LPOP l")),
+        )
+        space.cli("export", "--prefix", "l", code=ExitCode.FAILURE)
+    assert "the list l changed" in space.cli("import", stdin="\n".join(lines), code=ExitCode.FAILURE)
+
+
+def test_a_namespace_is_converted_in_both_directions(space: Space) -> None:
+    """It keeps its keys, TTLs and settings, and its clients. The original stays until it is dropped."""
+    name = space.name
+    space.cli("namespace", "set", name, "--max-keys", "1000", "--default-ttl", "1h")
+    space.push("l", 200)
+    space.client.put("k", b"v", ttl=9000)
+    for kind in ("pinned", "sharded"):
+        space.cli("namespace", "convert", name, f"--{kind}")
+        new, old = (space.described()[each] for each in (name, f"{name}.old"))
+        assert (kind, 1000, 3, 3) == (new["kind"], new["keys_max"], new["keys"], old["keys"])
+        assert [math.inf, 9000, 3600] == [round(entry.ttl, -2) for entry in space.client.scan()]
+        assert (b"199", b"v") == (space.redis("LINDEX l -1"), space.client.get("k").value)
+        assert "nothing to do" in space.cli("namespace", "convert", name, f"--{kind}")
+        other = "--sharded" if kind == "pinned" else "--pinned"
+        assert f"{name}.old is left" in space.cli("namespace", "convert", name, other, code=ExitCode.PRECONDITION)
+        space.cli("namespace", "drop", f"{name}.old", "--yes")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("command", ["HSET h new 1", "SET z 1", "SET a 1", "DEL h", "EXPIRE h 9000", "DEL timed"])
+def test_a_write_during_a_conversion_stops_it(space: Space, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
+    """The namespace stays as it is, and the copy is dropped."""
+    space.redis("SET timed 1 EX 9000")
+    check = convert._is_unchanged
+    monkeypatch.setattr(convert, "_is_unchanged", lambda *given: (space.redis(command), check(*given))[1])
+    assert "were changed" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.PRECONDITION)
+    described = space.described()
+    assert ("sharded", False) == (described[space.name]["kind"], f"{space.name}.converting" in described)
+
+
+@pytest.mark.slow
+def test_an_expiry_does_not_stop_a_conversion_and_a_late_write_is_reported(
+    space: Space, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A write between the check and the renaming stays in the original."""
+    space.redis("SET brief 1 PX 1900")
+    check, calls = convert._is_unchanged, count()
+
+    def checking(*given: Any) -> bool:
+        if next(calls):
+            return check(*given)
+        space.redis("DEL brief")
+        return (check(*given), space.redis("SET late 1"))[0]
+
+    monkeypatch.setattr(convert, "_is_unchanged", checking)
+    assert "at the last moment" in space.cli("namespace", "convert", space.name, "--pinned", code=ExitCode.FAILURE)
+    assert 2 == space.described()[f"{space.name}.old"]["keys"]
+
+
+def test_replacing_a_namespace_may_be_repeated_and_overwrites_none() -> None:
+    """The default namespace keeps its name, too."""
+    listed = initial_namespaces()
+    for name in "abc":
+        listed = listed.with_new(name, NamespaceChange())
+    replaced = listed.with_replaced("a", replacement="b", old_name="old")
+    assert [listed.named(name).number for name in "ba"] == [replaced.named(name).number for name in ("a", "old")]
+    assert replaced is replaced.with_replaced("a", replacement="b", old_name="old")
+    with pytest.raises(PreconditionFailed):
+        listed.with_replaced("a", replacement="b", old_name="c")
+    with pytest.raises(InvalidRequest):
+        listed.with_replaced("default", replacement="b", old_name="old")
