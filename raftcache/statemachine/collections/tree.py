@@ -428,8 +428,7 @@ class CountedTree:
             return False
         right = left.cut(length // 2 if not edge else 1 if edge < 0 else length - 1)
         self._pager.source.count_changed_page()
-        if right.size > left.size:
-            # The larger part keeps the page, because fewer of its bytes then change.
+        if _right_keeps_page(left, right, self._pager.page_bytes):
             right.number, right.stored, left.number, left.stored = left.number, left.stored, 0, b""
         bound = right.keys[0]
         if isinstance(right, Branch):
@@ -528,6 +527,18 @@ def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
     """Returns the tree whose top node `CountedTree.encode` has returned as the array `encoded`. `pager` reads its pages."""
     top = node_of(encoded[0], encoded[1])
     return CountedTree(pager, top, top.item_count())
+
+
+def _right_keeps_page(left: TreeNode, right: TreeNode, page_bytes: int) -> bool:
+    """Returns whether fewer bytes change if the stored page of `left` goes to `right`, which was just cut off from it.
+
+    A large item keeps its page. Otherwise adding one beside it would write both, which may exceed the size of a commit.
+    """
+    if isinstance(left, Leaf) and len(left.stored) > 2 * page_bytes:
+        stored: list[bytes] = decode_fields(left.stored)
+        if stored in (left.fields(), right.fields()):
+            return stored != left.fields()
+    return right.size > left.size
 
 
 def _edge_of(branches: list[Branch], path: list[int], at: int, length: int) -> int:

@@ -172,3 +172,15 @@ def test_splices_make_the_new_bytes_and_refuse_other_old_ones() -> None:
         assert new == apply_splices(old, splices_between(old, new))
     with pytest.raises(InvalidRequest):
         apply_splices(b"", splices_between(bytes(100), bytes(50) + b"x" + bytes(50)))
+
+
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_large_item_keeps_its_page_beside_a_larger_one(rank: int) -> None:
+    """The log carries only the new item."""
+    stored = StoredCollection(ValueType.LIST, 100)
+    for at, item in ((0, b"a" * 5000), (rank, b"b" * 5001)):
+        collection = stored.open()
+        collection.trees[0].insert_at(at, b"", item)
+        stored.commit(collection)
+    stored.check()
+    assert stored.spliced_bytes < 10_200
