@@ -27,7 +27,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.gateway.redis.blocking.feed import WaiterFeed
-from raftcache.gateway.redis.blocking.messages import TICK_NS, Waiter
+from raftcache.gateway.redis.blocking.messages import TICK_NS, KeyWaiter
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.dispatcher import OTHER_KIND, RETRY_DELAY_SECONDS, Dispatcher
 from raftcache.gateway.redis.dispatch.slot_request import RequestOwner, SlotRequest
@@ -239,7 +239,9 @@ class _Blocked(BlockingCommand):
         keys = [key] if wait.first_key_only else list(dict.fromkeys(self.call.keys))
         feed = self._owner.feed_of(shard)
         self.feed = feed
-        waiter = Waiter(self.id, namespace, keys, int(wait.value_type), wait.count, self._revision, not self._answered)
+        waiter = KeyWaiter(
+            self.id, namespace, keys, int(wait.value_type), wait.count, self._revision, not self._answered
+        )
         feed.add(waiter, self._since_ns)
 
     def on_timeout(self) -> None:

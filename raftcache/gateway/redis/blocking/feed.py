@@ -14,7 +14,7 @@ from raftcache.gateway.redis.blocking.messages import (
     HOLD_NS,
     SILENCE_NS,
     WAITERS_TOPIC,
-    Waiter,
+    KeyWaiter,
     WaiterUpdate,
     decode_woken,
     encode_update,
@@ -44,7 +44,7 @@ class WaiterFeed:
         self.attempts = 0
         """The number of woken clients whose attempts are in flight. The owner counts them."""
         self._env = env
-        self._waiters: dict[int, tuple[Waiter, int]] = {}
+        self._waiters: dict[int, tuple[KeyWaiter, int]] = {}
         """The waiters by id, woken or not, each with the monotonic time at which it began to wait."""
         self._asleep: set[int] = set()
         self._known: set[int] = set()
@@ -62,7 +62,7 @@ class WaiterFeed:
         """The monotonic time of the last tick at which there were waiters."""
         self._begin_series(env.gateway.clock.monotonic_ns())
 
-    def add(self, waiter: Waiter, since_ns: int) -> None:
+    def add(self, waiter: KeyWaiter, since_ns: int) -> None:
         """Asks the leader to wake `waiter`, which has waited since the monotonic time `since_ns`. It may have been added
         and woken before.
         """

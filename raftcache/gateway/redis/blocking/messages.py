@@ -22,7 +22,7 @@ SILENCE_NS: Final[int] = 1_000 * NS_PER_MS
 """How long a response or the next update may be overdue before the series ends: about an election timeout."""
 
 
-class Waiter(Struct, array_like=True):
+class KeyWaiter(Struct, array_like=True):
     """A blocked client as a shard's leader knows it: the keys for which it waits, and when to wake it."""
 
     id: int
@@ -51,7 +51,7 @@ class WaiterUpdate(Struct, array_like=True):
     """A number that is the same in all updates of a series, and differs from that of the node's earlier series."""
     sequence: int
     """The position in the series. Update 0 is empty, replaces the node's earlier waiters, and is answered at once."""
-    added: list[Waiter]
+    added: list[KeyWaiter]
     """The waiters that are new, or that were woken and wait again."""
     removed: list[int]
 

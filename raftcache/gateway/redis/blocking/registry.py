@@ -19,7 +19,7 @@ from raftcache.gateway.redis.blocking.messages import (
     HOLD_NS,
     SILENCE_NS,
     TICK_NS,
-    Waiter,
+    KeyWaiter,
     WaiterUpdate,
     decode_update,
     encode_woken,
@@ -67,7 +67,7 @@ class _NodeWaiters:
 class _Registration:
     """One blocked client in the queues of its keys."""
 
-    def __init__(self, node: _NodeWaiters, waiter: Waiter, since_ns: int, arrival: int) -> None:
+    def __init__(self, node: _NodeWaiters, waiter: KeyWaiter, since_ns: int, arrival: int) -> None:
         self.node = node
         self.id: int = waiter.id
         self.namespace: int = waiter.namespace
@@ -132,7 +132,7 @@ class _ShardWaiters:
         for queue in affected:
             self.wake(queue)
 
-    def _add(self, node: _NodeWaiters, waiter: Waiter, now_ns: int) -> _Registration:
+    def _add(self, node: _NodeWaiters, waiter: KeyWaiter, now_ns: int) -> _Registration:
         """Inserts a new waiter of `node` into the queues of its keys, by the time for which it has waited."""
         since_ns: int = now_ns - waiter.waited_ns
         if waiter.id > node.newest_id:
