@@ -6,6 +6,7 @@ Rules of this file:
   the setting, its source, the value and what is allowed. For an unknown name it suggests the nearest known one;
 - each source yields `{(section, key): RawSetting}`, so that one function parses the values of all sources. TOML gives
   numbers and booleans, the environment and the command line give text;
+- a limit of `DERIVED_LIMITS` that no source sets rises above its default if the other settings need that;
 - rules that involve several settings are checked once, on the result (`check`);
 - no clocks, no network, no name resolution. Certificates are opened where they are used.
 
@@ -17,13 +18,14 @@ set, only replaces the default of `node.data_dir`.
 import difflib
 import re
 import tomllib
-from collections.abc import Iterable, Mapping
-from dataclasses import MISSING, Field, asdict, dataclass, fields
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import MISSING, Field, asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import assert_never
 
 from raftcache.config.quantities import (
     DURATION_EXAMPLES,
+    MIB,
     SIZE_EXAMPLES,
     format_duration,
     format_size,
@@ -31,12 +33,16 @@ from raftcache.config.quantities import (
     parse_size,
 )
 from raftcache.config.settings import AUTO, Config, Setting, SettingType
-from raftcache.config.validation import check
+from raftcache.config.validation import check, minimum_of
 from raftcache.errors import ConfigError
 from raftcache.net.addresses import parse_address
 
 ENVIRONMENT_PREFIX = "RAFTCACHE_"
 
+DERIVED_LIMITS = ("transaction_bytes_max", "scan_bytes_max", "batch_bytes_max", "frame_bytes_max")
+"""The limits that must hold the largest value, each after those that it must hold too. They rise by themselves, so that
+an operator allows larger values with one setting.
+"""
 
 Value = str | int | float | bool
 
@@ -84,7 +90,19 @@ def load(
     config = Config(
         **{section.name: section_type(section)(**values.get(section.name, {})) for section in fields(Config)}
     )
+    config = _raise_derived_limits(config, given=values.get("limits", {}))
     check(config)
+    return config
+
+
+def _raise_derived_limits(config: Config, *, given: Container[str]) -> Config:
+    """Returns `config` with each of `DERIVED_LIMITS` raised to the whole MiB that the other settings need. The limits
+    whose names are in `given` were set by the operator, and stay.
+    """
+    for key in DERIVED_LIMITS:
+        needed = -(-minimum_of(config, f"limits.{key}") // MIB) * MIB
+        if key not in given and getattr(config.limits, key) < needed <= setting_of(_field("limits", key)).hi:
+            config = replace(config, limits=replace(config.limits, **{key: needed}))
     return config
 
 

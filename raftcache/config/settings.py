@@ -572,7 +572,8 @@ class LimitsSection:
         1 * MIB,
         1,
         VALUE_BYTES_CEILING,
-        description="The maximum size of a value (memcached: 1 MiB; etcd: 1.5 MiB per request).",
+        description="The maximum size of a value (memcached: 1 MiB; etcd: 1.5 MiB per request). Unless you set "
+        "them, transaction_bytes_max, scan_bytes_max, batch_bytes_max and frame_bytes_max rise as far as it needs.",
     )
     batch_operations_max: int = _count(
         1_000,

@@ -77,6 +77,13 @@ def violations(config: Config) -> Iterator[ConfigViolation]:
         yield ConfigViolation("redis.keyspace_events", "may contain only the letters K, E, A, $, g, x and e")
 
 
+def minimum_of(config: Config, path: str) -> int:
+    """Returns the least value that the size limit `path`, such as `limits.frame_bytes_max`, must have for the data that
+    the other limits of `config` admit.
+    """
+    return max(least for name, _, least, _ in _limit_requirements(config) if name == path)
+
+
 def _check_timing(config: Config) -> Iterator[ConfigViolation]:
     """Yields a violation if the election timeout is too short for the heartbeat interval."""
     raft = config.raft
