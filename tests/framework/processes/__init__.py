@@ -10,6 +10,7 @@
 - `operator`: runs a command, and restarts the nodes that it asks for.
 - `releases`: a made-up next release, for the tests of upgrades.
 - `real_redis`: fixtures that start a real Redis server.
+- `haproxy`: runs HAProxy in front of a cluster.
 - `nodejs`: installs the Node.js example.
 - `browser`: drives Chromium.
 - `programs`: finds system programs, or skips the test.
