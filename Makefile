@@ -214,14 +214,18 @@ WITH_PLOTS = $(PIP) install --require-hashes -r requirements/plots.txt &&
 RESULTS := $(CURDIR)/benchmarks/results
 DETAILS = $(WITH_PLOTS) $(RUN) -m benchmarks.run \
 	--output $(RESULTS)/$$(date +%FT%H%M)$(if $(RUN_NATIVE),,-interpreted).json $(BENCH_ARGS)
-bench bench-details soak: NATIVE ?= 1
+bench bench-collections bench-details soak: NATIVE ?= 1
 
 # make bench BENCH_ARGS="--only grpc set-50"           repeats a part and a workload; the other results stay
 # make bench BENCH_ARGS="--only set-50 --profile"      shows where the CPU time of a workload goes
 bench: native-tree ## Measure the compiled build beside etcd and Valkey (15 minutes).
 	$(WITH_PLOTS) $(RUN) -m benchmarks.overview --output $(RESULTS)/latest.json $(BENCH_ARGS)
 
-bench-publish: setup ## Write the figures of the last `make bench` into the documents.
+# make bench-collections BENCH_ARGS="--only hot-key jobs"      repeats two parts; the others are pinning, large and kills
+bench-collections: native-tree .venv-redis/.installed ## Measure hashes, lists, sorted sets, Celery and RQ (10 minutes).
+	$(RUN) -m benchmarks.overview --collections --output $(RESULTS)/latest.json $(BENCH_ARGS)
+
+bench-publish: setup ## Write the figures of the last runs of these two into the documents.
 	$(WITH_PLOTS) $(BIN)/python -m benchmarks.report.published
 
 # make bench-details BENCH_ARGS="--runs 5 --only batches"

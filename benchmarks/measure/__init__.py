@@ -1,7 +1,7 @@
 """Starts the systems that are compared, and measures what a load costs them.
 
 - `systems`: fresh clusters of raftcache and of etcd, behind one interface.
-- `valkey`: a Valkey server, alone or with replicas.
+- `valkey`: a Valkey server, alone, with replicas, or with those and a Sentinel.
 - `programs`: checks that etcd and Valkey are installed, and says how to install them.
 - `measurement`: the record of one load, and the summary of several runs.
 - `statistics`: percentiles, medians and ratios.

@@ -1,7 +1,9 @@
 """The other programs that the benchmarks need: whether the path has them in the right version, and how to install them."""
 
 import re
+import sys
 from dataclasses import dataclass
+from pathlib import Path
 
 from benchmarks.measure.machine import first_line
 
@@ -41,3 +43,10 @@ ETCD = Program(
 VALKEY_SERVER = Program("valkey-server", "9", _INSTALL_VALKEY)
 VALKEY_BENCHMARK = Program("valkey-benchmark", "9", _INSTALL_VALKEY)
 PERF = Program("perf", "", "On Debian, run `apt install linux-perf`.")
+HAPROXY = Program("haproxy", "", "On Debian, run `apt install haproxy`.")
+REDIS_LIBRARIES = Program(
+    str(Path(sys.prefix).with_name(".venv-redis") / "bin/python"),
+    "",
+    "Run `make bench-collections`, which installs it.",
+)
+"""The Python that has Celery and RQ. Its environment lies beside this one, also when the compiled copy runs."""

@@ -1,9 +1,11 @@
-"""The benchmark behind `make bench`: raftcache as its users call it, beside etcd and Valkey.
+"""The benchmark behind `make bench` and `make bench-collections`: raftcache as its users call it, beside etcd and Valkey.
 
 - `workloads`: the list of what is measured.
 - `sampler`: takes samples of several systems in alternation, and saves or profiles them.
 - `shard_size`: the cost of a put as one shard grows, and a start after a crash.
 - `redis_port`: GET, SET and a Lua script, beside Valkey.
+- `redis_collections`: commands on hot and on large collections, and pinned beside sharded databases.
+- `job_queues`: Celery and RQ beside Valkey, also while leaders are killed.
 - `grpc_port`: puts and gets, beside etcd.
 - `python_client`: the CPU time of `Client.get`, beside redis-py.
 - `failover`: the time from the death of a leader to the next write.

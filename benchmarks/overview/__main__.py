@@ -2,6 +2,7 @@
 
 The whole run takes about a quarter of an hour on two cores, 16 GB of memory and 20 GB of disk. The result file is saved
 after each workload. With --only, the chosen workloads replace their earlier results in it, and the others stay.
+With --collections it measures Redis' collections and job queues instead, in about ten minutes.
 
 Exit status: 0 = measured; 1 = a workload failed or is invalid; 3 = a part was skipped, because a program is missing;
 130 = ended by Ctrl-C or SIGTERM. A missed target is reported, and does not fail the run.
@@ -18,10 +19,19 @@ from pathlib import Path
 
 import raftcache
 from benchmarks.measure import machine
-from benchmarks.measure.programs import ETCD, PERF, VALKEY_BENCHMARK, VALKEY_SERVER, Program
-from benchmarks.overview import failover, grpc_port, python_client, redis_port, results, shard_size
+from benchmarks.measure.programs import ETCD, HAPROXY, PERF, REDIS_LIBRARIES, VALKEY_BENCHMARK, VALKEY_SERVER, Program
+from benchmarks.overview import (
+    failover,
+    grpc_port,
+    job_queues,
+    python_client,
+    redis_collections,
+    redis_port,
+    results,
+    shard_size,
+)
 from benchmarks.overview.sampler import Sampler
-from benchmarks.overview.workloads import BY_NAME, RUNS, WORKLOADS, Workload
+from benchmarks.overview.workloads import BY_NAME, COLLECTIONS, OVERVIEW, RUNS, WORKLOADS, Workload
 from benchmarks.report import published
 from benchmarks.run import EXIT_INTERRUPTED, EXIT_PROBLEMS, EXIT_SKIPPED, TOP, say, scratch_directory
 
@@ -32,6 +42,11 @@ PARTS: dict[str, tuple[Callable[[Sampler, Sequence[Workload]], None], tuple[Prog
     "grpc": (grpc_port.measure, (ETCD,)),
     "python": (python_client.measure, (VALKEY_SERVER,)),
     "failover": (failover.measure, ()),
+    "hot-key": (redis_collections.measure_hot_key, (VALKEY_BENCHMARK,)),
+    "pinning": (redis_collections.measure_pinning, (VALKEY_BENCHMARK,)),
+    "large": (redis_collections.measure_large, ()),
+    "jobs": (job_queues.measure_rates, (VALKEY_SERVER, REDIS_LIBRARIES)),
+    "kills": (job_queues.measure_losses, (VALKEY_SERVER, REDIS_LIBRARIES, HAPROXY)),
     # It comes last, because the kernel has gigabytes to write and to free after it.
     "size": (shard_size.measure, ()),
 }
@@ -49,10 +64,11 @@ def parse_options(arguments: Sequence[str]) -> argparse.Namespace:
     )
     add = parser.add_argument
     add("--only", nargs="+", choices=[*PARTS, *BY_NAME], metavar="NAME", help="the parts or workloads to run")
+    add("--collections", action="store_true", help="without --only, run the parts on collections and job queues")
     add("--runs", type=int, help=f"samples of each workload, of which the median counts (default {RUNS})")
     add("--smoke", action="store_true", help="one short run with little data: to see that it works, not to measure")
     add("--profile", action="store_true", help="print a profile of raftcache under each workload, and save no results")
-    add("--database-kind", choices=["pinned", "sharded"], default="pinned", help="the kind of the Redis database")
+    add("--database-kind", choices=["pinned", "sharded"], default="pinned", help="for the parts redis-*")
     add("--directory", type=Path, default=TOP / "build", help="where clusters keep their data; must be a real disk")
     add(
         "--output",
@@ -105,7 +121,8 @@ def main(arguments: Sequence[str]) -> int:
     if options.profile and (advice := PERF.problem()):
         say(advice)
         return EXIT_SKIPPED
-    chosen = [each for each in WORKLOADS if not options.only or {each.name, each.part} & set(options.only)]
+    chosen = [each for each in WORKLOADS if {each.name, each.part} & set(options.only or ())]
+    chosen = chosen or list(COLLECTIONS if options.collections else OVERVIEW)
     if not options.profile:
         # A workload that is skipped or fails must not show the result of an earlier run.
         earlier = results.load(options.output)

@@ -94,14 +94,14 @@ class RedisLoad:
         measurement = Measurement(workload.name, "valkey-benchmark", "", workload.clients, 0, seconds=workload.seconds)
         measurement.details["pinned"] = int(self._database_kind == "pinned")
         count = self._scripts_counted()
-        meter, before = CpuMeter(endpoint.processes, ""), _children_cpu_seconds()
+        meter, before = CpuMeter(endpoint.processes, ""), children_cpu_seconds()
         meter.begin()
         try:
             report, sets_per_second = self._run()
         except LoadFailed as error:
             measurement.problems.append(str(error))
             return measurement
-        measurement.generator_cpu_seconds = round(_children_cpu_seconds() - before, 3)
+        measurement.generator_cpu_seconds = round(children_cpu_seconds() - before, 3)
         meter.end(measurement, processors=os.cpu_count() or 1)
         measurement.operations = round(report.per_second * workload.seconds)
         measurement.p50_us, measurement.p99_us = report.p50_us, report.p99_us
@@ -115,6 +115,7 @@ class RedisLoad:
         """Runs valkey-benchmark. Returns its report of the measured command, and the SETs per second beside it."""
         workload, port = self._workload, self._endpoint.port
         shared = ["--duration", workload.seconds, "-r", workload.keys, "-d", workload.value_bytes]
+        shared += ["--dbnum", self._endpoint.database]
         options = [*shared, "-c", workload.clients, "-P", workload.pipeline]
         sets_per_second = round(self._gets_per_second * workload.write_share / (1 - workload.write_share))
         with ValkeyBenchmark(port, options, self._command, waits=self._endpoint.replicas > 0) as measured:
@@ -150,6 +151,7 @@ class RedisLoad:
         return f"{self._prefix}{number:012d}"
 
 
-def _children_cpu_seconds() -> float:
+def children_cpu_seconds() -> float:
+    """Returns the CPU time of the child processes that this process has waited for."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime

@@ -36,6 +36,8 @@ class Contender:
     """The ids of the processes whose CPU time counts, by name. It is empty if that of this process counts."""
     sample: Callable[[], Measurement]
     """A function that runs the workload once, and returns the measurement."""
+    prepare: Callable[[], None] | None = None
+    """A function that makes the data ready before each sample. Its CPU time does not count."""
 
 
 @dataclass
@@ -74,6 +76,9 @@ class Sampler:
         for run in range(1, self.runs + 1):
             for system in workload.systems if run % 2 else reversed(workload.systems):
                 contender = contenders[system]
+                if contender.prepare:
+                    contender.prepare()
+                    _wait_until_idle(contender.processes)
                 with self.profiled(workload.name, contender.processes.values()):
                     measurement = contender.sample()
                 for name, spent in _wait_until_idle(contender.processes).items():

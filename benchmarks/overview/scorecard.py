@@ -4,6 +4,7 @@ Only a valid measurement by the published method can meet a target. A ratio of t
 within each run, because the speed of a machine varies from minute to minute.
 """
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -15,11 +16,17 @@ from benchmarks.overview.workloads import (
     BASE_MEGABYTES,
     BY_NAME,
     ETCD,
+    FEW,
+    MANY,
     NO_DEADLINE,
+    ON_ONE_ELEMENT,
     ONE_SHARD,
+    PINNED,
     RAFTCACHE,
     REDIS_PY,
     REPLICATED,
+    SHARDED,
+    SURVIVOR,
     VALKEY,
 )
 
@@ -61,7 +68,9 @@ def disk_per_byte(sample: Measurement) -> float:
 
 def ratios(result: WorkloadResult, figure: Figure, ours: str, theirs: str) -> list[float]:
     """Returns, for each run, the figure of the system `ours` divided by that of `theirs`."""
-    return [figure(one) / figure(other) for one, other in zip(result.of(ours), result.of(theirs), strict=True)]
+    pairs = zip(result.of(ours), result.of(theirs), strict=True)
+    # A smoke run's sample may be shorter than a tick of the CPU clock.
+    return [figure(one) / figure(other) if figure(other) else math.inf for one, other in pairs]
 
 
 def _times(theirs: str, figure: Figure = rate, ours: str = RAFTCACHE) -> Callable[[WorkloadResult], float]:
@@ -179,3 +188,27 @@ TARGETS = (
         "the same, at worst", "kill-leader", lambda result: max(each.seconds for each in result.measurements), "1.9", 4
     ),
 )
+
+
+def _total(detail: str, system: str) -> Callable[[WorkloadResult], float]:
+    return lambda result: sum(each.details[detail] for each in result.of(system))
+
+
+COLLECTION_TARGETS = (
+    *(
+        _at_least(f"{command} on one key, over SET", "hot-writes", _times("SET", ours=command), "", limit)
+        for command, limit in (("LPUSH", 0.5), ("RPOP", 0.5), ("HSET", 0.5), ("ZADD", 0.4))
+    ),
+    *(
+        _at_most(f"CPU time of {each.title}, {MANY} over {FEW}", each.name, _times(FEW, cpu_us, MANY), "", 4)
+        for each in ON_ONE_ELEMENT
+    ),
+    _at_most(f"elections during HGETALL of {MANY}", "hgetall", _total("elections", RAFTCACHE), "", 0),
+    _at_least("GET, pinned over sharded", "pinned-get", _times(SHARDED, ours=PINNED), "", 0.9),
+    _at_least("SET, pinned over sharded", "pinned-set", _times(SHARDED, ours=PINNED), "", 0.9),
+    _at_most(
+        "Celery jobs lost when leaders die, and not the client's node", "celery-kills", _total("lost", SURVIVOR), "", 0
+    ),
+    _at_most("RQ jobs lost when leaders die, and not the client's node", "rq-kills", _total("lost", SURVIVOR), "", 0),
+)
+"""The targets of `make bench-collections`."""

@@ -1,4 +1,4 @@
-"""The workloads of `make bench`, and the names of the systems that they run on."""
+"""The workloads of `make bench` and `make bench-collections`, and the names of the systems that they run on."""
 
 from dataclasses import dataclass
 
@@ -13,9 +13,17 @@ NO_DEADLINE = "raftcache, no deadline"
 ETCD = "etcd"
 VALKEY = "one Valkey"
 REPLICATED = "replicated Valkey"
-"""A primary with two replicas, whose clients follow each write with `WAIT 1 0`."""
+"""A primary with two replicas, whose clients follow each write with `WAIT 1 0`. Celery and RQ send no WAIT."""
 REDIS_PY = "redis-py"
 """The client library redis-py, calling one Valkey."""
+PINNED, SHARDED = "pinned", "sharded"
+"""The two kinds of Redis database."""
+FEW_ELEMENTS, MANY_ELEMENTS = 10_000, 1_000_000
+FEW, MANY = f"{FEW_ELEMENTS:,} elements", f"{MANY_ELEMENTS:,} elements"
+"""Two collections in one cluster, which are compared like two systems."""
+SURVIVOR = "raftcache, clients at a node that survives"
+ANY_NODE = "raftcache, clients at all nodes through HAProxy"
+SENTINEL = "replicated Valkey with Sentinel"
 
 
 @dataclass(frozen=True)
@@ -35,7 +43,9 @@ class Workload:
     """The number of Redis connections, or of outstanding gRPC calls."""
     value_bytes: int = 100
     keys: int = 100_000
-    """The number of keys, from which each request takes one at random."""
+    """The number of keys, from which each request takes one at random. Or that of a collection's elements, or of the jobs
+    in a sample.
+    """
     pipeline: int = 1
     """The number of commands that a Redis client sends before it waits for the replies."""
     write_share: float = 0.0
@@ -62,9 +72,13 @@ def _script(name: str, title: str, keys: int) -> Workload:
     return Workload(name, "redis-lua", title, "script", systems, 50, keys=keys, seconds=2)
 
 
+def _on_one_element(command: str) -> Workload:
+    return Workload(command.lower(), "large", command, command, (MANY, FEW), 50, keys=MANY_ELEMENTS)
+
+
 _ALL_GRPC = (RAFTCACHE, ONE_SHARD, ETCD)
 
-WORKLOADS = (
+OVERVIEW = (
     _get("get-1", "1 client", 1, seconds=2),
     _get("get-50", "50 clients", 50, seconds=2),
     _get("get-pipelined", "50 clients, pipelines of 16", 50, pipeline=16),
@@ -91,7 +105,28 @@ WORKLOADS = (
     Workload("overwrite", "size", "random overwrites of 1 KiB", "put", clients=64, value_bytes=KIB),
     Workload("restart", "size", "a start after `kill -9`", "start", value_bytes=KIB),
 )
-"""All workloads, in the order in which they run."""
+"""The workloads of `make bench`, in the order in which they run."""
+
+HOT_COMMANDS = ("LPUSH", "RPOP", "HSET", "ZADD")
+ON_ONE_ELEMENT = (
+    *map(_on_one_element, ("HGET", "HSET", "HDEL", "SADD", "SISMEMBER", "LPUSH", "RPOP", "LINDEX")),
+    *map(_on_one_element, ("ZADD", "ZSCORE", "ZRANK", "ZPOPMIN", "XADD")),
+)
+COLLECTIONS = (
+    Workload("hot-writes", "hot-key", "one hot key", "set", (*HOT_COMMANDS, "SET"), 50, seconds=2),
+    Workload("pinned-get", "pinning", "GET, 50 clients", "get", (PINNED, SHARDED), 50, seconds=2),
+    Workload("pinned-set", "pinning", "SET, 50 clients", "set", (PINNED, SHARDED), 50, seconds=2),
+    *ON_ONE_ELEMENT,
+    Workload("hgetall", "large", "HGETALL", "HGETALL", keys=MANY_ELEMENTS),
+    Workload("delete", "large", "DEL", "DEL", keys=MANY_ELEMENTS),
+    Workload("celery", "jobs", "Celery", "celery", (RAFTCACHE, REPLICATED), keys=300),
+    Workload("rq", "jobs", "RQ", "rq", (RAFTCACHE, REPLICATED), keys=60),
+    Workload("celery-kills", "kills", "Celery", "celery", (SURVIVOR, ANY_NODE, SENTINEL)),
+    Workload("rq-kills", "kills", "RQ", "rq", (SURVIVOR, ANY_NODE, SENTINEL)),
+)
+"""The workloads of `make bench-collections`, in the order in which they run."""
+
+WORKLOADS = (*OVERVIEW, *COLLECTIONS)
 BY_NAME = {workload.name: workload for workload in WORKLOADS}
 
 RUNS = 5

@@ -1,6 +1,6 @@
 """The tables and the chart of `make bench`, and their places in the README and in `docs/proof/performance.md`.
 
-`make bench-publish` runs this module. It copies the latest result file to `REFERENCE`, and writes the documents from
+`make bench-publish` runs this module. It copies the latest results to `REFERENCE`, and writes the documents from
 it. A test fails while the documents differ from what `REFERENCE` gives.
 """
 
@@ -16,9 +16,11 @@ from benchmarks.measure.statistics import median_of
 from benchmarks.overview import results
 from benchmarks.overview.results import Results, WorkloadResult
 from benchmarks.overview.scorecard import (
+    COLLECTION_TARGETS,
     MISSED,
     TARGETS,
     Figure,
+    Target,
     cpu_us,
     disk_per_byte,
     p99_ms,
@@ -26,7 +28,24 @@ from benchmarks.overview.scorecard import (
     ratios,
     written_per_byte,
 )
-from benchmarks.overview.workloads import BY_NAME, ETCD, ONE_SHARD, RAFTCACHE, REDIS_PY, REPLICATED, VALKEY, WORKLOADS
+from benchmarks.overview.workloads import (
+    BY_NAME,
+    COLLECTIONS,
+    ETCD,
+    FEW,
+    HOT_COMMANDS,
+    MANY,
+    ON_ONE_ELEMENT,
+    ONE_SHARD,
+    OVERVIEW,
+    PINNED,
+    RAFTCACHE,
+    REDIS_PY,
+    REPLICATED,
+    SHARDED,
+    VALKEY,
+    WORKLOADS,
+)
 from benchmarks.report.drawing import Chart, Line, write_svg
 
 TOP = Path(__file__).resolve().parents[2]
@@ -79,22 +98,31 @@ def _rate_and_cpu(result: WorkloadResult, system: str) -> str:
     return f"{_median(result, system, rate)} ({_median(result, system, cpu_us)} us)" if result.of(system) else ""
 
 
-def _ratio(result: WorkloadResult, ours: str, theirs: str) -> str:
-    """Returns the median ratio of two systems' throughput with its range, or "" if one of them was not measured."""
+def _ratio(result: WorkloadResult, ours: str, theirs: str, figure: Figure = rate) -> str:
+    """Returns the median ratio of a figure of two systems with its range, or "" if one of them was not measured."""
     if not (result.of(ours) and result.of(theirs)):
         return ""
-    found = ratios(result, rate, ours, theirs)
+    found = ratios(result, figure, ours, theirs)
     return f"**{number(median_of(found))}** ({number(min(found))} to {number(max(found))})"
 
 
 def targets_table(found: Results) -> str:
     """Returns the table of all targets, each with the earlier figure, the measured one and the verdict."""
-    rows = []
-    for target in TARGETS:
-        figure, verdict = target.judge(found)
-        shown = "" if figure is None else number(figure)
-        rows.append((target.what, target.before, shown, target.wanted, "**missed**" if verdict == MISSED else verdict))
+    rows = [(target.what, target.before, *_judged(target, found)) for target in TARGETS]
     return _table(("figure", "before", "now", "target", "verdict"), rows)
+
+
+def collection_targets_table(found: Results) -> str:
+    """Returns the table of the targets for collections and job queues, or `NOTHING` if none of those was measured."""
+    is_measured = any(each.name in found for each in COLLECTIONS)
+    rows = [(target.what, *_judged(target, found)) for target in COLLECTION_TARGETS if is_measured]
+    return _table(("figure", "now", "target", "verdict"), rows)
+
+
+def _judged(target: Target, found: Results) -> tuple[str, str, str]:
+    """Returns the cells of a target's measured figure, its limit and its verdict."""
+    figure, verdict = target.judge(found)
+    return "" if figure is None else number(figure), target.wanted, "**missed**" if verdict == MISSED else verdict
 
 
 def _database_kind(result: WorkloadResult) -> str:
@@ -116,6 +144,88 @@ def redis_table(found: Results) -> str:
     return _table(
         ("commands per second", "database", RAFTCACHE, VALKEY, REPLICATED, "over one", "over replicated"), rows
     )
+
+
+def hot_key_table(found: Results) -> str:
+    """Returns the table of writes to one collection: their rate and CPU time, and both as ratios to SET's."""
+    rows = [
+        (
+            each,
+            _rate_and_cpu(result, each),
+            *(_ratio(result, each, "SET", figure) if each != "SET" else "" for figure in (rate, cpu_us)),
+        )
+        for _, result in _valid(found, "hot-writes")
+        for each in ("SET", *HOT_COMMANDS)
+    ]
+    return _table(
+        ("50 clients, pinned database", "commands per second", "rate over SET's", "CPU time over SET's"), rows
+    )
+
+
+def elements_table(found: Results) -> str:
+    """Returns the table of the CPU time of each command on one element, in a small and in a large collection."""
+    rows = [
+        (
+            BY_NAME[name].title,
+            *(f"{_median(result, each, cpu_us)} us" for each in (FEW, MANY)),
+            _ratio(result, MANY, FEW, cpu_us),
+        )
+        for name, result in _valid(found, *(each.name for each in ON_ONE_ELEMENT))
+    ]
+    return _table(("CPU time, pinned database", FEW, MANY, "ratio"), rows)
+
+
+def whole_collections_table(found: Results) -> str:
+    """Returns the table of the commands that read or delete a whole large collection."""
+    rows = [
+        (
+            "HGETALL",
+            f"{_median(result, RAFTCACHE, lambda each: 1000 * each.seconds)} ms",
+            number(sum(each.details["elections"] for each in result.measurements)),
+            f"at most {number(max(each.details['lag_ms_max'] for each in result.measurements))} ms",
+        )
+        for _, result in _valid(found, "hgetall")
+    ]
+    rows += [
+        (f"DEL of a {each.system}", f"{number(1000 * each.seconds)} ms", "", "")
+        for _, result in _valid(found, "delete")
+        for each in result.measurements
+    ]
+    return _table((f"{MANY}, pinned database", "latency", "elections", "longest event loop lag"), rows)
+
+
+def _comparison_table(found: Results, part: str, head: Sequence[str]) -> str:
+    """Returns the table of a part whose workloads compare two systems: both rates and CPU times, and the ratio."""
+    rows = [
+        (
+            BY_NAME[name].title,
+            *(_rate_and_cpu(result, each) for each in BY_NAME[name].systems),
+            _ratio(result, *BY_NAME[name].systems),
+        )
+        for name, result in _valid(found, *(each.name for each in COLLECTIONS if each.part == part))
+    ]
+    return _table(head, rows)
+
+
+def pinning_table(found: Results) -> str:
+    """Returns the table of GET and SET in a pinned database, and in a sharded one with one shard."""
+    return _comparison_table(found, "pinning", ("commands per second", PINNED, f"{SHARDED}, one shard", "ratio"))
+
+
+def jobs_table(found: Results) -> str:
+    """Returns the table of the jobs per second of Celery and RQ."""
+    return _comparison_table(found, "jobs", ("jobs per second", f"{RAFTCACHE}, pinned database", REPLICATED, "ratio"))
+
+
+def kills_table(found: Results) -> str:
+    """Returns the table of what became of the acknowledged jobs while leaders or primaries were killed."""
+    counts = ("kills", "acknowledged", "lost", "stuck", "repeated", "restarts")
+    rows = [
+        (BY_NAME[name].title, each.system, *(f"{each.details[count]:,.0f}" for count in counts))
+        for name, result in _valid(found, "celery-kills", "rq-kills")
+        for each in result.measurements
+    ]
+    return _table(("library", "system (raftcache's database is pinned)", *counts), rows)
 
 
 def grpc_table(found: Results) -> str:
@@ -224,7 +334,14 @@ BLOCKS: dict[str, Callable[[Results], str]] = {
     "redis": redis_table,
     "grpc": grpc_table,
     "python": python_table,
+    "hot_key": hot_key_table,
+    "elements": elements_table,
+    "whole_collections": whole_collections_table,
+    "pinning": pinning_table,
+    "jobs": jobs_table,
+    "kills": kills_table,
     "targets": targets_table,
+    "collection_targets": collection_targets_table,
     "headlines": headline_table,
     "origin": origin,
 }
@@ -239,7 +356,9 @@ def objections(found: Results) -> list[str]:
 
 def report(found: Results) -> str:
     """Returns all tables, the objections and the warnings of a run, for the terminal."""
-    tables = [BLOCKS[name](found) for name in ("size", "redis", "grpc", "python", "targets")]
+    only_collections = found and not any(each.name in found for each in OVERVIEW)
+    left_out = ("headlines", "origin", "targets" if only_collections else "")
+    tables = [table(found) for name, table in BLOCKS.items() if name not in left_out]
     shares = {name: median_of(each.others_cpu_share for each in result.measurements) for name, result in found.items()}
     notes = objections(found) + [
         f"{name}: other processes took {share:.0%} of the machine; repeat it with --only {name}"
@@ -268,16 +387,22 @@ def pages() -> dict[Path, str]:
 
 def publish(path: Path) -> None:
     """Makes a result file the reference, and writes the pages and the chart from it. It exits with a message, and
-    changes nothing, if the file has no results or there are objections to them.
+    changes nothing, if the file has no results or there are objections to them. If it has no result of `make bench`, or
+    none of `make bench-collections`, the published ones of that command stay.
     """
     found = results.load(path)
     if reasons := objections(found) if found else [f"{path} has no results; run `make bench`"]:
         sys.exit("\n".join(["Nothing was published:", *reasons]))
+    earlier = results.load(REFERENCE)
+    for workloads in (OVERVIEW, COLLECTIONS):
+        if not any(each.name in found for each in workloads):
+            found |= {each.name: earlier[each.name] for each in workloads if each.name in earlier}
     results.save(found, REFERENCE)
     draw(found, CHART)
     for page, text in pages().items():
         page.write_text(text)
-    print(f"{targets_table(found)}\nCommit {REFERENCE.relative_to(TOP)}, {CHART.relative_to(TOP)} and the pages.")
+    print(f"{targets_table(found)}\n{collection_targets_table(found)}")
+    print(f"Commit {REFERENCE.relative_to(TOP)}, {CHART.relative_to(TOP)} and the pages.")
 
 
 if __name__ == "__main__":

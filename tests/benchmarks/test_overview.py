@@ -11,9 +11,18 @@ from benchmarks.measure import machine, programs
 from benchmarks.measure.measurement import Measurement
 from benchmarks.overview import __main__ as overview
 from benchmarks.overview import results
+from benchmarks.overview.job_queues import job_outcomes
 from benchmarks.overview.results import Results, WorkloadResult
 from benchmarks.overview.sampler import Contender, Sampler
-from benchmarks.overview.scorecard import INVALID, MET, MISSED, NOT_COMPARABLE, NOT_MEASURED, TARGETS
+from benchmarks.overview.scorecard import (
+    COLLECTION_TARGETS,
+    INVALID,
+    MET,
+    MISSED,
+    NOT_COMPARABLE,
+    NOT_MEASURED,
+    TARGETS,
+)
 from benchmarks.overview.shard_size import CheckpointLog
 from benchmarks.overview.workloads import BY_NAME, RAFTCACHE, SHARD_MEGABYTES, VALKEY, WORKLOADS
 from benchmarks.report import drawing, published
@@ -57,13 +66,17 @@ def whole_run() -> Results:
         for each in WORKLOADS
     }
     found["overwrite"] = list(map(overwrites, SHARD_MEGABYTES, (9000, 6000, 5000, 4500, 4000), (5, 8, 13, 9, 9)))
+    found["hgetall"] = [sample(RAFTCACHE, 1, elections=0, lag_ms_max=50)]
+    for name in ("celery-kills", "rq-kills"):
+        counts = {"kills": 10, "acknowledged": 5000, "stuck": 0, "repeated": 0, "restarts": 0}
+        found[name] = [sample(system, 5000, lost=at, **counts) for at, system in enumerate(BY_NAME[name].systems)]
     found["restart"] = [sample(RAFTCACHE, 1, megabytes=3000, listening_cpu_seconds=3.0, serving_cpu_seconds=27.0)]
     return {name: WorkloadResult(MACHINE, samples) for name, samples in found.items()}
 
 
 def verdicts(found: Results, workload: str) -> list[tuple[float | None, str]]:
     """Returns the figure and the verdict of each target of a workload."""
-    return [target.judge(found) for target in TARGETS if target.workload == workload]
+    return [target.judge(found) for target in (*TARGETS, *COLLECTION_TARGETS) if target.workload == workload]
 
 
 def test_the_figures_of_a_growing_shard_are_those_that_the_targets_name() -> None:
@@ -166,8 +179,8 @@ def test_every_block_of_the_pages_is_written_from_the_results() -> None:
     assert published.NOTHING not in readme + performance
     assert NOT_MEASURED not in performance
     cells = [[cell.strip() for cell in line.split("|")[1:-1]] for line in (readme + performance).splitlines()]
-    assert ["Redis SET, 50 clients", "1,000", "replicated Valkey: 2,000", "0.5"] in cells
-    assert ["GET, 1 client", "1,000 (1,000 us)", "2,000 (500 us)", "", "**0.5** (0.5 to 0.5)", ""] in cells
+    assert ["Redis SET, 50 clients, sharded", "1,000", "replicated Valkey: 2,000", "0.5"] in cells
+    assert ["GET, 1 client", "sharded", "1,000 (1,000 us)", "2,000 (500 us)", "", "**0.5** (0.5 to 0.5)", ""] in cells
     assert ["SET, 50 clients, over replicated Valkey", "0.35", "0.5", "at least 0.7", "**missed**"] in cells
     assert "(docs/images/cost-by-size.svg)" in readme
     assert "(../images/cost-by-size.svg)" in performance
@@ -193,3 +206,29 @@ def test_a_smoke_run_is_not_published(tmp_path: Path, monkeypatch: pytest.Monkey
     with pytest.raises(SystemExit, match="a smoke run"):
         published.publish(tmp_path / "smoke.json")
     assert not published.REFERENCE.exists()
+
+
+def test_the_targets_for_collections_divide_the_right_figures() -> None:
+    """Hot keys are judged by their rate over SET's, sizes by CPU time, and losses where the client's node survives."""
+    assert [(0.5, MET), (1, MET), (1, MET), (1, MET)] == verdicts(whole_run(), "hot-writes")
+    assert [(2, MET)] == verdicts(whole_run(), "zrank")
+    assert [(0.5, MISSED)] == verdicts(whole_run(), "pinned-get")
+    assert [(0, MET)] == verdicts(whole_run(), "celery-kills")
+
+
+def test_a_job_is_lost_only_if_it_was_acknowledged_never_ran_and_is_gone() -> None:
+    """A job that the server still holds is stuck, and one that ran without an acknowledgement makes up for no loss."""
+    expected = {"acknowledged": 5, "lost": 2, "stuck": 1, "repeated": 1}
+    assert expected == job_outcomes({1, 2, 3, 4, 5}, finished=[1, 2, 2, 6], stored={1, 3, 7})
+
+
+def test_publishing_collections_keeps_the_other_figures(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The results of one command replace all its earlier ones, and none of the other command's."""
+    monkeypatch.setattr(published, "TOP", tmp_path)
+    monkeypatch.setattr(published, "REFERENCE", tmp_path / "reference.json")
+    monkeypatch.setattr(published, "CHART", tmp_path / "chart.svg")
+    monkeypatch.setattr(published, "PAGES", ())
+    results.save({name: whole_run()[name] for name in ("get-1", "hget")}, published.REFERENCE)
+    results.save({"rq": whole_run()["rq"]}, tmp_path / "latest.json")
+    published.publish(tmp_path / "latest.json")
+    assert {"get-1", "rq"} == results.load(published.REFERENCE).keys()
