@@ -1,0 +1,82 @@
+"""The application of examples/celery: while leaders are killed, and with a large result."""
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.framework.processes.cluster import Cluster, wait_until
+from tests.framework.processes.redis_ports import kill_leader, port_of, serving_redis
+from tests.redis_suites.packages import PYTHON, TOP
+
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("redis_examples")]
+
+# On a very busy machine an election takes longer than the default deadline.
+SETTINGS: dict[str, object] = {"redis.deadline_ms": 120_000}
+WORKER = ("-m", "celery", "--app", "tasks", "worker", "--concurrency", "2", "--loglevel", "info")
+
+
+@contextlib.contextmanager
+def program(cluster: Cluster, log: Path, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Runs Python in the example's folder with its output in `log`, and kills it and its children at the end."""
+    environment = os.environ | {"REDIS_URL": f"redis://127.0.0.1:{port_of(cluster)}/0"}
+    folder = TOP / "examples" / "celery"
+    with (
+        log.open("wb") as output,
+        subprocess.Popen(
+            [PYTHON, *arguments], cwd=folder, env=environment, stdout=output, stderr=output, start_new_session=True
+        ) as process,
+    ):
+        try:
+            yield process
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def test_every_job_finishes_once_while_leaders_are_killed(tmp_path: Path) -> None:
+    """Each round waits for all its jobs, so rounds go on only if none is lost. The worker logs no error."""
+    worker_log, submit_log = tmp_path / "worker.log", tmp_path / "submit.log"
+
+    def finished_rounds() -> int:
+        assert submit.poll() is None, submit_log.read_text()
+        return submit_log.read_text().count("jobs finished")
+
+    def see_more_rounds() -> None:
+        enough = finished_rounds() + 3
+        wait_until(lambda: finished_rounds() >= enough, "three rounds of jobs")
+
+    with (
+        serving_redis(tmp_path, SETTINGS) as cluster,
+        program(cluster, worker_log, *WORKER),
+        program(cluster, submit_log, "submit.py") as submit,
+    ):
+        for shard in (1, 2, 3) * 2:  # A pinned database lies in any one of them.
+            see_more_rounds()
+            victim = kill_leader(cluster, shard)
+            see_more_rounds()
+            cluster.restart(victim)
+    jobs = re.findall(r"\[([\w-]+)\] succeeded", worker_log.read_text())
+    assert len(jobs) == len(set(jobs)) > 300
+    assert "ERROR" not in worker_log.read_text()
+
+
+@pytest.mark.parametrize(("limit", "size"), [("9MiB", 8 << 20), ("16MiB", (16 << 20) - 1000)])
+def test_one_setting_allows_a_large_result(tmp_path: Path, limit: str, size: int) -> None:
+    """Celery stores and publishes the result. A job with large arguments passes through the queue."""
+    source = f"""
+from tasks import report, total
+assert {size} == len(report.delay({size}).get(timeout=150))
+assert {size // 8} == total.delay([1] * {size // 8}).get(timeout=150)
+"""
+    with (
+        serving_redis(tmp_path, SETTINGS | {"limits.value_bytes_max": limit}) as cluster,
+        program(cluster, tmp_path / "worker.log", *WORKER),
+        program(cluster, tmp_path / "caller.log", "-c", source) as caller,
+    ):
+        assert 0 == caller.wait(), (tmp_path / "caller.log").read_text() + (tmp_path / "worker.log").read_text()
