@@ -14,8 +14,8 @@ from tests.framework.processes.ports import free_ports
 
 START_SECONDS = 60.0
 REPLY_SECONDS = 60.0
-SENTINEL_DOWN_AFTER_MS = 1000
-"""How long Sentinel waits for a silent primary. Its default is 30 s; this is about raftcache's election timeout."""
+SENTINEL_DOWN_AFTER_MS = 3000
+"""How long Sentinel waits for a silent primary. Its default is 30 s. With one second it replaces a primary that is only busy."""
 OPTIONS = (
     *("--bind", "127.0.0.1", "--appendonly", "yes", "--appendfsync", "always", "--save", ""),
     # By default a primary waits five seconds for further replicas before it sends its data to the first.
@@ -74,6 +74,7 @@ class ValkeyWithSentinel:
         self._stack, self._directory = stack, directory
         self.sentinel_port, *ports = free_ports(4)
         self._primary_port = ports[0]
+        self._kills = 0
         self._servers = {port: self._start(port) for port in ports}
         wait_until(lambda: _is_ready(RedisEndpoint(ports[0], {}, 2)), "Valkey to start", START_SECONDS)
         (directory / "sentinel.conf").write_text(
@@ -81,6 +82,7 @@ class ValkeyWithSentinel:
             f"sentinel down-after-milliseconds primary {SENTINEL_DOWN_AFTER_MS}\n"
             # A failover that finds no replica is tried again after twice this time, by default after six minutes.
             f"sentinel failover-timeout primary {5 * SENTINEL_DOWN_AFTER_MS}\n"
+            "logfile sentinel.log\n"
         )
         _start_process(stack, directory, ["valkey-server", "sentinel.conf", "--sentinel"])
         wait_until(self._is_healthy, "Sentinel to find the replicas", START_SECONDS)
@@ -90,11 +92,20 @@ class ValkeyWithSentinel:
         replica of that one. Returns once the primary has both replicas again. Raises: `TimeoutError`.
         """
         victim = self._ask_for_primary()
+        self._kills += 1
         self._servers[victim].kill()
         self._servers[victim].wait()
         wait_until(lambda: self._ask_for_primary() != victim, "Sentinel to promote a replica", START_SECONDS)
         self._servers[victim] = self._start(victim)
         wait_until(self._is_healthy, "the new primary to have its replicas", START_SECONDS)
+
+    def check_promotions(self) -> None:
+        """Raises `RuntimeError` if Sentinel has replaced a primary that was not killed. Such a primary goes on to
+        acknowledge writes that are then lost, and those must not count as the cost of a kill.
+        """
+        log = (self._directory / "sentinel.log").read_text()
+        if (promotions := log.count("+promoted-slave")) != self._kills:
+            raise RuntimeError(f"{promotions} promotions followed {self._kills} kills; is the machine busy?\n{log}")
 
     def _start(self, port: int) -> subprocess.Popen[bytes]:
         return _start_server(self._stack, self._directory / str(port), port=port, primary_port=self._primary_port)

@@ -169,6 +169,7 @@ def _failing_system(system: str, directory: Path) -> Iterator[tuple[dict[str, st
     if system == SENTINEL:
         with valkey_with_sentinel(directory) as valkey:
             yield {"SENTINEL_PORT": str(valkey.sentinel_port)}, valkey.fail_over
+            valkey.check_promotions()
         return
     with raftcache_cluster(directory, redis=PINNED) as ours, contextlib.ExitStack() as stack:
         cluster = ours.cluster
