@@ -13,7 +13,7 @@ from raftcache.cli.transfer.parts import (
     PART_BYTES_MAX,
     CollectionPart,
     Element,
-    StreamState,
+    StreamCounters,
     bytes_of,
     split_elements,
 )
@@ -142,5 +142,7 @@ def _read_stream_state(source: CollectionSource, part: CollectionPart) -> None:
             raise UnreadableKey(str(reply))
         return
     info = dict(zip(reply[::2], reply[1::2], strict=True))
-    part.stream = StreamState(info[b"last-generated-id"], info.get(b"entries-added"), info.get(b"max-deleted-entry-id"))
+    part.stream = StreamCounters(
+        info[b"last-generated-id"], info.get(b"entries-added"), info.get(b"max-deleted-entry-id")
+    )
     part.groups = info[b"groups"]

@@ -18,7 +18,7 @@ from raftcache.cli.transfer.parts import (
     PART_BYTES_MAX,
     CollectionPart,
     Element,
-    StreamState,
+    StreamCounters,
     bytes_of,
     split_elements,
 )
@@ -185,7 +185,7 @@ def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[C
     return [[_ADD[type_name], key, *(word for element in elements for word in element[::step])]]
 
 
-def _state_command(key: bytes, state: StreamState) -> Command:
+def _state_command(key: bytes, state: StreamCounters) -> Command:
     """Returns the command that gives the stream under `key` this last id and these counters."""
     added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
     deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]

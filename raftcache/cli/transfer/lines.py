@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from raftcache.cli.toolkit.output import bytes_document
-from raftcache.cli.transfer.parts import COLLECTION_TYPES, CollectionPart, Element, StreamState
+from raftcache.cli.transfer.parts import COLLECTION_TYPES, CollectionPart, Element, StreamCounters
 
 _VALUE_FIELDS = {"key", "value", "expire_at_ms"}
 _PART_FIELDS = {"key", "type", "elements", "expire_at_ms", "part", "more", "changed"}
@@ -92,7 +92,7 @@ def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
     parsed = [_parse_element(name, each) for each in elements]
     part = CollectionPart(key, name, parsed, number, bool(fields.get("more")), bool(fields.get("changed")))
     if "last_id" in fields:
-        part.stream = StreamState(
+        part.stream = StreamCounters(
             _parse_bytes(fields["last_id"]), added, None if deleted is None else _parse_bytes(deleted)
         )
     return part

@@ -17,7 +17,7 @@ a stream entry's id with its fields and values.
 
 
 @dataclass(slots=True)
-class StreamState:
+class StreamCounters:
     """What a stream holds besides its entries, as XINFO STREAM shows it. Redis before 7.0 has only the last id."""
 
     last_id: bytes
@@ -39,7 +39,7 @@ class CollectionPart:
     """Whether another part follows. The fields below are set only in the last."""
     changed: bool = False
     """Whether the collection changed while it was read, so that the parts may not add up to any version of it."""
-    stream: StreamState | None = None
+    stream: StreamCounters | None = None
     groups: int = 0
     """The number of a stream's consumer groups, which are not copied."""
 
