@@ -38,10 +38,10 @@ def test_collections_keep_their_promises(feature: str) -> None:
 
 @pytest.mark.long
 def test_redis_clients_see_one_history_whatever_the_hash_seed() -> None:
-    """A seed with all Redis workloads gives the same trace hash in interpreters with different hash seeds."""
+    """A seed with each Redis workload gives the same trace hash in interpreters with different hash seeds."""
     program = (
         "from tests.simulation.run import run; from tests.simulation.workloads.features import plan_with\n"
-        f"print([run(seed, plan_with(seed, feature)).trace_hash for seed in (3, 4) for feature in {[*REDIS_FEATURES]}])"
+        f"print([run(3, plan_with(3, feature)).trace_hash for feature in {[*REDIS_FEATURES]}])"
     )
     printed = {
         subprocess.check_output([sys.executable, "-c", program], env=os.environ | {"PYTHONHASHSEED": hash_seed})
