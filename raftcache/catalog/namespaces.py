@@ -6,8 +6,8 @@ Rules of this file:
   repeated;
 - a name may be used again, but a number never. So a request in flight for a dropped namespace cannot reach a new one of
   the same name;
-- a pinned namespace keeps all its keys in one slot, which follows from its number. So it is placed on a shard by skipping
-  numbers, and it is pinned or sharded for as long as it exists.
+- a pinned namespace keeps all its keys in one slot, which follows from its number. So it is placed on a shard by
+  skipping numbers, and it is pinned or sharded for as long as it exists.
 """
 
 import re
@@ -144,8 +144,8 @@ class NamespaceList:
         """Returns the list in which the namespace `name` is called `old_name`, and `replacement` has its name and its
         settings. Returns `self` if that was done already.
 
-        Raises: `InvalidRequest` for invalid names or the default namespace; `NamespaceNotFound`; `PreconditionFailed` if
-        `old_name` is taken.
+        Raises: `InvalidRequest` for invalid names or the default namespace; `NamespaceNotFound`; `PreconditionFailed`
+        if `old_name` is taken.
         """
         check_name(old_name)
         if len({name, replacement, old_name, DEFAULT_NAME}) < 4:

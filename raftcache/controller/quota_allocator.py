@@ -8,8 +8,8 @@ An allocation is what one shard gets: the settings of all namespaces, and its sh
 Rules of this file:
 - an allocation replaces exactly the one that was reported, and never one from a later term of the catalog. So old
   reports and deposed leaders do no harm;
-- quota moves between shards only when every shard has confirmed the last allocation that was sent to it in this term, so
-  that none is in flight. While a shard is unreachable no quota moves, but new settings still reach the other shards;
+- quota moves between shards only when every shard has confirmed the last allocation that was sent to it in this term,
+  so that none is in flight. While a shard is unreachable no quota moves, but new settings still reach the other shards;
 - a changed limit is divided again at once. It holds as soon as all shards have their new shares;
 - the limits of a pinned namespace are not divided. Every shard is given all of them, since only one can hold its keys;
 - a cluster without limits to divide sends nothing once its shards are up to date.

@@ -93,8 +93,8 @@ class LeaderReader:
         return result.entry
 
     def peek(self, key: bytes, namespace: int) -> KeyEntry | None:
-        """Returns the entry of `key` as it is stored now, even if it is due to expire, or None if it is absent. The read
-        counts for nothing, and no reply may depend on it.
+        """Returns the entry of `key` as it is stored now, even if it is due to expire, or None if it is absent. The
+        read counts for nothing, and no reply may depend on it.
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged.
         """
@@ -108,7 +108,8 @@ class LeaderReader:
         """Returns the page under `page_key` of the collection that `get` has returned as `owner` from `namespace`.
         Returns None if that key has been written or removed since, so that its pages may be those of another version.
 
-        Raises: `Unavailable` if the replica no longer leads or its state is damaged; `InvalidRequest` if the page is lost.
+        Raises: `Unavailable` if the replica no longer leads or its state is damaged; `InvalidRequest` if the page is
+        lost.
         """
         self.check_leader()
         table = self._machine.table
@@ -130,8 +131,8 @@ class LeaderReader:
         return page.value
 
     def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult, int]:
-        """Returns a page of keys, and the `KeyTable.work_bytes` that it took. It includes the keys that are due to expire
-        and that the log has not reached yet.
+        """Returns a page of keys, and the `KeyTable.work_bytes` that it took. It includes the keys that are due to
+        expire and that the log has not reached yet.
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged; `NamespaceNotFound`.
         """

@@ -130,8 +130,8 @@ def restore_requests(
     """Yields the `RestoreKeys` requests that write one block of a backup's records (`columns`: their keys and their
     contents) into the new cluster, grouped by namespace.
 
-    A record that would make a request larger than a block gets a request of its own, because a page may be as large as a
-    node accepts.
+    A record that would make a request larger than a block gets a request of its own, because a page may be as large as
+    a node accepts.
     """
     names = {namespace.number: namespace.name for namespace in manifest.namespaces}
     groups: dict[int, list[admin_pb2.SavedKey]] = {}

@@ -250,8 +250,8 @@ def _fetch_namespaces(name: str, target: Target) -> list[dict[str, Any]]:
 
 
 def _namespace_document(found: "admin_pb2.Namespace") -> dict[str, Any]:
-    """Returns a namespace's kind, limits, eviction policy, default TTL and statistics, and its usage on each shard, as a JSON
-    document. The statistics are None if the user may not see them.
+    """Returns a namespace's kind, limits, eviction policy, default TTL and statistics, and its usage on each shard, as
+    a JSON document. The statistics are None if the user may not see them.
     """
     from raftcache.admin.v1 import admin_pb2
 

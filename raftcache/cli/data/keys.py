@@ -130,8 +130,8 @@ def printable_value(entry: "Entry") -> str:
 
 
 def entry_document(entry: "Entry | None") -> Document | None:
-    """Returns a key with its value, version, revisions and TTL as a JSON document, or None if `entry` is None. A collection
-    has its type in place of a value.
+    """Returns a key with its value, version, revisions and TTL as a JSON document, or None if `entry` is None. A
+    collection has its type in place of a value.
     """
     if entry is None:
         return None
@@ -214,7 +214,9 @@ def get(
 
 
 def _has_redis_database(target: Target) -> bool:
-    """Returns whether the cluster has Redis database 0, and the user some right in it. After an error it returns False."""
+    """Returns whether the cluster has Redis database 0, and the user some right in it.
+    After an error it returns False.
+    """
     try:
         with open_client(replace(target, namespace="redis-0")) as client:
             return client.shard_map(timeout=HINT_SECONDS).namespace_found

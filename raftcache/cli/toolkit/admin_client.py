@@ -1,8 +1,8 @@
 """A client of the admin service that fails over between nodes.
 
 Rules of this file:
-- Admin calls are idempotent (see `admin.proto`), so a call that gets no response is sent to the next node. `change` does
-  that only if the call certainly had no effect.
+- Admin calls are idempotent (see `admin.proto`), so a call that gets no response is sent to the next node. `change`
+  does that only if the call certainly had no effect.
 - A node that responds may be partitioned from the others. Its view of the cluster is used only if no other endpoint
   sees more.
 - Transport failures end here. Callers get a `CliError` or a `RaftCacheError`, which is the node's own if it sent one.
@@ -233,8 +233,8 @@ class AdminClient:
         return self._read(name, request, response)
 
     def write(self, name: str, request: Message, response: type[Response]) -> Response:
-        """Calls the admin method `name` as `change` does, with a fresh deadline. A call that may have had an effect is not
-        repeated.
+        """Calls the admin method `name` as `change` does, with a fresh deadline. A call that may have had an effect is
+        not repeated.
         """
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
         return self.change(name, request, response)

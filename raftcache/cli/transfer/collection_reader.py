@@ -62,8 +62,8 @@ def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionP
 
 
 def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator[CollectionPart]:
-    """Yields the parts of the collection under `key`, or nothing if it is gone. An element of a hash, a set or a sorted set
-    may be there twice. Raises: `UnreadableKey`, possibly after some parts.
+    """Yields the parts of the collection under `key`, or nothing if it is gone. An element of a hash, a set or a sorted
+    set may be there twice. Raises: `UnreadableKey`, possibly after some parts.
     """
     has_changed = source.watch(key)
     part = CollectionPart(key, type_name)
@@ -99,7 +99,9 @@ def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iter
 
 
 def _read_command(key: bytes, type_name: str, position: bytes, count: int) -> Command:
-    """Returns the command that reads about `count` elements from `position` on, which is a cursor, an index or an id."""
+    """Returns the command that reads about `count` elements from `position` on, which is a cursor, an index or
+    an id.
+    """
     if type_name == "list":
         return [b"LRANGE", key, position, b"%d" % (int(position) + count - 1)]
     if type_name == "stream":
@@ -108,8 +110,8 @@ def _read_command(key: bytes, type_name: str, position: bytes, count: int) -> Co
 
 
 def _parse(type_name: str, reply: Any, position: bytes, count: int) -> tuple[list[Element], bytes | None]:
-    """Returns the elements in the `reply` to a read of `count` elements from `position` on, and the position of the next
-    read, which is None at the end.
+    """Returns the elements in the `reply` to a read of `count` elements from `position` on, and the position of the
+    next read, which is None at the end.
     """
     if type_name == "list":
         return [[each] for each in reply], None if len(reply) < count else b"%d" % (int(position) + count)
@@ -122,8 +124,8 @@ def _parse(type_name: str, reply: Any, position: bytes, count: int) -> tuple[lis
 
 
 def _id_after(entry_id: bytes) -> bytes | None:
-    """Returns the lowest id of a stream entry above `entry_id`, or None if there is none. Redis before 6.2 has no ranges
-    that exclude their start.
+    """Returns the lowest id of a stream entry above `entry_id`, or None if there is none. Redis before 6.2 has no
+    ranges that exclude their start.
     """
     time, sequence = map(int, entry_id.split(b"-"))
     if sequence < _UINT64_MAX:

@@ -3,8 +3,8 @@
     one part    DEL key, add the elements, set the TTL      one transaction, together with other small collections
     more        add each part to a temporary key; then set the TTL, and RENAME it
 
-The temporary key is in the slot of the real one and begins like it, so the same rights cover both. It expires if the import
-dies. A stream always uses one, because each of its entries is a command that can fail.
+The temporary key is in the slot of the real one and begins like it, so the same rights cover both. It expires if the
+import dies. A stream always uses one, because each of its entries is a command that can fail.
 """
 
 import secrets
@@ -75,7 +75,9 @@ class CollectionWriter:
         """Whether that key has been written."""
 
     def write(self, part: CollectionPart, ttl: CollectionTtl) -> None:
-        """Writes the next part of a collection, or keeps it for a later call. Only the `ttl` of the last part counts."""
+        """Writes the next part of a collection, or keeps it for a later call.
+        Only the `ttl` of the last part counts.
+        """
         groups = list(split_elements(part.elements))
         if not part.number and not part.more and len(groups) == 1 and part.type != "stream":
             self._add_to_batch(part, ttl)
@@ -101,7 +103,9 @@ class CollectionWriter:
             self._commands.write([[b"DEL", temporary]])
 
     def flush(self) -> None:
-        """Writes the small collections that `write` has kept. After an error it writes each alone, to find the cause."""
+        """Writes the small collections that `write` has kept.
+        After an error it writes each alone, to find the cause.
+        """
         batch, self._batch, self._batch_bytes, self._batch_elements = self._batch, {}, 0, 0
         if len(batch) > 1 and self._try([command for commands in batch.values() for command in commands]) is None:
             self.written += len(batch)
@@ -113,7 +117,9 @@ class CollectionWriter:
                 self._on_refused(key, error)
 
     def _add_to_batch(self, part: CollectionPart, ttl: CollectionTtl) -> None:
-        """Keeps the commands that replace a key by the collection in its only `part`, and sends them once there are enough."""
+        """Keeps the commands that replace a key by the collection in its only `part`, and sends them once there are
+        enough.
+        """
         key, size = part.key, 3 * len(part.key) + bytes_of(part.elements)
         if self._batch_bytes + size > PART_BYTES_MAX:
             self.flush()
@@ -124,7 +130,10 @@ class CollectionWriter:
             self.flush()
 
     def _extend(self, commands: list[Command]) -> None:
-        """Runs `commands` that add to the temporary key, and renews its TTL. Raises: `PreconditionFailed` if it was gone."""
+        """Runs `commands` that add to the temporary key, and renews its TTL.
+
+        Raises: `PreconditionFailed` if it was gone.
+        """
         renew = CollectionTtl(TEMPORARY_TTL_MS).command(self._temporary)
         existed, *replies = self._commands.write([renew, *commands, renew])
         was_created, self._is_created = self._is_created, True

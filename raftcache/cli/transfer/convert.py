@@ -38,7 +38,8 @@ _Group = list[tuple[Entry, int | None]]
 
 
 def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
-    """Replaces the namespace `name` by a copy that is pinned or sharded, and returns a sentence that says what was done.
+    """Replaces the namespace `name` by a copy that is pinned or sharded, and returns a sentence that says what was
+    done.
 
     Raises: `CliError`, `RaftCacheError`.
     """
@@ -74,8 +75,8 @@ def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
 
 
 def _copy_keys(admin: AdminClient, source: Target, copy: Target, versions: IO[bytes]) -> ClusterClock:
-    """Copies all keys of the namespace of `source` into that of `copy`, and lists them in the file `versions`. Returns the
-    clock by which the list states their expiries. Raises: `CliError` if a key has a lease or has changed meanwhile.
+    """Copies all keys of the namespace of `source` into that of `copy`, and lists them in the file `versions`. Returns
+    the clock by which the list states their expiries. Raises: `CliError` if a key has a lease or has changed meanwhile.
     """
     with open_client(source) as reader, open_client(copy) as writer:
         clock = ClusterClock(writer)
@@ -101,8 +102,8 @@ def _listed(groups: Iterable[_Group], versions: IO[bytes]) -> Iterator[_Group]:
 
 
 def _is_unchanged(admin: AdminClient, source: Target, clock: ClusterClock, versions: IO[bytes]) -> bool:
-    """Returns whether the namespace of `source` has exactly the keys, revisions and expiries in the file `versions`, except
-    for keys that have expired.
+    """Returns whether the namespace of `source` has exactly the keys, revisions and expiries in the file `versions`,
+    except for keys that have expired.
     """
 
     def has_expired(at_ms: int) -> bool:

@@ -19,7 +19,9 @@ GROUP_KEYS = 64
 
 
 class Exporter:
-    """Reads the keys of one namespace in order, and counts them. `now_ms` returns the time in milliseconds since 1970."""
+    """Reads the keys of one namespace in order, and counts them.
+    `now_ms` returns the time in milliseconds since 1970.
+    """
 
     def __init__(self, client: Client, commands: NamespaceCommands, now_ms: Callable[[], int]) -> None:
         self.exported = 0
@@ -64,7 +66,9 @@ class Exporter:
             raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
 
     def read(self, commands: list[Command]) -> list[Any]:
-        """Runs Redis commands that change nothing, and returns their replies. If they exceed a limit, each is that error."""
+        """Runs Redis commands that change nothing, and returns their replies. If they exceed a limit, each is that
+        error.
+        """
         try:
             return self._commands.read(commands)
         except InvalidRequest as error:

@@ -41,14 +41,14 @@ class ClusterClock:
         """The cluster's time of day minus the local monotonic time, once it is known."""
 
     def has_passed(self, at_ms: int) -> bool:
-        """Returns whether this time, in milliseconds since 1970, has passed. The cluster is asked only once the local clock
-        says so. Raises: `RaftCacheError`.
+        """Returns whether this time, in milliseconds since 1970, has passed. The cluster is asked only once the local
+        clock says so. Raises: `RaftCacheError`.
         """
         return (self._offset_ms is not None or at_ms <= self._clock.wall_ms()) and at_ms <= self.now_ms()
 
     def now_ms(self) -> int:
-        """Returns the cluster's time in milliseconds since 1970. No call returns it, so it is computed from the TTL of a
-        temporary key that expires at a known time. Raises: `RaftCacheError`.
+        """Returns the cluster's time in milliseconds since 1970. No call returns it, so it is computed from the TTL of
+        a temporary key that expires at a known time. Raises: `RaftCacheError`.
         """
         if self._offset_ms is None:
             key = f"raftcache-import-clock:{uuid.uuid4().hex}"
@@ -73,7 +73,9 @@ class Importer:
         """The plain values that are not sent yet, by line number."""
         self._put_count = self._batch_bytes = 0
         self._batch_keys: set[bytes] = set()
-        """The keys that were seen since everything was last sent. Lines of the same key must not overtake each other."""
+        """The keys that were seen since everything was last sent.
+        Lines of the same key must not overtake each other.
+        """
         self._previous: CollectionPart | None = None
         """The last part of a collection if another must follow it, and otherwise None."""
         self._skips = False
@@ -111,8 +113,8 @@ class Importer:
         self._flush()
 
     def _add(self, number: int, line: KeyLine) -> None:
-        """Writes the line with this number, or keeps it for the next batch. Raises: `ValueError` or `InvalidRequest` if it
-        is invalid.
+        """Writes the line with this number, or keeps it for the next batch. Raises: `ValueError` or `InvalidRequest` if
+        it is invalid.
         """
         content, at_ms = line.content, line.expire_at_ms
         part = content if isinstance(content, CollectionPart) else None

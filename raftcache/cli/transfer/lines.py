@@ -5,8 +5,8 @@
 
 `expire_at_ms` is a time of day, or null for never. Without the field, an imported key gets its namespace's default TTL.
 
-A large collection takes consecutive lines. Each but the first has its number in `part`, and each but the last has `more`.
-So a line that is missing is noticed.
+A large collection takes consecutive lines. Each but the first has its number in `part`, and each but the last has
+`more`. So a line that is missing is noticed.
 """
 
 import base64

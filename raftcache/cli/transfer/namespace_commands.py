@@ -1,4 +1,6 @@
-"""Runs Redis commands in a namespace through the admin service, so that no Redis port and no Redis library is needed."""
+"""Runs Redis commands in a namespace through the admin service, so that no Redis port and no Redis library
+is needed.
+"""
 
 from io import BytesIO
 from typing import Any

@@ -1,5 +1,5 @@
-"""The parts in which collections (Redis' hashes, sets, lists, sorted sets and streams) are copied, so that one of any size
-needs little memory.
+"""The parts in which collections (Redis' hashes, sets, lists, sorted sets and streams) are copied, so that one of any
+size needs little memory.
 """
 
 from collections.abc import Iterator
@@ -8,11 +8,13 @@ from dataclasses import dataclass, field
 COLLECTION_TYPES = ("hash", "set", "list", "zset", "stream")
 PART_ELEMENTS_MAX = 500
 PART_BYTES_MAX = 256 << 10
-"""With `PART_ELEMENTS_MAX`, the size of a part, unless it has a single element. A node writes that in some milliseconds."""
+"""With `PART_ELEMENTS_MAX`, the size of a part, unless it has a single element. A node writes that in some
+milliseconds.
+"""
 
 Element = list[bytes]
-"""One element of a collection: a hash's field and value, a member of a set or a list, a sorted set's member and score, or
-a stream entry's id with its fields and values.
+"""One element of a collection: a hash's field and value, a member of a set or a list, a sorted set's member and score,
+or a stream entry's id with its fields and values.
 """
 
 

@@ -116,7 +116,8 @@ def _eviction_count(target: Target, *, create: bool) -> int:
 
 
 def _note_differences(copy: "_RedisCopier", source: RedisSource, others: dict[int, int] | None) -> None:
-    """Prints notes on what the import shortened or left out: TTLs, keys of other types, consumer groups and other databases.
+    """Prints notes on what the import shortened or left out: TTLs, keys of other types, consumer groups and other
+    databases.
 
     `others` maps each other database to its number of keys. It is None if Redis refused to tell.
     """

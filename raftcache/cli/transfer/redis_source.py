@@ -1,10 +1,10 @@
 """Reads a running Redis for `raftcache import`, through redis-py. Nothing is written to it.
 
 Rules of this file:
-- An import of strings needs only SCAN, MGET and PTTL, and SELECT for a database other than 0. Collections also need TYPE
-  and the commands that read their type. Every other command may be denied,
-  renamed or missing.
-- It uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys silently.
+- An import of strings needs only SCAN, MGET and PTTL, and SELECT for a database other than 0. Collections also need
+  TYPE and the commands that read their type. Every other command may be denied, renamed or missing.
+- It uses one connection and never reconnects. Redis may have restarted, and then a SCAN cursor would skip keys
+  silently.
 - Replies are read one at a time, so only one value of a page is in memory.
 """
 
@@ -111,7 +111,9 @@ class RedisSource:
         return [reply.decode(errors="replace") if isinstance(reply, bytes) else "unknown" for reply in replies]
 
     def read(self, commands: list[list[bytes]]) -> list[Any]:
-        """Sends `commands` as one pipeline, and returns their replies. An error reply is returned as a `ResponseError`."""
+        """Sends `commands` as one pipeline, and returns their replies.
+        An error reply is returned as a `ResponseError`.
+        """
         self._send(commands)
         return [self._receive() for _ in commands]
 

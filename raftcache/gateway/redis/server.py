@@ -129,8 +129,8 @@ class RedisServer:
         return connection
 
     async def run_commands(self, login: Login, namespace: str, commands: list[list[bytes]]) -> list[bytes]:
-        """Runs Redis commands on the keys of any namespace with the rights of `login`, atomically within each slot. Returns
-        their replies in RESP2. Raises: `RaftCacheError`, as `run_detached` says.
+        """Runs Redis commands on the keys of any namespace with the rights of `login`, atomically within each slot.
+        Returns their replies in RESP2. Raises: `RaftCacheError`, as `run_detached` says.
         """
         client = RedisClient(self.services, self.dispatcher, self.table, NoSocket(login), 0, self._blocked.start)
         client.namespace = namespace

@@ -113,8 +113,8 @@ class ClusterAdmin:
         return info
 
     def locate(self, key: bytes, namespace: str = "") -> tuple[Slot, ShardId]:
-        """Returns the slot of a key in the named or else the default namespace, and the shard that owns the slot, by this
-        node's copy of the cluster metadata. Raises: `NamespaceNotFound`.
+        """Returns the slot of a key in the named or else the default namespace, and the shard that owns the slot, by
+        this node's copy of the cluster metadata. Raises: `NamespaceNotFound`.
         """
         engine = self._node.require_engine()
         slot = slot_in(engine.metadata.namespaces.named(namespace or DEFAULT_NAME).number, key)

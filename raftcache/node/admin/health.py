@@ -288,8 +288,8 @@ def _pinned_findings(
 
 
 def _pinned_space_findings(names: dict[int, str], node: NodeId, name: str, status: NodeStatus) -> Iterator[Finding]:
-    """Yields a notice for each pinned namespace that makes up a quarter or more of one node's data, if the node is short
-    of memory, or its disk would not let the namespace grow by half. `names` has the pinned namespaces by number.
+    """Yields a notice for each pinned namespace that makes up a quarter or more of one node's data, if the node is
+    short of memory, or its disk would not let the namespace grow by half. `names` has the pinned namespaces by number.
     """
     stored = sum([replica.state_bytes for replica in status.replicas])
     for replica in status.replicas:

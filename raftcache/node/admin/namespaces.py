@@ -108,8 +108,8 @@ class NamespaceAdmin:
         return await self._wait_until_propagated(listed, f"namespace {name} {outcome}")
 
     async def replace(self, name: str, *, replacement: str, old_name: str) -> str:
-        """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. It waits until the
-        nodes and shards know that, and returns a message for the operator.
+        """Renames the namespace `name` to `old_name`, and gives its name and settings to `replacement`. It waits until
+        the nodes and shards know that, and returns a message for the operator.
 
         Raises: `InvalidRequest`, `NamespaceNotFound`; `PreconditionFailed` if `old_name` is taken.
         """

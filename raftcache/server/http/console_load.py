@@ -197,7 +197,9 @@ def merge_histories(histories: Sequence[LoadHistory]) -> LoadHistory:
 
 
 def _key_name(key: bytes) -> str:
-    """Returns the stored key of a hot key as text. Of a long key only the beginning is known, followed by an ellipsis."""
+    """Returns the stored key of a hot key as text.
+    Of a long key only the beginning is known, followed by an ellipsis.
+    """
     return printable(key[:PLAIN_KEY_BYTES_MAX]) + ("…" if len(key) > PLAIN_KEY_BYTES_MAX else "")
 
 

@@ -32,8 +32,8 @@ from raftcache.statemachine.tables.pages import PageDeleter
 
 
 def check_collections(table: KeyTable) -> list[bytes]:
-    """Marks each page in `table` that no intact collection uses as garbage. Returns the keys of the collections that are
-    not intact, each with the prefix of its namespace. The caller must delete them.
+    """Marks each page in `table` that no intact collection uses as garbage. Returns the keys of the collections that
+    are not intact, each with the prefix of its namespace. The caller must delete them.
 
     Raises: `Corruption`, `UnsupportedVersion`.
     """
@@ -56,8 +56,8 @@ def check_collections(table: KeyTable) -> list[bytes]:
 
 
 def _pages_of(table: KeyTable, entry: KeyEntry, prefix: bytes) -> set[int] | None:
-    """Returns the numbers of the pages of the collection in `entry`, whose page keys begin with `prefix`. Returns None if
-    one is missing, or does not have the number of items and the size that its parent states.
+    """Returns the numbers of the pages of the collection in `entry`, whose page keys begin with `prefix`. Returns None
+    if one is missing, or does not have the number of items and the size that its parent states.
     """
     numbers: set[int] = set()
     nodes: list[TreeNode] = [node_of(*top) for top in decode_fields(entry.root[ROOT_HEAD.size :])[3:]]

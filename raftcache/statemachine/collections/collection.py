@@ -42,7 +42,9 @@ class Collection:
         self.trees = trees
         """The tree with one item for each element. A sorted set has a second one, in the order of the scores."""
         self.seed = 0
-        """The seed of the hash function by which a `FieldMap` orders its fields. It is random, since clients choose those."""
+        """The seed of the hash function by which a `FieldMap` orders its fields. It is random, since clients choose
+        those.
+        """
         self.state = b""
         """Further data whose format the type defines, such as the last id of a stream."""
         self.events: list[bytes] = []
@@ -81,12 +83,16 @@ class Collection:
             target.move_to_pages()
 
     def encode_leaves(self) -> Iterator[None]:
-        """Does most of the work of `encode` in short steps, between which it yields. Only `encode` may be called afterwards."""
+        """Does most of the work of `encode` in short steps, between which it yields. Only `encode` may be called
+        afterwards.
+        """
         for tree in self.trees:
             yield from tree.encode_leaves(self._spliced)
 
     def encode(self) -> EncodedCollection:
-        """Returns the root and the changed pages, for the log. The collection and its forks must not be used afterwards."""
+        """Returns the root and the changed pages, for the log. The collection and its forks must not be used
+        afterwards.
+        """
         spliced = self._spliced
         fields: list[Any] = [self.events, self.seed, self.state]
         footprint = len(self.state)
@@ -99,8 +105,8 @@ class Collection:
 
 
 def new_collection(value_type: ValueType, collection_id: bytes, source: PageSource, page_bytes: int) -> Collection:
-    """Returns an empty collection whose pages will have about `page_bytes` bytes. `collection_id` must be unique, and end
-    in four random bytes. `source` limits the cost of filling it.
+    """Returns an empty collection whose pages will have about `page_bytes` bytes. `collection_id` must be unique, and
+    end in four random bytes. `source` limits the cost of filling it.
     """
     pager = Pager(source, page_bytes, 0, [])
     trees = [empty_tree(pager), empty_tree(pager)] if value_type is ValueType.ZSET else [empty_tree(pager)]
@@ -129,6 +135,8 @@ def length_of_root(root: bytes) -> int:
 
 
 def events_of_root(root: bytes) -> list[bytes]:
-    """Returns the names of the keyspace events, such as `hset`, of the write that has stored this root of a collection."""
+    """Returns the names of the keyspace events, such as `hset`, of the write that has stored this root of
+    a collection.
+    """
     events: list[bytes] = decode_fields(root[ROOT_HEAD.size :])[0]
     return events

@@ -49,7 +49,9 @@ class ElementList:
             yield elements
 
     def remove_range(self, lo: int, hi: int, *, left: bool = True) -> None:
-        """Removes the elements at the distances `[lo, hi)` from the left or the right end. It reads few of their pages."""
+        """Removes the elements at the distances `[lo, hi)` from the left or the right end.
+        It reads few of their pages.
+        """
         first = lo if left else self._tree.count - hi
         if hi - lo == 1:
             self._tree.remove_at(first)

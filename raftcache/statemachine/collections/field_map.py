@@ -2,8 +2,8 @@
 the members of a sorted set.
 
 A map that needs no pages keeps its fields in the order of their insertion, as Redis does for a small hash. A larger one
-is sorted by a hash of each field, which stands in front of it. That hash is the cursor of HSCAN, so a cursor is valid on
-every node and after any change.
+is sorted by a hash of each field, which stands in front of it. That hash is the cursor of HSCAN, so a cursor is valid
+on every node and after any change.
 """
 
 from collections.abc import Iterator
@@ -78,19 +78,19 @@ class FieldMap:
         return key if self._tree.only_leaf() is not None else key[_HASH_BYTES:], value
 
     def chunks(self, lo: int = 0, hi: int = -1) -> Iterator[Chunk]:
-        """Yields the fields at the positions `[lo, hi)` of the map's own order with their values, a page at a time, as two
-        lists. By default these are all. The map must not change meanwhile.
+        """Yields the fields at the positions `[lo, hi)` of the map's own order with their values, a page at a time, as
+        two lists. By default these are all. The map must not change meanwhile.
         """
         hashed = self._tree.only_leaf() is None
         for keys, values in self._tree.chunks(lo, self._tree.count if hi < 0 else hi):
             yield _fields_of(keys) if hashed else keys, values
 
     def scan(self, cursor: int, count: int, bytes_max: int) -> tuple[int, list[bytes], list[bytes]]:
-        """Returns the next cursor, and about `count` fields from `cursor` on with their values. It returns fewer once they
-        have `bytes_max` bytes.
+        """Returns the next cursor, and about `count` fields from `cursor` on with their values. It returns fewer once
+        they have `bytes_max` bytes.
 
-        A scan begins with the cursor 0, and has ended when it gets 0 back. It returns every field that the map has all the
-        time at least once. A map without pages is returned whole.
+        A scan begins with the cursor 0, and has ended when it gets 0 back. It returns every field that the map has all
+        the time at least once. A map without pages is returned whole.
         """
         tree, leaf = self._tree, self._tree.only_leaf()
         if leaf is not None:
@@ -114,7 +114,9 @@ class FieldMap:
         return digest[:_HASH_BYTES] + field
 
     def _add_hashes(self, leaf: Leaf, field: bytes, value: bytes) -> None:
-        """Sets `field` to `value` in a map whose only `leaf` that makes too large, and sorts the fields by their hashes."""
+        """Sets `field` to `value` in a map whose only `leaf` that makes too large, and sorts the fields by their
+        hashes.
+        """
         self.collection.pager.source.count_added_bytes(leaf.size + len(field) + len(value))
         items = {self._key_of(each): leaf.values[at] for at, each in enumerate(leaf.keys)}
         items[self._key_of(field)] = value

@@ -102,8 +102,8 @@ class Branch(TreeNode):
         """The page number of each child. That of a changed child is set only when the tree is encoded."""
         self.counts: list[int] = columns[2]
         self.footprints: list[int] = columns[3]
-        """The bytes that each child and all nodes below it count for in a quota. That of a changed child is set only when
-        the tree is encoded.
+        """The bytes that each child and all nodes below it count for in a quota. That of a changed child is set only
+        when the tree is encoded.
         """
         self.children = children
         """Each child that is in memory, and None for the others."""
@@ -113,15 +113,17 @@ class Branch(TreeNode):
         return sum(self.counts)
 
     def copy(self, owner: object) -> "Branch":
-        """Returns a copy of this branch that `owner` may change. It stands for the same page, and shares the children."""
+        """Returns a copy of this branch that `owner` may change.
+        It stands for the same page, and shares the children.
+        """
         columns = [self.keys.copy(), self.pages.copy(), self.counts.copy(), self.footprints.copy()]
         branch = Branch(self.level, columns, self.children.copy(), owner)
         branch.size, branch.number, branch.stored = self.size, self.number, self.stored
         return branch
 
     def cut(self, at: int) -> "Branch":
-        """Removes the children from position `at` on, and returns them as a new branch without a page. Its first bound is
-        not emptied, because the parent needs it.
+        """Removes the children from position `at` on, and returns them as a new branch without a page. Its first bound
+        is not emptied, because the parent needs it.
         """
         columns = [self.keys[at:], self.pages[at:], self.counts[at:], self.footprints[at:]]
         rest = Branch(self.level, columns, self.children[at:], self.owner)

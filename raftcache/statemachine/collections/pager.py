@@ -4,8 +4,8 @@
 class PageSource:
     """Reads the stored pages of one version of a collection, and limits the cost of changing it.
 
-    Each method may raise a `RaftCacheError`. The collection may then be half changed, and must be discarded. It is a base
-    class and not a `Protocol`, because compiled code calls the methods of a class directly.
+    Each method may raise a `RaftCacheError`. The collection may then be half changed, and must be discarded. It is a
+    base class and not a `Protocol`, because compiled code calls the methods of a class directly.
     """
 
     def read_page(self, number: int) -> bytes:
@@ -13,7 +13,9 @@ class PageSource:
         raise NotImplementedError
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Counts a page of about `size` bytes with that many `items` that stays in memory, such as an inner node of a tree."""
+        """Counts a page of about `size` bytes with that many `items` that stays in memory, such as an inner node of a
+        tree.
+        """
         raise NotImplementedError
 
     def count_changed_page(self) -> None:
@@ -42,7 +44,9 @@ class Pager:
         """The mark of the nodes that were copied or created through this pager. Only those may be changed in place."""
 
     def fork(self, source: PageSource) -> "Pager":
-        """Returns a pager that continues from this one's state, reads from `source`, and may change no existing node."""
+        """Returns a pager that continues from this one's state, reads from `source`, and may change no
+        existing node.
+        """
         return Pager(source, self.page_bytes, self.last_number, self.freed.copy())
 
     def new_number(self) -> int:

@@ -27,8 +27,8 @@ _STEP_LOOKUPS: Final = 8
 
 
 class BlockMemory:
-    """Limits the memory of the members that an operation on sets holds. It is a base class and not a `Protocol`, because
-    compiled code calls the methods of a class directly.
+    """Limits the memory of the members that an operation on sets holds. It is a base class and not a `Protocol`,
+    because compiled code calls the methods of a class directly.
     """
 
     def block_bytes_max(self) -> int:
@@ -41,8 +41,8 @@ class BlockMemory:
 
 
 def intersection(sets: list[FieldMap], memory: BlockMemory, wanted: int = 0) -> Iterator[list[bytes]]:
-    """Yields the members that all `sets` have. A caller that will stop after some members passes their number as `wanted`,
-    so that the first ones are found early.
+    """Yields the members that all `sets` have. A caller that will stop after some members passes their number as
+    `wanted`, so that the first ones are found early.
     """
     ordered = sorted(sets, key=_length_of)
     return _filtered(ordered[0], ordered[1:], memory, wanted, common=True)

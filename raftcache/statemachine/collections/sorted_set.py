@@ -4,8 +4,8 @@
     tree 1   the encoded score followed by the member as the key, with an empty value
 
 An encoded score is the 8 bytes of an IEEE 754 double in big-endian order, with all bits inverted if it is negative and
-only the sign bit otherwise. So the bytes sort as the numbers do. No score is NaN, and -0 is stored as 0. Backups contain
-these bytes, so every release must read them.
+only the sign bit otherwise. So the bytes sort as the numbers do. No score is NaN, and -0 is stored as 0. Backups
+contain these bytes, so every release must read them.
 """
 
 from collections.abc import Iterator
@@ -96,15 +96,15 @@ class SortedSet:
         return lo
 
     def chunks(self, lo: int, hi: int, *, reverse: bool = False) -> Iterator[ScoredChunk]:
-        """Yields the members with the ranks `[lo, hi)` and their scores, a page at a time. With `reverse` they come from
-        the last to the first. The set must not change meanwhile.
+        """Yields the members with the ranks `[lo, hi)` and their scores, a page at a time. With `reverse` they come
+        from the last to the first. The set must not change meanwhile.
         """
         for keys, _ in self._order.chunks(lo, hi, reverse=reverse):
             yield [key[_SCORE_BYTES:] for key in keys], [decode_score(key[:_SCORE_BYTES]) for key in keys]
 
     def remove_range(self, lo: int, hi: int) -> Iterator[None]:
-        """Removes the members with the ranks `[lo, hi)`, and yields after every few. Each may change a page, because the
-        first tree has them in another order.
+        """Removes the members with the ranks `[lo, hi)`, and yields after every few. Each may change a page, because
+        the first tree has them in another order.
         """
         if hi - lo == 1:
             self._scores.remove(self._order.remove_at(lo)[0][_SCORE_BYTES:])

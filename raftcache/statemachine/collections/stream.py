@@ -62,7 +62,9 @@ class EntryStream:
         return self._tree.remove_end(count, first=True)
 
     def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:
-        """Sets the attributes of these names, and stores them in the collection. No entry's id may be above `last_id`."""
+        """Sets the attributes of these names, and stores them in the collection.
+        No entry's id may be above `last_id`.
+        """
         self.last_id, self.max_deleted_id, self.entries_added = last_id, max_deleted_id, entries_added
         self.collection.state = last_id + max_deleted_id + entries_added.to_bytes(8, "big")
 
@@ -80,8 +82,8 @@ class EntryStream:
         return entry_id, decode_fields(packed)
 
     def chunks(self, lo: int, hi: int, *, reverse: bool = False) -> Iterator[list[StreamEntry]]:
-        """Yields the entries at the positions `[lo, hi)`, a page at a time. With `reverse` they come from the last to the
-        first. The stream must not change meanwhile.
+        """Yields the entries at the positions `[lo, hi)`, a page at a time. With `reverse` they come from the last to
+        the first. The stream must not change meanwhile.
         """
         for ids, values in self._tree.chunks(lo, hi, reverse=reverse):
             yield [(entry_id, decode_fields(values[at])) for at, entry_id in enumerate(ids)]

@@ -1,15 +1,16 @@
 """A counted B+tree whose nodes are the pages of a collection.
 
 Its items are pairs of a key and a value, both byte strings. A branch knows how many items lie below each child, so an
-item is found by its key or by its *rank* (its position, from 0) in O(log n). A list uses only ranks, and has empty keys.
+item is found by its key or by its *rank* (its position, from 0) in O(log n). A list uses only ranks, and has empty
+keys.
 
 Rules of this file:
 
 - Nodes are copied on write. A tree changes only the nodes that its `Pager` owns, so a fork of a tree can be changed and
   dropped without a trace.
 - Only the pages that are needed are read. Branches and changed leaves then stay in memory; other leaves do not.
-- A node splits beyond `Pager.page_bytes`, and merges with a neighbour below a quarter of that. A larger item is alone in
-  its leaf. The top node is stored with the collection's key, so it is never large.
+- A node splits beyond `Pager.page_bytes`, and merges with a neighbour below a quarter of that. A larger item is alone
+  in its leaf. The top node is stored with the collection's key, so it is never large.
 - Removing a range frees the pages between its ends without reading their items.
 
 Invariants: no node but the top is empty; all leaves are equally deep; `Branch.counts` are exact at all times.
@@ -34,8 +35,8 @@ from raftcache.statemachine.model.footprint import node_footprint
 from raftcache.statemachine.model.splices import common_prefix_bytes, splices_between
 
 BOUND_BYTES_MAX: Final = 128
-"""The longest bound in a branch. Keys that agree in more bytes are told apart by reading the children, so that members of
-a megabyte cannot make branches that large.
+"""The longest bound in a branch. Keys that agree in more bytes are told apart by reading the children, so that members
+of a megabyte cannot make branches that large.
 """
 
 _SPLIT_CHILDREN_MIN: Final = 4
@@ -55,7 +56,9 @@ Chunk = tuple[list[bytes], list[bytes]]
 
 
 class _Place:
-    """The place of one item in a tree, or the place at which it would be inserted. It is valid until the tree changes."""
+    """The place of one item in a tree, or the place at which it would be inserted.
+    It is valid until the tree changes.
+    """
 
     def __init__(self, path: list[int], leaf: Leaf, at: int) -> None:
         self.path = path
@@ -136,7 +139,9 @@ class CountedTree:
         self._insert(self._find_rank(rank), key, value)
 
     def set_at(self, rank: int, value: bytes) -> bytes:
-        """Replaces the value of the item at position `rank`, which must be in `[0, count)`, and returns the old value."""
+        """Replaces the value of the item at position `rank`, which must be in `[0, count)`, and returns the
+        old value.
+        """
         return self._overwrite(self._find_rank(rank), value)
 
     def remove_at(self, rank: int) -> Item:
@@ -183,7 +188,9 @@ class CountedTree:
             yield keys, values
 
     def set_only_leaf(self, keys: list[bytes], values: list[bytes]) -> None:
-        """Replaces all items of a tree that has no pages by the given ones. The tree gets no pages, whatever their size."""
+        """Replaces all items of a tree that has no pages by the given ones. The tree gets no pages, whatever their
+        size.
+        """
         assert isinstance(self._top, Leaf), "the pages of the tree would be lost"
         self._top, self.count = Leaf(keys, values, leaf_bytes(keys, values), self._pager.owner), len(keys)
 
@@ -406,8 +413,8 @@ class CountedTree:
         self._top = top if top.keys else Leaf([], [], 0, pager.owner)
 
     def _add_level(self, edge: int) -> None:
-        """Puts a new branch above the top node, and splits that node if it is too large. `edge` is -1 after an insertion
-        at the tree's beginning, 1 after one at its end, and otherwise 0.
+        """Puts a new branch above the top node, and splits that node if it is too large. `edge` is -1 after an
+        insertion at the tree's beginning, 1 after one at its end, and otherwise 0.
         """
         top = self._owned(self._top)
         above = self._top = Branch(top.level + 1 if isinstance(top, Branch) else 1, [[], [], [], []], [], top.owner)
@@ -416,7 +423,8 @@ class CountedTree:
         self._maybe_split(above, 0, edge)
 
     def _maybe_split(self, branch: Branch, at: int, edge: int) -> bool:
-        """Splits the changeable child of `branch` at position `at` until no part is too large, and returns whether it did.
+        """Splits the changeable child of `branch` at position `at` until no part is too large, and returns whether it
+        did.
 
         After an insertion at an `edge` of the tree, it splits off only the outermost item or child. So the pages of a
         queue are full.
@@ -443,7 +451,9 @@ class CountedTree:
         return True
 
     def _maybe_merge(self, branch: Branch, at: int) -> None:
-        """Merges the changeable child of `branch` at position `at` with a neighbour, if it is small and both fit a page."""
+        """Merges the changeable child of `branch` at position `at` with a neighbour, if it is small and both fit a
+        page.
+        """
         page_bytes, child = self._pager.page_bytes, self._child(branch, at)
         if 4 * child.size >= page_bytes:
             return
@@ -490,8 +500,8 @@ class CountedTree:
         return [0, top.fields()], node_footprint(top.size)
 
     def encode_leaves(self, spliced: list[tuple[int, bytes]]) -> Iterator[None]:
-        """Does the part of `encode` that concerns the leaves, which is most of its work, and frees their memory. It yields
-        after the leaves of each branch. Only `encode` may be called afterwards.
+        """Does the part of `encode` that concerns the leaves, which is most of its work, and frees their memory. It
+        yields after the leaves of each branch. Only `encode` may be called afterwards.
         """
         branches = [self._top]
         while branches:
@@ -506,7 +516,9 @@ class CountedTree:
             yield
 
     def _encode_children(self, branch: Branch, spliced: list[tuple[int, bytes]]) -> int:
-        """Encodes the changed nodes below `branch` as `encode` does, and returns the quota bytes of all nodes below it."""
+        """Encodes the changed nodes below `branch` as `encode` does, and returns the quota bytes of all nodes
+        below it.
+        """
         for at, child in enumerate(branch.children):
             if child is not None and child.owner is not None:
                 below = self._encode_children(child, spliced) if isinstance(child, Branch) else 0
@@ -524,7 +536,9 @@ def empty_tree(pager: Pager) -> CountedTree:
 
 
 def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
-    """Returns the tree whose top node `CountedTree.encode` has returned as the array `encoded`. `pager` reads its pages."""
+    """Returns the tree whose top node `CountedTree.encode` has returned as the array `encoded`. `pager` reads its
+    pages.
+    """
     top = node_of(encoded[0], encoded[1])
     return CountedTree(pager, top, top.item_count())
 
@@ -542,8 +556,8 @@ def _right_keeps_page(left: TreeNode, right: TreeNode, page_bytes: int) -> bool:
 
 
 def _edge_of(branches: list[Branch], path: list[int], at: int, length: int) -> int:
-    """Returns -1 if an item is the first of its tree, 1 if it is the last, and otherwise 0. The item is at position `at`
-    among the `length` items of its leaf, to which `path` leads through `branches`.
+    """Returns -1 if an item is the first of its tree, 1 if it is the last, and otherwise 0. The item is at position
+    `at` among the `length` items of its leaf, to which `path` leads through `branches`.
     """
     if not at and not any(path):
         return -1

@@ -68,7 +68,9 @@ def id_of_root(root: bytes) -> bytes:
 
 
 def root_head_of(record: bytes | None) -> bytes:
-    """Returns the `ROOT_HEAD` of the collection in a key's stored record, or b"" if the record holds none or is None."""
+    """Returns the `ROOT_HEAD` of the collection in a key's stored record, or b"" if the record holds none or
+    is None.
+    """
     if record is None or not record[1] & COLLECTION:
         return b""
     at = value_offset(record)
@@ -76,7 +78,9 @@ def root_head_of(record: bytes | None) -> bytes:
 
 
 def pages_ever_of(root: bytes) -> int:
-    """Returns the highest page number that the collection with this encoded root has used, or 0 if it never had a page."""
+    """Returns the highest page number that the collection with this encoded root has used, or 0 if it never had
+    a page.
+    """
     number: int = ROOT_HEAD.unpack_from(root)[3]
     return number
 

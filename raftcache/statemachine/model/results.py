@@ -17,7 +17,8 @@ RESULT_OVERHEAD_BYTES: Final = 200
 class ValueType(IntEnum):
     """What a key holds: a plain value (a string, in Redis' words), or one of the collections of Redis.
 
-    The numbers are part of the formats of records and backups. The names, in lower case, are the replies of Redis' TYPE.
+    The numbers are part of the formats of records and backups. The names, in lower case, are the replies of Redis'
+    TYPE.
     """
 
     STRING = 0

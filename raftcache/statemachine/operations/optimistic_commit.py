@@ -85,7 +85,9 @@ class OptimisticCommit(Operation):
     replies: list[tuple[SessionStamp, bytes]]
     namespace: int = DEFAULT_NAMESPACE
     key_set: bytes = b""
-    """The bytes with which the namespace's `key_set_tag_of` must still begin. They are empty unless keys were listed."""
+    """The bytes with which the namespace's `key_set_tag_of` must still begin.
+    They are empty unless keys were listed.
+    """
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
         """Validates the commit's size and keys, and returns its slot.
@@ -240,7 +242,9 @@ class CheckUnchanged(Operation):
     keys.
     """
     key_set: bytes = b""
-    """The bytes with which the namespace's `key_set_tag_of` must still begin. They are empty unless keys were listed."""
+    """The bytes with which the namespace's `key_set_tag_of` must still begin.
+    They are empty unless keys were listed.
+    """
 
     @staticmethod
     def writes() -> bool:

@@ -548,7 +548,8 @@ class KeyTable:
         )
 
     def discard(self, key: bytes, namespace: int, kind: ChangeKind) -> None:
-        """Removes a key that has a record, at the current revision. `kind` tells watches why: deleted, expired or evicted.
+        """Removes a key that has a record, at the current revision. `kind` tells watches why: deleted, expired or
+        evicted.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -559,7 +560,8 @@ class KeyTable:
         )
 
     def remove(self, keys: list[bytes], namespace: int, kind: ChangeKind) -> None:
-        """Removes the stored `keys` at one new revision. Each must have a record and be listed once; they may lie in any slots.
+        """Removes the stored `keys` at one new revision. Each must have a record and be listed once; they may lie in
+        any slots.
 
         `kind` tells subscribers why.
 
@@ -698,8 +700,8 @@ class KeyTable:
     # --- Collections --------------------------------------------------------------------------------------------------
 
     def _maybe_release_pages(self, slot: int, old: bytes, new: bytes | None) -> None:
-        """Marks all pages of the collection in the record `old` as garbage, unless that collection lives on in the record
-        `new` or under another key. It takes constant time, because the leader has the pages deleted later.
+        """Marks all pages of the collection in the record `old` as garbage, unless that collection lives on in the
+        record `new` or under another key. It takes constant time, because the leader has the pages deleted later.
         """
         head = root_head_of(old)
         collection_id = id_of_root(head)

@@ -147,8 +147,8 @@ def read_allocation(data: bytes, at: int) -> tuple[QuotaAllocation, int]:
 class NamespaceStats:
     """The counters of one namespace in one shard: evictions, expirations, hits, misses, and unmet demand for quota.
 
-    `evictions`, `expirations`, `exhausted` and `creations` are replicated. The other fields are local, and start at 0 when the state
-    is loaded.
+    `evictions`, `expirations`, `exhausted` and `creations` are replicated. The other fields are local, and start at 0
+    when the state is loaded.
     """
 
     evictions: int = 0
@@ -235,8 +235,8 @@ class NamespaceTable:
         return self._usage.get(number) or NamespaceUsage()
 
     def key_set_tag_of(self, number: int) -> bytes:
-        """Returns a tag that changes whenever a key is created in the pinned namespace `number`, or removed from it. Its
-        first `CREATIONS_TAG_BYTES` change only when a key is created, and the rest is the number of stored keys.
+        """Returns a tag that changes whenever a key is created in the pinned namespace `number`, or removed from it.
+        Its first `CREATIONS_TAG_BYTES` change only when a key is created, and the rest is the number of stored keys.
         """
         stats = self.stats.get(number)
         return _KEY_SET_TAG.pack(0 if stats is None else stats.creations, self.usage(number).keys)
@@ -351,8 +351,8 @@ class NamespaceTable:
     # --- `M namespaces` -----------------------------------------------------------------------------------------------
 
     def store(self, records: Records) -> None:
-        """Writes the namespaces' settings, quota shares and counts of created, evicted and expired keys to `records`, unless all
-        still have the values of a new shard.
+        """Writes the namespaces' settings, quota shares and counts of created, evicted and expired keys to `records`,
+        unless all still have the values of a new shard.
         """
         counted = [
             (number, of)

@@ -44,7 +44,9 @@ class PageUpdate:
 
 
 class PageDeleter:
-    """Deletes pages of collections for one command, up to `pages_max` pages and `MAINTENANCE_RECORD_BYTES_MAX` bytes."""
+    """Deletes pages of collections for one command, up to `pages_max` pages and
+    `MAINTENANCE_RECORD_BYTES_MAX` bytes.
+    """
 
     def __init__(self, table: KeyTable, pages_max: int) -> None:
         self._table = table

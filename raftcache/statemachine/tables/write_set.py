@@ -150,8 +150,8 @@ class WriteSet:
         """Records for the commit that `key` holds the collection with the encoded `root`. The command must not read the
         key afterwards.
 
-        `spliced` has the number of each page that changes with its encoded splices, and `freed` the ascending numbers of
-        the pages that are no longer used.
+        `spliced` has the number of each page that changes with its encoded splices, and `freed` the ascending numbers
+        of the pages that are no longer used.
 
         Raises: `BatchTooLarge` if the command has read and written too much; `InvalidRequest` if splices do not fit.
         """

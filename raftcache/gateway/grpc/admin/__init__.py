@@ -1,5 +1,5 @@
-"""The gRPC services for operators, `AdminService` and `AuthService` of `raftcache.admin.v1`. They check the caller's right,
-convert messages, and call `node.admin`, which decides.
+"""The gRPC services for operators, `AdminService` and `AuthService` of `raftcache.admin.v1`. They check the caller's
+right, convert messages, and call `node.admin`, which decides.
 
 - `service`: finds the handler of each method, and limits the size and number of calls.
 - `rules`: the right that each method needs, and whether it is audited.

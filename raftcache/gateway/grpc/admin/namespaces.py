@@ -40,8 +40,8 @@ class NamespaceService:
         """The names of the namespaces that are created pinned if the request names no kind."""
 
     async def create_namespace(self, request: admin_pb2.CreateNamespaceRequest) -> admin_pb2.CreateNamespaceResponse:
-        """Creates a namespace (a separate key space) with the request's kind, limits, eviction policy and default TTL. It is
-        refused if the namespace exists with other settings.
+        """Creates a namespace (a separate key space) with the request's kind, limits, eviction policy and default TTL.
+        It is refused if the namespace exists with other settings.
         """
         slot = request.pinned_slot if request.HasField("pinned_slot") else None
         description = await self._admin.namespaces.create(
@@ -67,8 +67,8 @@ class NamespaceService:
         return admin_pb2.DropNamespaceResponse(description=description)
 
     async def replace_namespace(self, request: admin_pb2.ReplaceNamespaceRequest) -> admin_pb2.ReplaceNamespaceResponse:
-        """Gives the name and the settings of a namespace (a separate key space) to another one. The first keeps its keys
-        under a new name.
+        """Gives the name and the settings of a namespace (a separate key space) to another one. The first keeps its
+        keys under a new name.
         """
         description = await self._admin.namespaces.replace(
             request.name, replacement=request.replacement, old_name=request.old_name

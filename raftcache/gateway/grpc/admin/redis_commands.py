@@ -1,5 +1,5 @@
-"""The gRPC admin method that runs Redis commands. By it, `raftcache export` and `import` reach the elements of collections
-in any namespace, and without a Redis port.
+"""The gRPC admin method that runs Redis commands. By it, `raftcache export` and `import` reach the elements of
+collections in any namespace, and without a Redis port.
 """
 
 from collections.abc import Awaitable, Callable
@@ -29,7 +29,9 @@ class RedisCommandService:
     async def run_redis_commands(
         self, request: admin_pb2.RunRedisCommandsRequest, caller: AdminCaller
     ) -> admin_pb2.RunRedisCommandsResponse:
-        """Runs Redis commands on the keys of a namespace with the caller's rights, and returns their encoded replies."""
+        """Runs Redis commands on the keys of a namespace with the caller's rights, and returns their
+        encoded replies.
+        """
         commands = request.commands
         if len(commands) > COMMANDS_MAX or sum(len(each.arguments) for each in commands) > ARGUMENTS_MAX:
             raise BatchTooLarge(

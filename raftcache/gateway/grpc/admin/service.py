@@ -126,8 +126,8 @@ class _AdminMethod:
 def admin_methods(
     admin: ClusterAdmin, gateway: Gateway, run_redis: RedisRunner | None = None
 ) -> dict[str, AwaitedMethod]:
-    """Returns the handler of every method in `admin.proto` and `auth.proto`, by its full gRPC path. Without `run_redis`,
-    `RunRedisCommands` is refused.
+    """Returns the handler of every method in `admin.proto` and `auth.proto`, by its full gRPC path. Without
+    `run_redis`, `RunRedisCommands` is refused.
     """
     services = (
         ClusterService(admin, gateway),

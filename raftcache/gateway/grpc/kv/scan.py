@@ -16,8 +16,8 @@ Rules of this file:
 - A page token holds a start key and refers to no server state, so any node can continue the scan. The token of a count
   has one start key per unfinished shard, because a count returns no keys to merge by.
 - Start keys and the horizon are stored keys, which differ from long keys (`statemachine/model/long_keys.py`).
-- A scan shows only the keys that its user may read. Each shard is asked for one contiguous part of them, so no other key
-  is read, counted or put into a token. A token is not trusted: its start keys are limited in the same way.
+- A scan shows only the keys that its user may read. Each shard is asked for one contiguous part of them, so no other
+  key is read, counted or put into a token. A token is not trusted: its start keys are limited in the same way.
 
 Caveat: the shards are those in this node's shard map. A map that is older than a split would miss the new shard, so
 splits will have to make scans notice that.

@@ -13,7 +13,8 @@ Rules of this file:
   caller; writes that arrive meanwhile wait for its reply.
 
 The order is by slot, not by key, because a transaction has several keys but one slot. With 16,384 slots, unrelated keys
-rarely wait for each other. A pinned namespace has one slot, so all its operations take effect in order, as in one Redis.
+rarely wait for each other. A pinned namespace has one slot, so all its operations take effect in order, as in one
+Redis.
 """
 
 from collections import deque

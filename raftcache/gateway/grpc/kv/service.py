@@ -313,8 +313,8 @@ class _UnaryHandler:
 
     def _shard_map(self, call: GrpcCall, deadline_ns: int) -> None:
         """Responds to a `ShardMap` call, by which clients learn each shard's slots and leader and the nodes' addresses,
-        and the slot of their namespace if it is pinned. The response comes from this node's routing table, and is cached
-        until that changes.
+        and the slot of their namespace if it is pinned. The response comes from this node's routing table, and is
+        cached until that changes.
         """
         gateway = self._gateway
         name = parse(shard_map_pb2.ShardMapRequest.FromString, call.message).namespace

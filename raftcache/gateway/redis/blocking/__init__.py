@@ -7,8 +7,8 @@
           ▼                   │                                      ▼
     `WaiterFeed` ─────────────┴─ waiters added and removed ──► `WaiterRegistry`
 
-Only an attempt takes an element. A wake-up is a hint, so neither a lost nor a needless one can lose or repeat an element.
-The client's node knows all its waiters, and tells them to each new leader.
+Only an attempt takes an element. A wake-up is a hint, so neither a lost nor a needless one can lose or repeat an
+element. The client's node knows all its waiters, and tells them to each new leader.
 
 - `blocked_clients`: runs a blocking command as a series of attempts, and ends it at its timeout.
 - `feed`: keeps one shard's leader informed of this node's waiters, and receives their wake-ups.

@@ -195,7 +195,9 @@ class _Blocked(BlockingCommand):
         return attempt
 
     def _keeps_waiting(self) -> bool:
-        """Decides what follows an attempt without effect. Returns True if the client is to wait, and otherwise replies."""
+        """Decides what follows an attempt without effect.
+        Returns True if the client is to wait, and otherwise replies.
+        """
         now_ns = self._owner.env.gateway.clock.monotonic_ns()
         if self.ending is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
             self._finish(NULL_ARRAY if self.ending is None else self.ending)
@@ -216,8 +218,8 @@ class _Blocked(BlockingCommand):
         self.client.charge(change * WAITED_KEY_BYTES * len(self.call.keys))
 
     def sleep(self) -> None:
-        """Adds the client to the feed of the shard that now stores its keys, unless it is asleep there already. If there is
-        no such shard, it makes an attempt, which creates the database or reports the reason.
+        """Adds the client to the feed of the shard that now stores its keys, unless it is asleep there already. If
+        there is no such shard, it makes an attempt, which creates the database or reports the reason.
         """
         routes, key = self._owner.env.gateway.routes, self.call.keys[0]
         try:
@@ -254,8 +256,8 @@ class _Blocked(BlockingCommand):
             env.loop.call_later(left_ns / NS_PER_SECOND, partial(self.end, NULL_ARRAY))
 
     def end(self, reply: object) -> None:
-        """Ends the command with `reply`, unless it has ended. An attempt that may remove an element is awaited first, and
-        its element is the reply if it finds one.
+        """Ends the command with `reply`, unless it has ended. An attempt that may remove an element is awaited first,
+        and its element is the reply if it finds one.
         """
         if self.client.blocking is not self:
             return
@@ -312,8 +314,8 @@ class BlockedClients:
         self._ticking = False
 
     def start(self, client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply) -> None:
-        """Starts the validated blocking command `call`, which waits as `wait` says. Its reply goes to `pending`. No other
-        command of `client` may run until then.
+        """Starts the validated blocking command `call`, which waits as `wait` says. Its reply goes to `pending`. No
+        other command of `client` may run until then.
         """
         blocked = _Blocked(self, client, call, wait, pending)
         client.blocking = blocked
@@ -403,8 +405,8 @@ class BlockedClients:
         self.env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Sets the timers of the timeouts that are nearly due, and follows changes of leaders and of the cluster metadata,
-        such as a flush. It repeats while there is anything to watch.
+        """Sets the timers of the timeouts that are nearly due, and follows changes of leaders and of the cluster
+        metadata, such as a flush. It repeats while there is anything to watch.
         """
         self._ticking = False
         if not (self._waiting or self._timeouts or self._feeds):

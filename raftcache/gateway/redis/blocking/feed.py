@@ -25,21 +25,21 @@ from raftcache.ids import NodeId, ShardId
 
 UPDATE_WAITERS_MAX: Final = 512
 UPDATE_BYTES: Final = 64 << 10
-"""An update takes no further waiter once its keys have this much memory, because the leader applies it in one step. That
-is about a thousand short keys.
+"""An update takes no further waiter once its keys have this much memory, because the leader applies it in one step.
+That is about a thousand short keys.
 """
 
 
 class WaiterFeed:
-    """The blocked clients of this node that wait for keys of one shard. It sends each change to the shard's leader, and all
-    of them again to a new one.
+    """The blocked clients of this node that wait for keys of one shard. It sends each change to the shard's leader, and
+    all of them again to a new one.
     """
 
     def __init__(self, env: RedisEnv, shard: ShardId) -> None:
         self.shard = shard
         self.woken: deque[int] = deque()
-        """The ids of the waiters that the leader has woken, oldest first. The owner takes them from here, and must later
-        `add` or `remove` each.
+        """The ids of the waiters that the leader has woken, oldest first. The owner takes them from here, and must
+        later `add` or `remove` each.
         """
         self.attempts = 0
         """The number of woken clients whose attempts are in flight. The owner counts them."""
@@ -63,8 +63,8 @@ class WaiterFeed:
         self._begin_series(env.gateway.clock.monotonic_ns())
 
     def add(self, waiter: KeyWaiter, since_ns: int) -> None:
-        """Asks the leader to wake `waiter`, which has waited since the monotonic time `since_ns`. It may have been added
-        and woken before.
+        """Asks the leader to wake `waiter`, which has waited since the monotonic time `since_ns`. It may have been
+        added and woken before.
         """
         self._waiters[waiter.id] = (waiter, since_ns)
         self._asleep.add(waiter.id)
@@ -107,8 +107,8 @@ class WaiterFeed:
                 self._env.schedule()
 
     def tick(self, now_ns: int) -> bool:
-        """Begins a new series if the last one has failed or the shard has a new leader. Returns False if the feed has had
-        no waiters for a while, and is to be discarded. Raises: `Unavailable` if this node belongs to no cluster.
+        """Begins a new series if the last one has failed or the shard has a new leader. Returns False if the feed has
+        had no waiters for a while, and is to be discarded. Raises: `Unavailable` if this node belongs to no cluster.
         """
         if self._waiters:
             self._used_ns = now_ns

@@ -32,13 +32,15 @@ from raftcache.node.relay import RelayCallback
 from raftcache.statemachine.collections.collection import length_of_root
 
 SWEPT_KEYS_MAX: Final = 32
-"""How many keys with waiters each tick looks at, in turn. That finds the rare writes which no Redis command reports, such
-as a commit that is applied after its deadline.
+"""How many keys with waiters each tick looks at, in turn. That finds the rare writes which no Redis command reports,
+such as a commit that is applied after its deadline.
 """
 
 
 class _NodeWaiters:
-    """The blocked clients of one node that wait for keys of one shard, with the state of that node's series of updates."""
+    """The blocked clients of one node that wait for keys of one shard, with the state of that node's series
+    of updates.
+    """
 
     def __init__(self, series: int) -> None:
         self.series = series
@@ -194,7 +196,9 @@ class _ShardWaiters:
 
 
 def _release_claim(registration: _Registration, affected: dict[_KeyQueue, None]) -> None:
-    """Stops expecting that a woken client takes elements of the key that woke it, and adds that key's queue to `affected`."""
+    """Stops expecting that a woken client takes elements of the key that woke it, and adds that key's queue to
+    `affected`.
+    """
     queue = registration.claimed
     if queue is not None:
         queue.claimed_count -= registration.count
@@ -203,8 +207,8 @@ def _release_claim(registration: _Registration, affected: dict[_KeyQueue, None])
 
 
 class WaiterRegistry:
-    """Knows the blocked Redis clients of all nodes that wait for keys of the shards which this node leads, and wakes them
-    in the order in which they began to wait.
+    """Knows the blocked Redis clients of all nodes that wait for keys of the shards which this node leads, and wakes
+    them in the order in which they began to wait.
     """
 
     def __init__(self, env: RedisEnv) -> None:
@@ -213,8 +217,8 @@ class WaiterRegistry:
         self._ticking = False
 
     def on_update(self, message: bytes, done: RelayCallback) -> None:
-        """Accepts an encoded `WaiterUpdate` from some node. `done` later gets the ids of that node's woken waiters, or an
-        error, after which the node must begin a new series.
+        """Accepts an encoded `WaiterUpdate` from some node. `done` later gets the ids of that node's woken waiters, or
+        an error, after which the node must begin a new series.
         """
         update, now_ns = decode_update(message), self._env.gateway.clock.monotonic_ns()
         try:
@@ -240,7 +244,9 @@ class WaiterRegistry:
         shard.send_wake_ups(now_ns)
 
     def on_written(self, shard_id: ShardId, namespace: int, keys: set[bytes]) -> None:
-        """Wakes the clients that wait for `keys`, which a commit of this node as the shard's leader has just written."""
+        """Wakes the clients that wait for `keys`, which a commit of this node as the shard's leader has
+        just written.
+        """
         shard = self._shards.get(shard_id)
         if shard is None:
             return
@@ -274,7 +280,9 @@ class WaiterRegistry:
             self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Answers the updates that were held for `HOLD_NS`, and drops the waiters of silent nodes and of ended terms."""
+        """Answers the updates that were held for `HOLD_NS`, and drops the waiters of silent nodes and of
+        ended terms.
+        """
         self._ticking = False
         self._keep_ticking()
         now_ns = self._env.gateway.clock.monotonic_ns()

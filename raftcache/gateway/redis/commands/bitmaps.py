@@ -108,7 +108,9 @@ def _parse_unit(words: list[bytes]) -> int:
 
 
 def _bit_range(value: bytes, first: int, last: int, unit_bits: int) -> tuple[int, int]:
-    """Converts two inclusive positions in `value`, of which negative ones count from the end, to the bits `[lo, hi)`."""
+    """Converts two inclusive positions in `value`, of which negative ones count from the end, to the bits
+    `[lo, hi)`.
+    """
     size = 8 * len(value) // unit_bits
     first, last = (max(0, size + at) if at < 0 else at for at in (first, last))
     lo = min(first, size)
@@ -282,7 +284,9 @@ def _check_bitfield(arguments: list[bytes], limits: KvLimits) -> None:
 
 
 def _bitfield(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs BITFIELD, which reads, sets and increments integers of any width within a value, and returns their results."""
+    """Runs BITFIELD, which reads, sets and increments integers of any width within a value, and returns
+    their results.
+    """
     return _run_fields(view, arguments[1], _parse_fields(arguments))
 
 

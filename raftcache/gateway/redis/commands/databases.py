@@ -50,8 +50,8 @@ class DatabaseChange:
         change: Callable[[NamespaceList], NamespaceList],
         done: Callable[[object], None],
     ) -> None:
-        """Prepares to apply `change`, which may be called several times, to the list of namespaces. It concerns those in
-        `names`. `done` gets "OK" or an error, by `redis.deadline_ms`.
+        """Prepares to apply `change`, which may be called several times, to the list of namespaces. It concerns those
+        in `names`. `done` gets "OK" or an error, by `redis.deadline_ms`.
         """
         self._env = services.env
         self._catalog = services.databases.catalog

@@ -166,7 +166,9 @@ def _tau(share: float) -> float:
 
 
 def _pfadd(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs PFADD, which adds elements to a HyperLogLog. Returns 1 if that has created or changed it, and otherwise 0."""
+    """Runs PFADD, which adds elements to a HyperLogLog.
+    Returns 1 if that has created or changed it, and otherwise 0.
+    """
     key, elements = arguments[1], arguments[2:]
     old = _union(view, [key], counted=False)
     view.meter.count_scan(_SLOWDOWN * (sum(map(len, elements)) + 32 * len(elements)))

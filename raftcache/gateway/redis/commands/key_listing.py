@@ -113,8 +113,8 @@ class _Listing:
         return True
 
     def add_by_cursor(self) -> Generator[None, None, int]:
-        """Adds the next keys from the cursor on, and returns the cursor behind them, or 0 at the end. For a user who may
-        read only some keys, those are all keys of the next `SCAN_WINDOW_SLOTS` slots.
+        """Adds the next keys from the cursor on, and returns the cursor behind them, or 0 at the end. For a user who
+        may read only some keys, those are all keys of the next `SCAN_WINDOW_SLOTS` slots.
         """
         options, keys = self._options, []
         lo = reached = min(max(1, options.cursor), CURSOR_END)

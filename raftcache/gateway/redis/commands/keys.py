@@ -198,7 +198,9 @@ def _memory_usage(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _object_encoding(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs OBJECT ENCODING. Returns the name of Redis' general encoding for the key's type, or nil if the key is absent."""
+    """Runs OBJECT ENCODING. Returns the name of Redis' general encoding for the key's type, or nil if the key is
+    absent.
+    """
     item = view.look_up(arguments[2])
     return None if item is None else _ENCODINGS[item.value_type]
 

@@ -204,8 +204,8 @@ def _filtered_scan_rounds(client: RedisClient, options: ScanOptions) -> FanoutRo
 
 def _scan_window_rounds(client: RedisClient, options: ScanOptions) -> FanoutRounds:
     """Runs one SCAN for a user who may read only some keys. It reads from the cursor on until it has passed COUNT
-    readable keys or `SCAN_WINDOW_SLOTS` slots, and returns the reply with those that `options` select. The new cursor is
-    just behind a readable key or at the start of a slot, so it reveals nothing of other keys.
+    readable keys or `SCAN_WINDOW_SLOTS` slots, and returns the reply with those that `options` select. The new cursor
+    is just behind a readable key or at the start of a slot, so it reveals nothing of other keys.
     """
     cursor, pattern, count = options.cursor, options.pattern, min(options.count, SCAN_PAGES_MAX * PAGE_KEYS_MAX)
     namespace, ranges, found = _namespace(client), _remaining_ranges(client, cursor), _FoundKeys(client)

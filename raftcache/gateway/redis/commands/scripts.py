@@ -133,8 +133,8 @@ class _ScriptBridge:
         return True
 
     def _call(self, arguments: list[bytes], protocol: int) -> object:
-        """Runs one `redis.call` of the script, and returns its reply or its `CommandError`. `protocol` is the RESP version
-        in which the script gets its replies. Of a long command it runs only the first step, as `_step` does.
+        """Runs one `redis.call` of the script, and returns its reply or its `CommandError`. `protocol` is the RESP
+        version in which the script gets its replies. Of a long command it runs only the first step, as `_step` does.
         """
         self._view.protocol = protocol
         try:
@@ -145,8 +145,8 @@ class _ScriptBridge:
         return self._step(reply.steps) if isinstance(reply, SteppedReply) else reply
 
     def _step(self, steps: Steps) -> object:
-        """Runs one step of a long command. If that ends the command, it returns the reply or the `CommandError`. Otherwise
-        it keeps `steps` in `_steps`, and returns None.
+        """Runs one step of a long command. If that ends the command, it returns the reply or the `CommandError`.
+        Otherwise it keeps `steps` in `_steps`, and returns None.
         """
         self._steps = None
         try:

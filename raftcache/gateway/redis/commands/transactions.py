@@ -12,8 +12,8 @@ Rules of this file:
 - After a WATCH that failed where Redis' would not, EXEC does nothing, because the client may not have waited for the
   error. If a retry may succeed, EXEC replies nil, as for a changed key. Otherwise it replies EXECABORT, so that the
   client does not retry for ever.
-- EXEC checks the user's rights again, because a revocation, a SELECT or an AUTH may have come in between. As in Redis, a
-  command that is no longer allowed gets NOPERM, and the others run.
+- EXEC checks the user's rights again, because a revocation, a SELECT or an AUTH may have come in between. As in Redis,
+  a command that is no longer allowed gets NOPERM, and the others run.
 
 Caveat: WATCH misses a TTL that was changed and changed back, and an absent key whose creation and deletion are both
 concurrent with the EXEC, or take effect together, as in one script or pipeline.
@@ -79,8 +79,8 @@ class _RunningExec:
         self._reply_limit = RedisReplyLimit(client.env.gateway.settings.batch_reply_bytes_max)
         self._watched = transaction.watched
         self._lists_at_leader = transaction.has_key_commands or bool(transaction.watched)
-        """Whether KEYS, SCAN and DBSIZE of a pinned database run with the commands on keys. Without any, they run as they
-        do outside MULTI, where they can handle more keys.
+        """Whether KEYS, SCAN and DBSIZE of a pinned database run with the commands on keys. Without any, they run as
+        they do outside MULTI, where they can handle more keys.
         """
         self._watches_pinned = transaction.watched_slot == WHOLE_DATABASE
         self._held_bytes = transaction.held_bytes

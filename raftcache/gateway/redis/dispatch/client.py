@@ -1,8 +1,8 @@
 """Starts the commands of one Redis client, and returns their replies in the order of the commands.
 
 Commands on keys run concurrently, as far as `slot_queues` allows. Every other command, and every blocking one, runs
-exclusively: it waits for the replies of the earlier commands, and later commands wait for its reply. So it may change the
-client's state, and it sees the effect of every earlier command.
+exclusively: it waits for the replies of the earlier commands, and later commands wait for its reply. So it may change
+the client's state, and it sees the effect of every earlier command.
 
 A command with many arguments is started in steps, and later commands wait for its reply too.
 
@@ -190,8 +190,8 @@ class RedisClient(ClientState):
                 self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), self.namespace)
 
     def interrupt_blocking(self) -> None:
-        """Ends the client's blocking command, if it has one, because the client has hung up or the node stops. The latter
-        gives it nil. A client that has hung up gets no reply, and its later commands are dropped, as in Redis.
+        """Ends the client's blocking command, if it has one, because the client has hung up or the node stops. The
+        latter gives it nil. A client that has hung up gets no reply, and its later commands are dropped, as in Redis.
         """
         blocking = self.blocking
         if blocking is not None:

@@ -9,11 +9,11 @@ from raftcache.node.admin.peer_client import wait_for_callback
 
 
 async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list[bytes]:
-    """Runs commands on keys in the namespace of the new `client`, atomically within each slot, and returns their encoded
-    replies. They continue if the caller is cancelled.
+    """Runs commands on keys in the namespace of the new `client`, atomically within each slot, and returns their
+    encoded replies. They continue if the caller is cancelled.
 
-    Raises: `InvalidRequest`, `PermissionDenied` or `NamespaceNotFound` before anything has run. If all keys are in one slot,
-    it also raises the error with which that slot's commands have failed together.
+    Raises: `InvalidRequest`, `PermissionDenied` or `NamespaceNotFound` before anything has run. If all keys are in one
+    slot, it also raises the error with which that slot's commands have failed together.
     """
     pinned = bool(client.services.databases.is_pinned(client.namespace))
     try:

@@ -74,7 +74,9 @@ RIGHTS_VALID_NS: Final[int] = NS_PER_SECOND
 thousands of slots can wait for minutes.
 """
 OTHER_KIND: Final = {"redis": "other kind"}
-"""The metadata of the error for a request that was made for a pinned database and finds a sharded one, or the reverse."""
+"""The metadata of the error for a request that was made for a pinned database and finds a sharded one, or
+the reverse.
+"""
 
 
 class _PutGroup:
@@ -228,8 +230,8 @@ class Dispatcher:
             slot_request.operation = operation
 
     def _send_reads(self, merged: SlotRequest, parts: list[SlotRequest], shard: ShardId) -> bool:
-        """Sends the `parts` of a merged request that only reads as one operation each, and returns True. It returns False
-        and sends nothing unless each has such a fast path, and that has not been tried yet.
+        """Sends the `parts` of a merged request that only reads as one operation each, and returns True. It returns
+        False and sends nothing unless each has such a fast path, and that has not been tried yet.
         """
         if merged.reads_failed:
             return False
@@ -442,7 +444,9 @@ class Dispatcher:
             self._write_queues[slot_request.session.shard, slot_request.small_reply].record_reply_size(size)
 
     def _on_reads_done(self, group: _ReadGroup) -> None:
-        """Completes a merged request whose reads all have their results, or sends it to the leader if they cannot be used."""
+        """Completes a merged request whose reads all have their results, or sends it to the leader if they cannot be
+        used.
+        """
         results: list[GetResult] = []
         for attempt in group.attempts:
             result = group.results[attempt]

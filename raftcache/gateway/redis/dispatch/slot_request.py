@@ -115,8 +115,8 @@ class SlotRequest:
         deadline.
         """
         self.blocking = False
-        """Whether the request is an attempt of a blocking command such as BLPOP. It is then repeated only while it is in
-        doubt, but beyond its deadline, until it `is_withdrawn`.
+        """Whether the request is an attempt of a blocking command such as BLPOP. It is then repeated only while it is
+        in doubt, but beyond its deadline, until it `is_withdrawn`.
         """
 
         # The dispatcher sets these.

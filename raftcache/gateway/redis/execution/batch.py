@@ -40,8 +40,8 @@ BATCH_BYTES: Final = 1 << 20
 `limits.transaction_bytes_max`.
 """
 BATCH_KEYS: Final = 1024
-"""A batch starts no further call once it has read and changed this many keys and pages, because every replica applies its commit
-in one step.
+"""A batch starts no further call once it has read and changed this many keys and pages, because every replica applies
+its commit in one step.
 """
 ENCODED_AT_ONCE_MAX: Final = 64
 """The most changed pages of collections that a batch encodes without a pause, which takes about a millisecond."""
@@ -64,7 +64,9 @@ class CallBatch:
         self.writes = first.stamp is not None
         """Whether the Redis commands in this batch may write."""
         self.holds_slot = holds_slot
-        """Whether `queue` is the slot's queue, whose calls wait for this batch. A call that only reads first runs beside it."""
+        """Whether `queue` is the slot's queue, whose calls wait for this batch. A call that only reads first runs
+        beside it.
+        """
         self.queue = queue
         """The calls that wait for a later batch of the slot, oldest first."""
         self.unfinished: deque[RunningCall] = deque()
@@ -140,8 +142,8 @@ class CallBatch:
         self.finished, self.view, self._preparation = [], None, None
 
     def prepare_commit(self, view: BatchView, budget: TimeBudget) -> bool:
-        """Encodes the pages that the finished calls have changed, if they are many, until `budget` is spent. Returns whether
-        the rest is little enough for `final_operation`. No further call may run afterwards.
+        """Encodes the pages that the finished calls have changed, if they are many, until `budget` is spent. Returns
+        whether the rest is little enough for `final_operation`. No further call may run afterwards.
         """
         if self._changed_pages <= ENCODED_AT_ONCE_MAX:
             return True
@@ -166,8 +168,9 @@ class CallBatch:
     def commit_of(
         self, seen: list[tuple[bytes, bytes]], changes: list[KeyOperation], *, stamped: bool, key_set: bytes = b""
     ) -> OptimisticCommit:
-        """Returns the commit that applies `changes` if the keys in `seen` still have their version tags, and the tag
-        of the namespace's set of keys still begins with `key_set`. If it is `stamped`, it also carries the session stamp and the response of each finished call.
+        """Returns the commit that applies `changes` if the keys in `seen` still have their version tags, and the tag of
+        the namespace's set of keys still begins with `key_set`. If it is `stamped`, it also carries the session stamp
+        and the response of each finished call.
 
         If no change adds data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.
         """

@@ -1,7 +1,7 @@
 """Reads the pages of collections for the Redis commands of one leader call, and counts what they cost.
 
-The leader's state may advance while commands run. A page is therefore returned only if its collection is still the version
-that the commands began with, so that they never see a mix of two versions.
+The leader's state may advance while commands run. A page is therefore returned only if its collection is still the
+version that the commands began with, so that they never see a mix of two versions.
 """
 
 from typing import Final
@@ -21,13 +21,13 @@ executor then runs them again.
 
 
 class CollectionPages(PageSource):
-    """The stored pages of one version of a collection, as one list of Redis commands (a `LeaderCall`) reads them from the
-    leader's state machine. It counts the cost of reading and changing them in `meter`.
+    """The stored pages of one version of a collection, as one list of Redis commands (a `LeaderCall`) reads them from
+    the leader's state machine. It counts the cost of reading and changing them in `meter`.
     """
 
     def __init__(self, reader: LeaderReader, call: LeaderCall, meter: CostMeter, stored: KeyEntry | None) -> None:
-        """Prepares to read the pages of the collection that `reader` has returned as `stored`. For a new collection, which
-        has no stored pages, that is None.
+        """Prepares to read the pages of the collection that `reader` has returned as `stored`. For a new collection,
+        which has no stored pages, that is None.
         """
         self.stored = stored
         self._reader = reader
@@ -38,8 +38,8 @@ class CollectionPages(PageSource):
     def read_page(self, number: int) -> bytes:
         """Returns the stored page with this number.
 
-        Raises: `Overloaded` with the metadata `STALE_COLLECTION` if the collection has changed; another `RaftCacheError`
-        beyond a limit, or if this node no longer leads.
+        Raises: `Overloaded` with the metadata `STALE_COLLECTION` if the collection has changed; another
+        `RaftCacheError` beyond a limit, or if this node no longer leads.
         """
         stored = self.stored
         assert stored is not None, f"a new collection has no page {number}"

@@ -4,8 +4,9 @@ A command on keys has a function `run`. It is the command's only implementation,
 scripts. Any other command has a function `serve`, which runs on the node to which the client is connected. Both get the
 arguments with the command's name first, and return a reply (see `replies`).
 
-A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `run` that takes
-longer is a generator, wrapped by `in_steps`. A `serve` that takes longer returns `Pacer.deferred_reply`. The module `limits` bounds all other costs.
+A call of `run` or `serve` blocks the event loop, and must take at most a few microseconds per argument. A `run` that
+takes longer is a generator, wrapped by `in_steps`. A `serve` that takes longer returns `Pacer.deferred_reply`. The
+module `limits` bounds all other costs.
 """
 
 import re
@@ -45,8 +46,8 @@ function.
 """
 
 WHOLE_DATABASE: Final[Slot] = SHARD_WIDE
-"""What the client's node takes for the slot of every key of a pinned database. The real slot changes with each flush, so
-it is looked up only when a request is sent.
+"""What the client's node takes for the slot of every key of a pinned database. The real slot changes with each flush,
+so it is looked up only when a request is sent.
 """
 
 READ: Final = 1
@@ -131,9 +132,9 @@ class DeferredReply:
 
 @dataclass(slots=True)
 class SteppedReply:
-    """What a Redis command on keys returns if its work may take long. The caller runs the generator `steps`, which yields
-    at least every 100 microseconds, and returns the reply or raises its `CommandError`. No other command of the batch
-    runs meanwhile.
+    """What a Redis command on keys returns if its work may take long. The caller runs the generator `steps`, which
+    yields at least every 100 microseconds, and returns the reply or raises its `CommandError`. No other command of the
+    batch runs meanwhile.
     """
 
     steps: Steps
@@ -141,16 +142,16 @@ class SteppedReply:
 
 @dataclass(slots=True)
 class Wait:
-    """How one call of a blocking Redis command waits. While its reply is nil, it is repeated whenever one of its keys holds
-    something of `value_type` for it. In a transaction or a script it runs only once.
+    """How one call of a blocking Redis command waits. While its reply is nil, it is repeated whenever one of its keys
+    holds something of `value_type` for it. In a transaction or a script it runs only once.
     """
 
     value_type: ValueType
     timeout_ms: int
     """The time after which the client gets a nil array, or 0 if it waits for ever."""
     count: int = 1
-    """The most elements that the command removes. With 0 it is repeated after every write to one of its keys, and must call
-    `SlotView.wait_for_writes` when it finds nothing.
+    """The most elements that the command removes. With 0 it is repeated after every write to one of its keys, and must
+    call `SlotView.wait_for_writes` when it finds nothing.
     """
     first_key_only: bool = False
     """Whether the command waits only for its first key, because the others are destinations."""
@@ -215,8 +216,8 @@ class RedisCommand(Generic[AnyClient]):
         the option GET does for SET.
         """
         self.reads_any_key_if = reads_any_key_if
-        """An optional function that returns whether the given arguments make the command read keys that they do not name,
-        as a pattern of SORT does. The user must then be allowed to read all keys.
+        """An optional function that returns whether the given arguments make the command read keys that they do not
+        name, as a pattern of SORT does. The user must then be allowed to read all keys.
         """
         self.run = run
         """Executes the command on the keys of one slot, and returns its reply."""
@@ -253,8 +254,8 @@ class RedisCommand(Generic[AnyClient]):
         `STEP_ARGUMENTS_MAX`.
         """
         self.arguments_max: int = CALL_ARGUMENTS_MAX if bulk else STEP_ARGUMENTS_MAX
-        """The most arguments of a command that is not `paced`. One that is declared as `bulk`, such as SADD, may have more
-        than others, because it has few keys and runs in steps.
+        """The most arguments of a command that is not `paced`. One that is declared as `bulk`, such as SADD, may have
+        more than others, because it has few keys and runs in steps.
         """
         self.subcommands: dict[bytes, RedisCommand[AnyClient]] = {}
 

@@ -16,8 +16,8 @@ Rules of this file:
 - A command may return a `DeferredReply`, as a script does.
 - A `RaftCacheError` from a command, raised or deferred, fails its call at once, and no other. Only Redis' own errors
   become replies.
-- A batch pauses between two commands, or between the steps of a long one, when the time budget of the event-loop iteration is spent. The `CostMeter` of each
-  call limits that call's memory and total work.
+- A batch pauses between two commands, or between the steps of a long one, when the time budget of the event-loop
+  iteration is spent. The `CostMeter` of each call limits that call's memory and total work.
 - Errors go back to the node that sent the call, which decides whether to retry.
 """
 
@@ -98,7 +98,9 @@ class LeaderExecutor:
         self._schedule = schedule
         self._on_bug = on_bug
         self.on_written: Callable[[ShardId, int, set[bytes]], None] | None = None
-        """A callback that gets the shard, the namespace and the keys to which each successful commit has given values."""
+        """A callback that gets the shard, the namespace and the keys to which each successful commit has
+        given values.
+        """
         self._queues: dict[tuple[int, int, int], deque[RunningCall]] = {}
         """The calls that wait for a batch, by shard, slot and namespace. A queue exists, perhaps empty,
         for as long as it has a batch in progress.

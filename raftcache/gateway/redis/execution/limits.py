@@ -26,8 +26,9 @@ sorted set of any size, and each replica applies it in about a tenth of a second
 """
 
 PAGE_READ_COST_BYTES: Final = 7 << 10
-"""What reading one page of a collection counts for against `COPIED_BYTES_MAX`, in addition to its length. So a call reads
-at most about 130,000 pages. That takes 2 to 3 seconds, and its refusal comes before the default `redis.deadline_ms`.
+"""What reading one page of a collection counts for against `COPIED_BYTES_MAX`, in addition to its length. So a call
+reads at most about 130,000 pages. That takes 2 to 3 seconds, and its refusal comes before the default
+`redis.deadline_ms`.
 """
 
 KEPT_ITEM_BYTES: Final = 96
@@ -109,14 +110,14 @@ class CostMeter:
         self._read_bytes -= size
 
     def count_page_read(self, size: int) -> None:
-        """Counts the work of reading a collection's page of `size` bytes, which is not kept. Raises: `BatchTooLarge` if the
-        commands have done too much work.
+        """Counts the work of reading a collection's page of `size` bytes, which is not kept. Raises: `BatchTooLarge` if
+        the commands have done too much work.
         """
         self._count_copy(PAGE_READ_COST_BYTES + size)
 
     def count_kept_page(self, size: int, items: int) -> None:
-        """Counts a collection's page of `size` bytes with that many `items`, which stays in memory both as it is stored and
-        decoded. Raises: `BatchTooLarge` or `Overloaded` beyond a limit.
+        """Counts a collection's page of `size` bytes with that many `items`, which stays in memory both as it is stored
+        and decoded. Raises: `BatchTooLarge` or `Overloaded` beyond a limit.
         """
         self._decoded_bytes += size + KEPT_ITEM_BYTES * items
         self.count_read(size)

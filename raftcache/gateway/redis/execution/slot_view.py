@@ -130,8 +130,8 @@ class BatchView:
         self.written: set[bytes] = set()
         """The changed keys that got a new value, and not just a new TTL."""
         self.key_set = b""
-        """The start of the tag of the namespace's set of keys on which the replies of the calls depend, or b"" if no call
-        has listed or counted keys.
+        """The start of the tag of the namespace's set of keys on which the replies of the calls depend, or b"" if no
+        call has listed or counted keys.
         """
         self._whole_key_set = b""
         self.grows = False
@@ -144,16 +144,16 @@ class BatchView:
         return [(key, version_tag_of(entry)) for key, entry in self.stored.items()]
 
     def require_key_set(self, *, with_count: bool) -> int:
-        """Makes it a condition of the commit that no key is created in the pinned namespace and, `with_count`, that none
-        is removed. Returns the number of keys that the shard stored when this was first called.
+        """Makes it a condition of the commit that no key is created in the pinned namespace and, `with_count`, that
+        none is removed. Returns the number of keys that the shard stored when this was first called.
         """
         tag = self._whole_key_set = self._whole_key_set or self.reader.key_set_tag(self.namespace)
         self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
         return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
 
     def prepare_changes(self) -> Generator[None, None, None]:
-        """Does most of the work of `changes` for large changes of collections, and yields between short steps. No call may
-        run afterwards.
+        """Does most of the work of `changes` for large changes of collections, and yields between short steps. No call
+        may run afterwards.
         """
         for key, item in self.changed.items():
             if item is not None and item.collection is not None and key in self.written:
@@ -202,8 +202,8 @@ class SlotView:
         self.position = 0
         """The position in `call` of the command that is running."""
         self.protocol = call.protocol
-        """The RESP version in which the reply of the running command will be encoded. For a command that a script calls,
-        that is the script's version and not the client's.
+        """The RESP version in which the reply of the running command will be encoded. For a command that a script
+        calls, that is the script's version and not the client's.
         """
         self.random = batch.reader.random
         self.lookahead = batch.lookahead
@@ -262,8 +262,8 @@ class SlotView:
         return item
 
     def _own_collection(self, key: bytes, changed: Collection | None) -> Collection:
-        """Returns the collection under `key` in a form that these commands may change. `changed` is that collection as an
-        earlier call of the batch has left it, or None if it is as the shard stores it.
+        """Returns the collection under `key` in a form that these commands may change. `changed` is that collection as
+        an earlier call of the batch has left it, or None if it is as the shard stores it.
         """
         if changed is not None:
             earlier = changed.pager.source
@@ -411,7 +411,8 @@ class SlotView:
     def put(self, key: bytes, value: bytes, expiry: KeyExpiry | None = None) -> None:
         """Sets the key's value in this view. Without `expiry`, the key keeps its TTL.
 
-        Raises: `InvalidRequest` for a key or value that cannot be stored; `BatchTooLarge` or `Overloaded` beyond a limit.
+        Raises: `InvalidRequest` for a key or value that cannot be stored; `BatchTooLarge` or `Overloaded` beyond a
+        limit.
         """
         check_value(value, self.limits)
         if expiry is None:
@@ -462,8 +463,8 @@ class SlotView:
 
     def wait_for_writes(self, last_arguments: list[bytes]) -> None:
         """Notes that a blocking command which removes nothing has found nothing. It is repeated once one of its keys is
-        written after this view was read, with `last_arguments` in place of as many of its last arguments. In a transaction
-        or a script that has no effect.
+        written after this view was read, with `last_arguments` in place of as many of its last arguments. In a
+        transaction or a script that has no effect.
         """
         if self.call.stamp is None:
             self.wait_hint = [b"%d" % self._batch.reader.revision, *last_arguments]

@@ -55,8 +55,8 @@ class ScriptRun:
     deadline_ns: int
     """The monotonic time after which the script is not started or, if it runs, is told to abort."""
     respond: Callable[[list[bytes]], list[bytes] | None]
-    """Returns the response to a request of the running script, such as a `redis.call`. If it returns None, it has done a
-    part of the work, and is called again with the same request. If it raises a `RaftCacheError`, the script ends.
+    """Returns the response to a request of the running script, such as a `redis.call`. If it returns None, it has done
+    a part of the work, and is called again with the same request. If it raises a `RaftCacheError`, the script ends.
     """
     done: Callable[[EncodedReply | RaftCacheError], None]
     """Called once with the script's encoded reply, or with the error that ended it."""

@@ -102,7 +102,9 @@ def _automaton(glob: bytes) -> tuple[list[int], int, int]:
 
 
 def _shift_and(automaton: tuple[list[int], int, int], name: bytes) -> bool:
-    """Returns whether the pattern that `_automaton` has compiled matches `name`. It takes up to 0.3 us for each byte."""
+    """Returns whether the pattern that `_automaton` has compiled matches `name`.
+    It takes up to 0.3 us for each byte.
+    """
     entered, kept, last = automaton
     active = 1
     for byte in name:

@@ -56,8 +56,8 @@ class ClientAccess:
         self.checking = False
         """Whether a password that the client gave earlier is being checked. No command starts meanwhile."""
         self.script_rights = b""
-        """The encoded `KeyRights` that the user had when the client's last script, or command that lists keys, was accepted.
-        It is empty before the first.
+        """The encoded `KeyRights` that the user had when the client's last script, or command that lists keys, was
+        accepted. It is empty before the first.
         """
         self.script_user: int = 0
         """The id of the user as whom the client's last script was admitted."""

@@ -67,7 +67,9 @@ class ClientSocket(asyncio.Protocol):
 
 
 class NoSocket(ClientSocket):
-    """Stands for the connection of a Redis client whose commands arrive by another protocol. It has only the credentials."""
+    """Stands for the connection of a Redis client whose commands arrive by another protocol. It has only the
+    credentials.
+    """
 
     def __init__(self, login: Login) -> None:
         super().__init__(0)

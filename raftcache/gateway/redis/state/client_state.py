@@ -53,8 +53,8 @@ class PendingReply:
 
 
 class BlockingCommand:
-    """A running command such as BLPOP, as its client's connection and other commands see it. It is a base class and not a
-    `Protocol`, because compiled code calls the methods of a class directly.
+    """A running command such as BLPOP, as its client's connection and other commands see it. It is a base class and not
+    a `Protocol`, because compiled code calls the methods of a class directly.
     """
 
     def __init__(self) -> None:
@@ -198,8 +198,8 @@ class ClientState:
         return b"".join(replies)
 
     def _record_metrics(self, pending_replies: list[PendingReply], replies: list[bytes], now_ns: int) -> None:
-        """Records finished commands in the metrics, INFO's counters and the slow log. Successful commands with the name and start
-        time of the first are recorded together.
+        """Records finished commands in the metrics, INFO's counters and the slow log. Successful commands with the name
+        and start time of the first are recorded together.
         """
         on_ended, stats = self.env.limiter.on_ended, self.env.stats
         first, alike = pending_replies[0], 0

@@ -34,7 +34,9 @@ EVICTIONS: Final[dict[str, Eviction]] = {
     "allkeys-random": Eviction.S3FIFO,
     "noeviction": Eviction.NONE,
 }
-"""The eviction policy for each `maxmemory-policy` of Redis. It may evict the same keys, in some cases in another order."""
+"""The eviction policy for each `maxmemory-policy` of Redis.
+It may evict the same keys, in some cases in another order.
+"""
 _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.NONE: "noeviction",
     Eviction.LRU: "allkeys-lru",
@@ -110,8 +112,8 @@ class Databases:
         return 0 if namespace.bytes_max == UNLIMITED else namespace.bytes_max, _POLICIES[namespace.eviction]
 
     def with_settings(self, name: str, change: NamespaceChange, listed: NamespaceList) -> NamespaceList:
-        """Returns the list of namespaces with `change` applied to the database in the namespace `name`, which is created
-        if it is missing. Raises: `PreconditionFailed` if there are too many namespaces.
+        """Returns the list of namespaces with `change` applied to the database in the namespace `name`, which is
+        created if it is missing. Raises: `PreconditionFailed` if there are too many namespaces.
         """
         if name not in listed.by_name:
             listed = listed.with_new(name, self._defaults, self.catalog.shard_slots())

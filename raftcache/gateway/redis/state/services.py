@@ -36,7 +36,8 @@ class RedisServices:
 
     def refresh_database(self, client: ClientState, name: str = "") -> RaftCacheError:
         """Starts fetching the namespace `name`, by default that of the client's database, after `NamespaceNotFound`.
-        Returns the retryable error to report meanwhile. It creates a missing database if the client's user has a right in it.
+        Returns the retryable error to report meanwhile. It creates a missing database if the client's user has a right
+        in it.
         """
         name, access = name or client.namespace, client.access
         audit = partial(access.record_change, "redis.create_database", f"namespace {name}")

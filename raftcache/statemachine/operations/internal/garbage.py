@@ -25,14 +25,18 @@ class CollectGarbage(MaintenanceOperation):
     namespace: int = GARBAGE
 
     def execute(self, table: KeyTable) -> None:
-        """Deletes pages from `table` that the command's garbage records list, and each record whose pages are all gone."""
+        """Deletes pages from `table` that the command's garbage records list, and each record whose pages are
+        all gone.
+        """
         deleter = PageDeleter(table, self.pages_max)
         for key in self.keys:
             if not deleter.is_exhausted():
                 deleter.collect(key)
 
     def encode(self, writer: FieldWriter) -> None:
-        """Writes the leader's term, the keys of the garbage records and the limit on pages to `writer`, for the Raft log."""
+        """Writes the leader's term, the keys of the garbage records and the limit on pages to `writer`, for the Raft
+        log.
+        """
         MaintenanceOperation.encode(self, writer)
         writer.parts.append(_PAGES_MAX.pack(self.pages_max))
 

@@ -90,14 +90,16 @@ class Restore(Operation):
         return WriteResult(table.revision)
 
     def _drop_collection(self, table: KeyTable, saved: SavedKey) -> None:
-        """Marks the pages of an expired collection as garbage, and removes its key if an earlier attempt has written it."""
+        """Marks the pages of an expired collection as garbage, and removes its key if an earlier attempt has written
+        it.
+        """
         if table.stored(saved.key, self.namespace) is not None:
             table.discard(saved.key, self.namespace, ChangeKind.EXPIRED)
         table.release_pages(slot_in(self.namespace, saved.key), saved.value)
 
     def _keep_pages(self, table: KeyTable, saved: SavedKey) -> None:
-        """Takes back that the pages of a collection are garbage. They are if an earlier attempt has written its key, and
-        the shard's time has let it expire sooner than the wall clock does.
+        """Takes back that the pages of a collection are garbage. They are if an earlier attempt has written its key,
+        and the shard's time has let it expire sooner than the wall clock does.
         """
         key, _ = garbage_of_root(slot_in(self.namespace, saved.key), saved.value)
         if table.stored(key, GARBAGE) is not None:

@@ -1,7 +1,7 @@
 """The Redis commands on collections, one module per type. `statemachine.collections` stores them.
 
-A command gets its collection from `SlotView.collection`, which returns an empty one for an absent key. It checks all its
-arguments and the types of all its keys before the first change, and calls `SlotView.save` only if it has changed
+A command gets its collection from `SlotView.collection`, which returns an empty one for an absent key. It checks all
+its arguments and the types of all its keys before the first change, and calls `SlotView.save` only if it has changed
 something. A command whose work grows with its collection or its arguments is a generator (see `in_steps`).
 
 - `hashes`: HSET, HGET, HGETALL and the other commands on hashes.

@@ -9,7 +9,9 @@ from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError,
 from raftcache.statemachine.model.limits import INTEGER_MAX, KvLimits, check_value
 
 ELEMENTS_PER_STEP: Final = 8
-"""How many elements a long command adds, finds or removes between two points at which it may pause. Each may read a page."""
+"""How many elements a long command adds, finds or removes between two points at which it may pause. Each may read a
+page.
+"""
 
 
 def check_elements(arguments: list[bytes], limits: KvLimits) -> None:
@@ -29,7 +31,10 @@ def rank_range(start: int, stop: int, length: int) -> tuple[int, int]:
 
 
 def parse_at_least(argument: bytes, least: int, error: str) -> int:
-    """Parses an argument as an integer that is at least `least`. Raises: `CommandError` with the text `error` otherwise."""
+    """Parses an argument as an integer that is at least `least`.
+
+    Raises: `CommandError` with the text `error` otherwise.
+    """
     number = parse_integer(argument, error)
     if number < least:
         raise CommandError(error)
@@ -47,7 +52,9 @@ def parse_timeout_seconds(argument: bytes) -> int:
 
 
 def _key_count_position(arguments: list[bytes]) -> int:
-    """Returns the position of the number of keys in LMPOP or ZMPOP, or in BLMPOP or BZMPOP, where a timeout is first."""
+    """Returns the position of the number of keys in LMPOP or ZMPOP, or in BLMPOP or BZMPOP, where a timeout
+    is first.
+    """
     return 2 if arguments[0][:1] in b"bB" else 1
 
 

@@ -61,7 +61,9 @@ def _hsetnx(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _hdel(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs HDEL, which removes fields, and the key with the last one. Returns the number of fields that it has removed."""
+    """Runs HDEL, which removes fields, and the key with the last one.
+    Returns the number of fields that it has removed.
+    """
     fields = _hash_to_write(view, arguments[1])
     before = fields.length()
     for at in range(2, len(arguments)):
@@ -141,8 +143,8 @@ def _hgetall(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _hrandfield(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs HRANDFIELD. Without a count it returns one random field, or nil. With one it returns an array of fields, each
-    followed by its value if WITHVALUES is given. A negative count allows a field to repeat.
+    """Runs HRANDFIELD. Without a count it returns one random field, or nil. With one it returns an array of fields,
+    each followed by its value if WITHVALUES is given. A negative count allows a field to repeat.
     """
     if len(arguments) == 2:
         fields = _hash_to_read(view, arguments[1])

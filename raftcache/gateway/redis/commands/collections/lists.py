@@ -92,8 +92,8 @@ def _push_many(view: SlotView, arguments: list[bytes], elements: ElementList, *,
 
 
 def _pop(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs LPOP or RPOP. Without a count it removes and returns the element at one end, and with one an array of up to so
-    many. It returns nil if the key is absent.
+    """Runs LPOP or RPOP. Without a count it removes and returns the element at one end, and with one an array of up to
+    so many. It returns nil if the key is absent.
     """
     key, left = arguments[1], _is_l(arguments[0][0])
     if len(arguments) == 2:
@@ -254,8 +254,8 @@ def _keep_copy(view: SlotView, key: bytes, elements: ElementList, lo: int, hi: i
 
 
 def _lrem(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs LREM, which removes the first `count` elements equal to a given one, the last ones if `count` is negative, or
-    all if it is 0. Returns how many it has removed.
+    """Runs LREM, which removes the first `count` elements equal to a given one, the last ones if `count` is negative,
+    or all if it is 0. Returns how many it has removed.
     """
     count, elements = parse_integer(arguments[2]), _list_to_write(view, arguments[1])
     before = elements.length()

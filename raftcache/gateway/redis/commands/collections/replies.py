@@ -1,4 +1,6 @@
-"""Builds the long replies of commands on collections a page at a time, so that encoding them never stalls the event loop."""
+"""Builds the long replies of commands on collections a page at a time, so that encoding them never stalls the event
+loop.
+"""
 
 from io import BytesIO
 from typing import Any, Final

@@ -73,7 +73,9 @@ def _members_in(chunks: Iterator[Chunk]) -> Iterator[list[bytes]]:
 
 
 def _reply_with(view: SlotView, parts: Iterator[list[bytes]], kind: bytes = SET) -> Steps:
-    """Returns the reply of `kind` with the members in all `parts`. They are sorted if they are a small set of integers."""
+    """Returns the reply of `kind` with the members in all `parts`.
+    They are sorted if they are a small set of integers.
+    """
     reply = ReplyBuilder(view, kind)
     integers: list[bytes] = []
     for members in parts:
@@ -104,7 +106,9 @@ def _sadd(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _srem(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs SREM, which removes members, and the key with the last one. Returns the number of members that it has removed."""
+    """Runs SREM, which removes members, and the key with the last one. Returns the number of members that it has
+    removed.
+    """
     members = _set_to_write(view, arguments[1])
     before = members.length()
     for at in range(2, len(arguments)):
@@ -174,8 +178,8 @@ def _smembers(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _srandmember(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs SRANDMEMBER. Without a count it returns one random member, or nil. With one it returns an array of members. A
-    negative count allows a member to repeat.
+    """Runs SRANDMEMBER. Without a count it returns one random member, or nil. With one it returns an array of members.
+    A negative count allows a member to repeat.
     """
     if len(arguments) > 3:
         raise CommandError(SYNTAX_ERROR)
@@ -229,7 +233,9 @@ def _sets_to_read(view: SlotView, keys: list[bytes]) -> Generator[None, None, li
 
 
 def _combined(view: SlotView, name: bytes, sets: list[FieldMap]) -> Iterator[list[bytes]]:
-    """Yields the members that SINTER, SUNION or SDIFF finds in `sets`. `name` begins with the name of one of the three."""
+    """Yields the members that SINTER, SUNION or SDIFF finds in `sets`.
+    `name` begins with the name of one of the three.
+    """
     memory = _MeteredMemory(view.meter)
     if name.startswith(b"SINTER"):
         return intersection(sets, memory)
@@ -286,8 +292,8 @@ def _key_count(arguments: list[bytes]) -> int:
 
 
 def _sintercard_keys(arguments: list[bytes]) -> list[bytes]:
-    """Returns the keys of SINTERCARD. If their number is invalid it returns one, so that the error comes when the command
-    runs, and does not abort a transaction.
+    """Returns the keys of SINTERCARD. If their number is invalid it returns one, so that the error comes when the
+    command runs, and does not abort a transaction.
     """
     try:
         return arguments[2 : 2 + _key_count(arguments)]

@@ -1,8 +1,8 @@
 """SORT and SORT_RO, which sort the elements of a list, a set or a sorted set.
 
-Their options BY and GET take a *pattern*, in which an element replaces the first `*` to name another key. Such keys are not
-among the command's arguments. So a pattern needs a pinned database, which keeps all keys in one slot, and the right to
-read every key.
+Their options BY and GET take a *pattern*, in which an element replaces the first `*` to name another key. Such keys are
+not among the command's arguments. So a pattern needs a pinned database, which keeps all keys in one slot, and the right
+to read every key.
 
 Caveat: ALPHA compares bytes, as Redis does in the locale `C`.
 """
@@ -66,7 +66,9 @@ class _SortOptions:
 
 
 def _options_in(arguments: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yields each option of a SORT command in upper case, with its operands. One that lacks an operand is yielded as b""."""
+    """Yields each option of a SORT command in upper case, with its operands. One that lacks an operand is yielded as
+    b"".
+    """
     at = 2
     while at < len(arguments):
         option = keyword(arguments[at])
@@ -108,8 +110,8 @@ def _has_pattern(arguments: list[bytes]) -> bool:
 
 
 def _sort(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs SORT or SORT_RO. Returns the sorted elements, or for each of them what the GET patterns find. With STORE these
-    replace another key as a list, and their number is returned.
+    """Runs SORT or SORT_RO. Returns the sorted elements, or for each of them what the GET patterns find. With STORE
+    these replace another key as a list, and their number is returned.
     """
     options = yield from _parse_options(arguments)
     if not is_pinned(view.call.namespace) and _has_pattern(arguments):
@@ -160,8 +162,8 @@ def _chunks(source: Collection, lo: int, hi: int, descending: bool) -> Iterator[
 
 
 def _sorted(view: SlotView, source: Collection, options: _SortOptions, lo: int, hi: int) -> Iterator[list[bytes]]:
-    """Yields the elements that have the positions `[lo, hi)` once all of `source` is sorted, and empty lists in between,
-    wherever the work may pause. It is a heapsort, because a call of `list.sort` cannot pause.
+    """Yields the elements that have the positions `[lo, hi)` once all of `source` is sorted, and empty lists in
+    between, wherever the work may pause. It is a heapsort, because a call of `list.sort` cannot pause.
 
     Raises: `CommandError` if a weight is no number; `BatchTooLarge` if the elements do not fit into the memory.
     """
@@ -200,8 +202,8 @@ def _sorted(view: SlotView, source: Collection, options: _SortOptions, lo: int, 
 
 
 def _weight_of(view: SlotView, element: bytes, options: _SortOptions) -> float | bytes:
-    """Returns the number or the bytes by which `element` is sorted. Raises: `CommandError` if that should be a number and
-    is none. A weight that BY does not find is 0, or with ALPHA below every other.
+    """Returns the number or the bytes by which `element` is sorted. Raises: `CommandError` if that should be a number
+    and is none. A weight that BY does not find is 0, or with ALPHA below every other.
     """
     value = element if options.by is None else _look_up(view, options.by, element)
     if options.alpha:
@@ -215,8 +217,8 @@ def _weight_of(view: SlotView, element: bytes, options: _SortOptions) -> float |
 
 
 def _look_up(view: SlotView, pattern: bytes, element: bytes) -> bytes | None:
-    """Returns what a BY or GET pattern finds for `element`: the element itself for `#`, a field of a hash for a pattern like
-    `user:*->name`, and otherwise the value of a key. Returns None if there is none, or the key has another type.
+    """Returns what a BY or GET pattern finds for `element`: the element itself for `#`, a field of a hash for a pattern
+    like `user:*->name`, and otherwise the value of a key. Returns None if there is none, or the key has another type.
     """
     view.meter.count_scan(LOOKUP_COST_BYTES + len(pattern) + len(element))
     prefix, star, rest = pattern.partition(b"*")

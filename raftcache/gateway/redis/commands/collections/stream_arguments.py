@@ -41,7 +41,9 @@ def format_id(entry_id: bytes) -> bytes:
 
 
 def shifted_id(entry_id: bytes, distance: int) -> bytes:
-    """Returns the id that lies `distance` above `entry_id`, which must exist. A sequence number carries into the time."""
+    """Returns the id that lies `distance` above `entry_id`, which must exist.
+    A sequence number carries into the time.
+    """
     return (int.from_bytes(entry_id, "big") + distance).to_bytes(STREAM_ID_BYTES, "big")
 
 

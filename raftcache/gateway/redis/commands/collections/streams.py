@@ -45,7 +45,9 @@ from raftcache.statemachine.collections.stream import MAX_ID, ZERO_ID, EntryStre
 from raftcache.statemachine.model.results import ValueType
 
 BLOCK_ENTRIES_MAX: Final = 100
-"""Trimming with `~` removes entries in blocks of at most this many, as Redis does. So most XADDs change only one end."""
+"""Trimming with `~` removes entries in blocks of at most this many, as Redis does.
+So most XADDs change only one end.
+"""
 
 BLOCK_BYTES_MAX: Final = 8192
 """A block of trimming with `~` has fewer entries if they would on average count for more bytes than this in a quota."""
@@ -69,8 +71,8 @@ def _existing_stream(view: SlotView, key: bytes) -> EntryStream:
 
 
 def _xadd(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs XADD, which appends an entry and then may trim the stream. Returns the entry's id, or nil if the key is absent
-    and NOMKSTREAM is given.
+    """Runs XADD, which appends an entry and then may trim the stream. Returns the entry's id, or nil if the key is
+    absent and NOMKSTREAM is given.
     """
     key, options = arguments[1], AddOptions(arguments, adds=True)
     fields = arguments[options.fields_at :]
@@ -89,8 +91,8 @@ def _xadd(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
-    """Returns the id of the entry that an XADD with `options` appends at the Unix time `now_ms`. Raises: `CommandError` if
-    that would not be above `last_id`.
+    """Returns the id of the entry that an XADD with `options` appends at the Unix time `now_ms`. Raises: `CommandError`
+    if that would not be above `last_id`.
     """
     if last_id == MAX_ID:
         raise CommandError("ERR The stream has exhausted the last possible ID, unable to add more items")
@@ -215,8 +217,8 @@ def _xrange(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _with_last_ids(view: SlotView, arguments: list[bytes]) -> list[bytes]:
-    """Returns the arguments of an XREAD with each id `$` replaced by the last id that its stream has now, or by 0-0 if the
-    key is absent. An XREAD that waits must be repeated with these, or it would never find an entry.
+    """Returns the arguments of an XREAD with each id `$` replaced by the last id that its stream has now, or by 0-0 if
+    the key is absent. An XREAD that waits must be repeated with these, or it would never find an entry.
 
     Raises: `CommandError` if an argument is invalid, or a key holds no stream.
     """

@@ -1,5 +1,5 @@
-"""What the commands on hashes, sets and sorted sets share, because all three keep their elements in a `FieldMap`: scanning
-with a cursor, and choosing elements at random.
+"""What the commands on hashes, sets and sorted sets share, because all three keep their elements in a `FieldMap`:
+scanning with a cursor, and choosing elements at random.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -25,26 +25,32 @@ SCAN_BYTES_MAX: Final = 4 << 20
 """A SCAN command on a collection returns early once it has read this many bytes of elements, whatever its COUNT is."""
 
 MATCHED_BYTES_MAX: Final = 1 << 24
-"""The most work of matching one element against a pattern: its length times `GlobPattern.match_cost`. That takes at most
-about a tenth of a second.
+"""The most work of matching one element against a pattern: its length times `GlobPattern.match_cost`. That takes at
+most about a tenth of a second.
 """
 
 SORTED_INTEGERS_MAX: Final = 512
-"""A set of at most this many integers is returned sorted, and scanned at once. It is Redis' `set-max-intset-entries`."""
+"""A set of at most this many integers is returned sorted, and scanned at once.
+It is Redis' `set-max-intset-entries`.
+"""
 
 ORDERED_MEMBERS_MAX: Final = 128
-"""A sorted set of at most this many members is scanned at once and in order. It is Redis' `zset-max-listpack-entries`."""
+"""A sorted set of at most this many members is scanned at once and in order.
+It is Redis' `zset-max-listpack-entries`.
+"""
 
 ORDERED_BYTES_MAX: Final = 128 << 10
-"""The most bytes that a sorted set which is scanned at once may count for in a quota. Members of 64 bytes always fit."""
+"""The most bytes that a sorted set which is scanned at once may count for in a quota.
+Members of 64 bytes always fit.
+"""
 
 ValueFormat = Callable[[bytes], Any]
 """A function that turns the stored value of a field into its form in a reply, such as a score into its text."""
 
 
 def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, show: ValueFormat | None) -> Steps:
-    """Runs HSCAN, SSCAN or ZSCAN on a collection of `value_type`. Returns the next cursor, and the fields that match. Each
-    is followed by `show` of its value, unless `show` is None.
+    """Runs HSCAN, SSCAN or ZSCAN on a collection of `value_type`. Returns the next cursor, and the fields that match.
+    Each is followed by `show` of its value, unless `show` is None.
     """
     cursor = parse_cursor(arguments[2])
     fields = FieldMap(view.collection(arguments[1], value_type, counted=True))
@@ -68,8 +74,8 @@ def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, s
 
 
 def _all_in_order(fields: FieldMap) -> Chunk | None:
-    """Returns all fields and values of a collection that Redis scans at once and in order: a small set of integers, or a
-    small sorted set. For any other it returns None.
+    """Returns all fields and values of a collection that Redis scans at once and in order: a small set of integers, or
+    a small sorted set. For any other it returns None.
     """
     collection = fields.collection
     if collection.value_type is ValueType.SET and (integers := _sorted_integers(fields)):
@@ -85,7 +91,9 @@ def _all_in_order(fields: FieldMap) -> Chunk | None:
 
 
 def _sorted_integers(members: FieldMap) -> list[bytes]:
-    """Returns the members of a set in ascending order if they are at most `SORTED_INTEGERS_MAX` integers, and else none."""
+    """Returns the members of a set in ascending order if they are at most `SORTED_INTEGERS_MAX` integers, and else
+    none.
+    """
     integers: list[bytes] = []
     if members.length() <= SORTED_INTEGERS_MAX:
         for names, _ in members.chunks():
@@ -126,8 +134,8 @@ def _matches(pattern: GlobPattern, name: bytes) -> bool:
 
 
 def parse_random_count(argument: bytes, *, with_values: bool = False) -> int:
-    """Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER. `with_values` says that each element of the reply will be
-    followed by its value. Raises: `CommandError` if it is no integer or out of range.
+    """Parses the count of HRANDFIELD, SRANDMEMBER or ZRANDMEMBER. `with_values` says that each element of the reply
+    will be followed by its value. Raises: `CommandError` if it is no integer or out of range.
     """
     count = parse_integer(argument)
     if count < -INTEGER_MAX:
@@ -138,10 +146,11 @@ def parse_random_count(argument: bytes, *, with_values: bool = False) -> int:
 
 
 def random_chunks(view: SlotView, fields: FieldMap, count: int) -> Iterator[Chunk]:
-    """Yields randomly chosen fields with their values, a few at a time, as two lists. The map must not change meanwhile.
+    """Yields randomly chosen fields with their values, a few at a time, as two lists. The map must not change
+    meanwhile.
 
-    For a positive `count` these are that many distinct fields, or all. For a negative one they are `-count` fields, among
-    which any may repeat.
+    For a positive `count` these are that many distinct fields, or all. For a negative one they are `-count` fields,
+    among which any may repeat.
     """
     length = fields.length()
     if count >= length:

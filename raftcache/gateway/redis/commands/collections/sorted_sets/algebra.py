@@ -33,7 +33,9 @@ from raftcache.statemachine.collections.sorted_set import ScoredChunk, decode_sc
 from raftcache.statemachine.model.results import ValueType
 
 HELD_MEMBER_BYTES: Final = 200
-"""The memory that a member of a result takes besides its own bytes: its objects, and its entries in a dict and a list."""
+"""The memory that a member of a result takes besides its own bytes: its objects, and its entries in a dict and
+a list.
+"""
 
 READ_COST_BYTES: Final = 384
 """What reading one member of an input in order counts for in `CostMeter.count_scan`. With the cost of the pages, a
@@ -73,7 +75,9 @@ class _WeightedSet:
     weight: float = 1.0
 
     def weighted(self, value: bytes) -> float:
-        """Returns the weighted score of a member that has the stored `value`. A member of a plain set has the score 1."""
+        """Returns the weighted score of a member that has the stored `value`.
+        A member of a plain set has the score 1.
+        """
         return self.weight * decode_score(value) if value else self.weight
 
 
@@ -172,7 +176,9 @@ class _SetCombination:
         self._held_bytes = 0
 
     def _add(self, scores: Scores, source: _WeightedSet, names: list[bytes], values: list[bytes]) -> None:
-        """Adds some members of `source`, which have the stored `values`, to the union `scores`, and counts their memory."""
+        """Adds some members of `source`, which have the stored `values`, to the union `scores`, and counts their
+        memory.
+        """
         size = 0
         for name, value in zip(names, values, strict=True):
             score, total = _number(source.weighted(value)), scores.get(name)
@@ -183,7 +189,9 @@ class _SetCombination:
         self._view.meter.count_read(size)
 
     def _filter(self, scores: Scores) -> Generator[None, None, Scores]:
-        """Returns the intersection or difference of `scores`, which are members of the first input, and the other inputs."""
+        """Returns the intersection or difference of `scores`, which are members of the first input, and the other
+        inputs.
+        """
         subtracts = self._name.startswith(b"ZDIFF")
         for other in self._inputs[1:]:
             if not scores or not other.members.length():
@@ -200,8 +208,8 @@ class _SetCombination:
         return scores
 
     def _common_members(self, scores: Scores, other: FieldMap) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Yields the members of `scores` that `other` has too, with their stored values there, a few at a time. The caller
-        may remove them from `scores` meanwhile.
+        """Yields the members of `scores` that `other` has too, with their stored values there, a few at a time. The
+        caller may remove them from `scores` meanwhile.
         """
         if READ_COST_BYTES * other.length() <= LOOKUP_COST_BYTES * len(scores):
             self._count_work(READ_COST_BYTES * other.length())
@@ -276,8 +284,8 @@ def _chunks_of(pairs: Iterator[tuple[float, bytes]]) -> Iterator[ScoredChunk]:
 
 
 def _keys(arguments: list[bytes]) -> list[bytes]:
-    """Returns the destination of a STORE command, and the inputs of any. If the number of inputs is invalid it leaves them
-    out, and the command fails when it runs.
+    """Returns the destination of a STORE command, and the inputs of any. If the number of inputs is invalid it leaves
+    them out, and the command fails when it runs.
     """
     at = 2 if keyword(arguments[0]).endswith(b"STORE") else 1
     count = int(arguments[at]) if len(arguments[at]) < 10 and arguments[at].isdigit() else 0

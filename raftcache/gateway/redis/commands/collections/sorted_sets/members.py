@@ -1,4 +1,6 @@
-"""The commands on single members of a sorted set, such as ZADD, ZREM, ZSCORE and ZRANK, and also ZRANDMEMBER and ZSCAN."""
+"""The commands on single members of a sorted set, such as ZADD, ZREM, ZSCORE and ZRANK, and also ZRANDMEMBER
+and ZSCAN.
+"""
 
 import math
 from typing import Final
@@ -48,8 +50,8 @@ def _zincrby(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _add(view: SlotView, arguments: list[bytes], options: set[bytes]) -> Steps:
-    """Runs ZADD with `options` and those among its arguments. Returns the number of new members, to which CH adds that of
-    the changed ones. With INCR it returns the new score, or nil if another option has prevented the change.
+    """Runs ZADD with `options` and those among its arguments. Returns the number of new members, to which CH adds that
+    of the changed ones. With INCR it returns the new score, or nil if another option has prevented the change.
     """
     first = _parse_add_options(arguments, options)
     scores: list[float] = []
@@ -110,7 +112,9 @@ def _allowed_score(old: float | None, given: float, options: set[bytes]) -> floa
 
 
 def _zrem(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs ZREM, which removes members, and the key with the last one. Returns the number of members that it has removed."""
+    """Runs ZREM, which removes members, and the key with the last one. Returns the number of members that it has
+    removed.
+    """
     members = sorted_set_to_write(view, arguments[1])
     before = members.length()
     for at in range(2, len(arguments)):
@@ -142,7 +146,9 @@ def _zmscore(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _zrank(view: SlotView, arguments: list[bytes]) -> object:
-    """Runs ZRANK or ZREVRANK. Returns a member's position from the lowest or the highest score, or nil if it is absent."""
+    """Runs ZRANK or ZREVRANK.
+    Returns a member's position from the lowest or the highest score, or nil if it is absent.
+    """
     members = sorted_set_to_read(view, arguments[1])
     rank = members.rank(arguments[2])
     return rank if rank is None or len(arguments[0]) == len(b"ZRANK") else members.length() - 1 - rank

@@ -24,7 +24,9 @@ from raftcache.statemachine.model.results import ValueType
 
 
 def _zpop(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs ZPOPMIN or ZPOPMAX. Returns the members that it has removed with their scores: one, or up to the given count."""
+    """Runs ZPOPMIN or ZPOPMAX. Returns the members that it has removed with their scores: one, or up to the given
+    count.
+    """
     if len(arguments) > 3:
         raise CommandError(SYNTAX_ERROR)
     counted = len(arguments) == 3
@@ -49,8 +51,8 @@ def _bzpop(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _zmpop(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs ZMPOP, or one attempt of BZMPOP, which pop up to COUNT members from the first of their sorted sets that exists.
-    Returns that key and the pairs of a member and its score, or nil.
+    """Runs ZMPOP, or one attempt of BZMPOP, which pop up to COUNT members from the first of their sorted sets that
+    exists. Returns that key and the pairs of a member and its score, or nil.
     """
     keys, lowest, count = parse_mpop(arguments, (b"MIN", b"MAX"))
     key = yield from _first_existing(view, keys)
@@ -72,8 +74,8 @@ def _first_existing(view: SlotView, keys: list[bytes]) -> Generator[None, None, 
 
 
 def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest: bool, nested: bool) -> Steps:
-    """Moves up to `count` members with the `lowest` or else the highest scores from the sorted set under `key` to `reply`.
-    Each is followed by its score, and with `nested` the two are an array of their own.
+    """Moves up to `count` members with the `lowest` or else the highest scores from the sorted set under `key` to
+    `reply`. Each is followed by its score, and with `nested` the two are an array of their own.
     """
     members = sorted_set_to_write(view, key)
     length = members.length()

@@ -80,7 +80,9 @@ _RANGE_PARSERS: Final = {b"BYRANK": _by_rank, b"BYSCORE": _by_score, b"BYLEX": _
 
 @dataclass(slots=True)
 class _RangeQuery:
-    """The options of ZRANGE or ZRANGESTORE. The name of an older command, such as ZREVRANGEBYLEX, fixes the first two."""
+    """The options of ZRANGE or ZRANGESTORE.
+    The name of an older command, such as ZREVRANGEBYLEX, fixes the first two.
+    """
 
     by: bytes | None = None
     """The kind of the range, as a key of `_RANGE_PARSERS`, or None until an option says it."""

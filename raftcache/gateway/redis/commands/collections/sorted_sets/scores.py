@@ -9,7 +9,9 @@ from typing import Final
 from raftcache.gateway.redis.protocol.replies import CommandError
 
 SCORE_BYTES_MAX: Final = 2048
-"""The longest text of a score, which bounds the time to parse it. The exact form of any double has at most 1,077 bytes."""
+"""The longest text of a score, which bounds the time to parse it.
+The exact form of any double has at most 1,077 bytes.
+"""
 
 _DECIMAL: Final = re.compile(rb"(?i)[+-]?(?:(\d+(?:\.\d*)?|\.\d+)(?:e[+-]?\d+)?|inf|infinity)")
 _HEXADECIMAL: Final = re.compile(rb"(?i)[+-]?0x([\da-f]+(?:\.[\da-f]*)?|\.[\da-f]+)(?:p[+-]?\d+)?")
@@ -29,8 +31,8 @@ def parse_score(argument: bytes, error: str = "ERR value is not a valid float") 
 
 
 def parse_score_bound(argument: bytes) -> tuple[float, bool]:
-    """Parses one end of a range of scores, such as `5`, `(5` or `-inf`. Returns the score, and whether the range excludes
-    it. As in Redis, a bound may be empty (which is 0), begin with spaces, or overflow. Raises: `CommandError`.
+    """Parses one end of a range of scores, such as `5`, `(5` or `-inf`. Returns the score, and whether the range
+    excludes it. As in Redis, a bound may be empty (which is 0), begin with spaces, or overflow. Raises: `CommandError`.
     """
     excluded = argument.startswith(b"(")
     number = argument[1:] if excluded else argument
