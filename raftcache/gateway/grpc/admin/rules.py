@@ -53,7 +53,9 @@ def _namespace_admin_or_operator(caller: AdminCaller, request: Any) -> None:
 
 
 def _admin_of_all_three(caller: AdminCaller, request: Any) -> None:
-    """Admits a caller who may administer each of the namespaces that a request to replace one names."""
+    """Checks that the caller may administer all three namespaces of a `ReplaceNamespace` request: `name`, `replacement`
+    and `old_name`.
+    """
     for name in (request.name, request.replacement, request.old_name):
         caller.require_namespace_admin(name)
 

@@ -40,19 +40,25 @@ from raftcache.ids import ShardId, Slot
 from raftcache.statemachine.model.slots import is_pinned, slot_in
 
 FIRST_ANSWER_NS: Final[int] = 500 * NS_PER_MS
-"""A shorter timeout is extended to this until a leader has answered once, so that it does not hide an element."""
+"""The minimum timeout of a blocking command until a leader has answered its first attempt. With a shorter one, the
+command could return nil although its key has an element.
+"""
 WOKEN_ATTEMPTS_MAX: Final = 128
 """The most attempts of woken clients that are in flight to one shard. One entry of a stream may wake thousands, and a
 node has at most 1,024 requests in flight to another.
 """
 WAITED_KEY_BYTES: Final = 512
-"""The memory that counts against a client for each key for which it waits, most of which the leader holds."""
+"""The memory that is counted against a blocked client for each key for which it waits. Most of that memory is on the
+shard's leader.
+"""
 
 _NIL_REPLIES: Final = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 
 
 class _Unqueued(RequestOwner):
-    """The owner of a request behind which no other request of its connection waits."""
+    """The owner of a blocking command's requests, in place of the connection's slot queues. It does nothing, because a
+    blocking command runs alone and no other request is queued behind it.
+    """
 
     def on_finished(self, slot: Slot) -> None:
         """Does nothing, because no request waits for the slot."""
@@ -101,15 +107,17 @@ class _Blocked(BlockingCommand):
         self.client = client
         self.call = call
         self.arguments = call.arguments
-        """The arguments for the next attempt. Those of XREAD have no `$` after the first answer."""
+        """The arguments for the command's next attempt. After the first reply to an XREAD, each id `$` is replaced by
+        its stream's last id.
+        """
         self.attempt: _BlockedAttempt | None = None
         """The attempt that is in flight, or None."""
         self.id = 0
-        """The id under which the client waits, or 0 before it has waited."""
+        """The id by which the shard's leader knows this blocked client, or 0 before the client has had to wait."""
         self.feed: WaiterFeed | None = None
         """The feed to which the client was last added, or None."""
         self.counted_in: WaiterFeed | None = None
-        """The feed among whose `attempts` the attempt in flight counts, or None."""
+        """The feed whose counter `attempts` includes this command's attempt in flight, or None."""
         self.started_ns = owner.env.gateway.clock.monotonic_ns()
         self.deadline_ns = self.started_ns + wait.timeout_ms * NS_PER_MS if wait.timeout_ms else 0
         """The monotonic time of the timeout, or 0 if there is none."""
@@ -129,14 +137,14 @@ class _Blocked(BlockingCommand):
         """The reply to give if the attempt in flight finds nothing, or None if the client will then wait again."""
 
     def try_once(self) -> None:
-        """Sends an attempt."""
+        """Sends the command to the leader of its slot, which runs it once without waiting."""
         self._stop_idling()
         attempt = _BlockedAttempt(self)
         self.attempt = attempt
         self._owner.dispatcher.send(attempt)
 
     def try_again(self) -> None:
-        """Sends a further attempt, if the client still has the rights for it."""
+        """Sends the blocking command to the leader again, if the client still has the rights to run it."""
         self.check_rights()
         if self.client.blocking is not self:
             return
@@ -186,7 +194,9 @@ class _Blocked(BlockingCommand):
             self._owner.back_off(self)
 
     def _take_attempt(self) -> _BlockedAttempt:
-        """Returns the attempt that was in flight, and counts it as ended."""
+        """Returns the attempt that was in flight, forgets it, and subtracts it from its feed's count of attempts in
+        flight.
+        """
         attempt, feed = self.attempt, self.counted_in
         assert attempt is not None, "no attempt is in flight"
         self.attempt = self.counted_in = None
@@ -195,8 +205,8 @@ class _Blocked(BlockingCommand):
         return attempt
 
     def _keeps_waiting(self) -> bool:
-        """Decides what follows an attempt without effect.
-        Returns True if the client is to wait, and otherwise replies.
+        """Decides what follows an attempt that has found nothing or failed. If the command has timed out or was told to
+        end, it replies and returns False. Otherwise it counts the client as blocked, and returns True.
         """
         now_ns = self._owner.env.gateway.clock.monotonic_ns()
         if self.ending is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
@@ -218,8 +228,8 @@ class _Blocked(BlockingCommand):
         self.client.charge(change * WAITED_KEY_BYTES * len(self.call.keys))
 
     def sleep(self) -> None:
-        """Adds the client to the feed of the shard that now stores its keys, unless it is asleep there already. If
-        there is no such shard, it makes an attempt, which creates the database or reports the reason.
+        """Registers the client for a wake-up with the shard that now stores its keys, unless it already waits there. If
+        there is no such shard, it sends the command again, which creates the database or reports the error.
         """
         routes, key = self._owner.env.gateway.routes, self.call.keys[0]
         try:
@@ -247,7 +257,9 @@ class _Blocked(BlockingCommand):
         feed.add(waiter, self._since_ns)
 
     def on_timeout(self) -> None:
-        """Ends the command with nil, or does so later if no leader has had the time to answer it."""
+        """Ends the blocking command with nil at its timeout. If no leader has answered an attempt yet, that may be
+        postponed: see `FIRST_ANSWER_NS`.
+        """
         env = self._owner.env
         left_ns = self.started_ns + FIRST_ANSWER_NS - env.gateway.clock.monotonic_ns()
         if self._answered or left_ns <= 0:
@@ -279,7 +291,9 @@ class _Blocked(BlockingCommand):
         self.client.complete(self._pending, encode(reply, self.client.protocol))
 
     def _stop_idling(self) -> None:
-        """Takes the time since the last attempt out of the command's latency."""
+        """Subtracts the time that the client has waited since its last attempt from the latency recorded for the
+        command.
+        """
         if self._idle_since_ns:
             self._pending.begun_ns += self._owner.env.gateway.clock.monotonic_ns() - self._idle_since_ns
             self._idle_since_ns = 0
@@ -304,11 +318,11 @@ class BlockedClients:
         self._backing_off: list[_Blocked] = []
         """The commands whose attempts have failed, and which will wait for a wake-up after `RETRY_DELAY_SECONDS`."""
         self._timeouts: dict[int, dict[_Blocked, None]] = {}
-        """The commands with a timeout, by the number of the tick in which it lies. A timer cannot be cancelled, so each
-        gets one only shortly before it is due.
+        """The commands that have a timeout, by the number of the tick in which it expires. A timer cannot be cancelled,
+        so a command gets its timer only shortly before the timeout.
         """
         self._timed_tick = 0
-        """The number of the last tick whose timeouts have their timers."""
+        """The number of the latest tick for whose timeouts the timers have been set."""
         self._epoch = 0
         """The epoch of the cluster metadata with which the namespaces and shards of all waiters were last compared."""
         self._ticking = False
@@ -348,7 +362,7 @@ class BlockedClients:
     # --- Called by the commands ---------------------------------------------------------------------------------------
 
     def add_waiting(self, blocked: _Blocked) -> None:
-        """Gives a command that has to wait for the first time its id."""
+        """Registers a blocking command that has to wait for the first time, and assigns its id."""
         self._last_id += 1
         blocked.id = self._last_id
         self._waiting[blocked.id] = blocked
@@ -372,7 +386,9 @@ class BlockedClients:
         return self._feeds[shard]
 
     def back_off(self, blocked: _Blocked) -> None:
-        """Lets a command whose attempt has failed wait for a wake-up again, after a delay."""
+        """Schedules a blocking command whose attempt has failed to wait for a wake-up again after
+        `RETRY_DELAY_SECONDS`.
+        """
         if not self._backing_off:
             self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
         self._backing_off.append(blocked)
@@ -380,13 +396,13 @@ class BlockedClients:
     # --- Timers -------------------------------------------------------------------------------------------------------
 
     def _end_backoff(self) -> None:
-        """Adds the commands whose delay is over to their feeds."""
+        """Registers the commands whose backoff has ended for wake-ups again."""
         due, self._backing_off = self._backing_off, []
         self.env.pacer.start(self._sleep_all(due, only_asleep=False))
 
     def _sleep_all(self, commands: list[_Blocked], *, only_asleep: bool) -> Steps:
-        """Adds those of `commands` that have not ended to the feeds of the shards that now store their keys, and yields
-        after each. With `only_asleep` it leaves out those that are woken.
+        """Registers each of `commands` that is still blocked for a wake-up with the shard that now stores its keys, and
+        yields after each. With `only_asleep`, it skips those that are not currently waiting for a wake-up.
         """
         for blocked in commands:
             is_asleep = blocked.feed is not None and blocked.feed.is_asleep(blocked.id)
@@ -396,7 +412,9 @@ class BlockedClients:
         return None
 
     def _set_timer(self, blocked: _Blocked, now_ns: int) -> None:
-        """Schedules the timeout of a command. Event loops round to milliseconds, so one is added."""
+        """Schedules the timeout of a blocking command. It adds a millisecond, because event loops round timers to
+        milliseconds and could fire early.
+        """
         self.env.loop.call_later((max(0, blocked.deadline_ns - now_ns) + NS_PER_MS) / NS_PER_SECOND, blocked.on_timeout)
 
     def _schedule_tick(self) -> None:
@@ -432,7 +450,7 @@ class BlockedClients:
 
 
 def _count_attempt(blocked: _Blocked, feed: WaiterFeed) -> None:
-    """Counts the attempt of a command that `feed` has woken among those in flight, if it has made one."""
+    """Adds the attempt in flight of the woken command `blocked`, if it has one, to the counter `attempts` of `feed`."""
     if blocked.attempt is not None:
         blocked.counted_in = feed
         feed.attempts += 1

@@ -25,8 +25,8 @@ from raftcache.ids import NodeId, ShardId
 
 UPDATE_WAITERS_MAX: Final = 512
 UPDATE_BYTES: Final = 64 << 10
-"""An update takes no further waiter once its keys have this much memory, because the leader applies it in one step.
-That is about a thousand short keys.
+"""The memory of waiters' keys at which one update to a leader is full, because the leader applies an update in one
+step. That is about a thousand short keys.
 """
 
 
@@ -38,26 +38,28 @@ class WaiterFeed:
     def __init__(self, env: RedisEnv, shard: ShardId) -> None:
         self.shard = shard
         self.woken: deque[int] = deque()
-        """The ids of the waiters that the leader has woken, oldest first. The owner takes them from here, and must
-        later `add` or `remove` each.
+        """The ids of the waiters that the leader has woken, oldest first. `BlockedClients` takes them from here, and
+        must later `add` or `remove` each.
         """
         self.attempts = 0
-        """The number of woken clients whose attempts are in flight. The owner counts them."""
+        """The number of woken clients whose attempts are in flight. `BlockedClients` updates it."""
         self._env = env
         self._waiters: dict[int, tuple[KeyWaiter, int]] = {}
         """The waiters by id, woken or not, each with the monotonic time at which it began to wait."""
         self._asleep: set[int] = set()
         self._known: set[int] = set()
-        """The waiters that the current series has added and not removed."""
+        """The ids of the waiters that the current series of updates has added at the leader, and not removed."""
         self._changed: dict[int, int] = {}
-        """The waiters of which the leader must be told, each with the memory of its keys."""
+        """The ids of the waiters whose addition or removal is not sent to the leader yet, each with the memory of its
+        keys.
+        """
         self._series = 0
         """The number of the current series of updates, or 0 from its end until the next one begins."""
         self._last_series = 0
         self._sequence = 0
         self._in_flight = 0
         self._leader: NodeId | None = None
-        """The node to which the series goes."""
+        """The node that receives the current series of updates as the shard's leader, or None."""
         self._used_ns = 0
         """The monotonic time of the last tick at which there were waiters."""
         self._begin_series(env.gateway.clock.monotonic_ns())
@@ -86,7 +88,9 @@ class WaiterFeed:
         return waiter_id in self._asleep
 
     def flush(self) -> None:
-        """Sends the changes to the leader, or an empty update if it holds none that it could answer with wake-ups."""
+        """Sends the added and removed waiters to the shard's leader. If no update is in flight, it sends one even
+        without changes, because the leader can report wake-ups only in a response.
+        """
         # The first update finds out whether there is a leader, so that no waiters are sent in vain.
         if self._series and (not self._in_flight or (self._changed and self._in_flight == 1 and self._sequence > 1)):
             now_ns = self._env.gateway.clock.monotonic_ns()
@@ -128,14 +132,16 @@ class WaiterFeed:
         self._env.schedule()
 
     def _end_series(self) -> None:
-        """Gives up the current series, so that the next one adds all waiters that are not woken, oldest first."""
+        """Ends the current series of updates to the leader. The next series adds all waiters that are not woken again,
+        oldest first.
+        """
         self._series = 0
         if self._known:
             self._known = set()
             self._changed = {each: command_memory(self._waiters[each][0].keys) for each in sorted(self._asleep)}
 
     def _take_changes(self, update: WaiterUpdate, now_ns: int) -> None:
-        """Moves the oldest changes into `update`, as many as fit."""
+        """Moves the oldest unsent additions and removals of waiters into `update`, up to `UPDATE_BYTES`."""
         size = 0
         for waiter_id in list(islice(self._changed, UPDATE_WAITERS_MAX)):
             size += self._changed.pop(waiter_id)

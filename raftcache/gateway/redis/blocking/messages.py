@@ -17,9 +17,13 @@ WAITERS_TOPIC: Final = b"redis.waiters"
 TICK_NS: Final[int] = 100 * NS_PER_MS
 """The interval of the timers that run while a node has waiters: one Raft tick."""
 HOLD_NS: Final[int] = 400 * NS_PER_MS
-"""The longest time for which a leader holds back a response. So both sides notice when the other has gone."""
+"""The longest time for which a leader delays its response to a `WaiterUpdate` while it has nobody to wake. The regular
+responses and updates let each side notice when the other has gone.
+"""
 SILENCE_NS: Final[int] = 1_000 * NS_PER_MS
-"""How long a response or the next update may be overdue before the series ends: about an election timeout."""
+"""How long a leader's response or a node's next `WaiterUpdate` may be overdue before the other side gives up their
+series of updates. It is about an election timeout.
+"""
 
 
 class KeyWaiter(Struct, array_like=True):
@@ -33,7 +37,9 @@ class KeyWaiter(Struct, array_like=True):
     value_type: int
     """The `ValueType` that a key must have to wake the client."""
     count: int
-    """The most elements that the client will remove. With 0, every write after `revision` wakes it."""
+    """The most elements that the client will remove. 0 means that it only reads, and then every write to its keys after
+    `revision` wakes it.
+    """
     revision: int
     """The shard's revision at the client's last attempt. It matters only if `count` is 0."""
     at_once: bool
@@ -50,7 +56,9 @@ class WaiterUpdate(Struct, array_like=True):
     series: int
     """A number that is the same in all updates of a series, and differs from that of the node's earlier series."""
     sequence: int
-    """The position in the series. Update 0 is empty, replaces the node's earlier waiters, and is answered at once."""
+    """The position of this update in its series. Update 0 is empty, makes the leader forget the node's earlier waiters,
+    and is answered at once.
+    """
     added: list[KeyWaiter]
     """The waiters that are new, or that were woken and wait again."""
     removed: list[int]

@@ -32,8 +32,8 @@ from raftcache.node.relay import RelayCallback
 from raftcache.statemachine.collections.collection import length_of_root
 
 SWEPT_KEYS_MAX: Final = 32
-"""How many keys with waiters each tick looks at, in turn. That finds the rare writes which no Redis command reports,
-such as a commit that is applied after its deadline.
+"""How many keys with waiters the leader checks in each tick, in round-robin order. That finds the rare writes which no
+Redis command reports, such as a commit that is applied after its deadline.
 """
 
 
@@ -81,7 +81,9 @@ class _Registration:
         self.queues: list[_KeyQueue] = []
         self.is_woken = False
         self.claimed: _KeyQueue | None = None
-        """The queue of the key that has woken the client, and whose elements it is expected to take."""
+        """The queue of the key that has woken this client, or None. The client is expected to take elements of that
+        key, so no other client is woken for them.
+        """
 
 
 def _seniority(registration: _Registration) -> tuple[int, int]:
@@ -153,7 +155,9 @@ class _ShardWaiters:
         return registration
 
     def remove(self, node: _NodeWaiters, waiter_id: int, affected: dict[_KeyQueue, None]) -> None:
-        """Removes a waiter of `node`, if it is known. The queue on which it had a claim is added to `affected`."""
+        """Removes a waiter of `node`, if it is known. If it was woken to take elements of a key, that key's queue is
+        added to `affected`, so that the caller can wake another waiter.
+        """
         registration = node.waiters.pop(waiter_id, None)
         if registration is None:
             return
@@ -164,7 +168,9 @@ class _ShardWaiters:
                 del self.queues[queue.namespace, queue.key]
 
     def wake(self, queue: _KeyQueue) -> None:
-        """Looks at the key of `queue`, and wakes the waiters for which it has something."""
+        """Reads the key of `queue`, and wakes its oldest waiters until they will take all its elements. It also wakes
+        those that only read and have not seen the key's latest write.
+        """
         entry = self.reader.peek(queue.key, queue.namespace) if queue.waiters else None
         if entry is None or not entry.root:
             return
@@ -183,7 +189,9 @@ class _ShardWaiters:
             each.node.woken.append(each.id)
 
     def sweep(self) -> None:
-        """Looks at the next `SWEPT_KEYS_MAX` keys that have waiters."""
+        """Checks the next `SWEPT_KEYS_MAX` keys that have waiters, and wakes the waiters for which they
+        have something.
+        """
         self._unswept = self._unswept or list(self.queues.values())
         for _ in range(min(SWEPT_KEYS_MAX, len(self._unswept))):
             self.wake(self._unswept.pop())
@@ -319,8 +327,8 @@ class WaiterRegistry:
             self._env.pacer.start(self._remove_all(shard, node))
 
     def _remove_all(self, shard: _ShardWaiters, node: _NodeWaiters) -> Steps:
-        """Removes the waiters of a node whose series has ended, and passes their turns on. It yields after each waiter
-        and each key.
+        """Removes all waiters of a node whose series of updates has ended, and wakes other waiters for the elements
+        that these were expected to take. It yields after each waiter and each key.
         """
         affected: dict[_KeyQueue, None] = {}
         for waiter_id in list(node.waiters):

@@ -22,7 +22,9 @@ OFFSET_MAX: Final = (1 << 32) - 1
 PIECE_BITS: Final = 8 << 16
 """The most bits that BITCOUNT and BITPOS convert to one integer."""
 OPERAND_BYTES_MAX: Final = 16 << 20
-"""The most bytes that one BITOP combines, unless two of the largest values have more. That takes about 50 ms."""
+"""The most bytes of operands that one BITOP combines, which takes about 50 ms. The limit is higher if two values of the
+maximum size need more.
+"""
 
 _BAD_OFFSET: Final = "ERR bit offset is not an integer or out of range"
 _BAD_BIT: Final = "ERR bit is not an integer or out of range"
@@ -100,7 +102,9 @@ def _setbit(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _parse_unit(words: list[bytes]) -> int:
-    """Returns the bits per position that the optional last argument of BITCOUNT or BITPOS, in `words`, selects."""
+    """Returns the unit of the positions of BITCOUNT or BITPOS in bits: 1 for BIT, and 8 for BYTE or by default. `words`
+    holds that optional last argument.
+    """
     unit = keyword(words[0]) if words else b"BYTE"
     if unit not in (b"BIT", b"BYTE"):
         raise CommandError(SYNTAX_ERROR)

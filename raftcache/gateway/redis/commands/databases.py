@@ -50,8 +50,8 @@ class DatabaseChange:
         change: Callable[[NamespaceList], NamespaceList],
         done: Callable[[object], None],
     ) -> None:
-        """Prepares to apply `change`, which may be called several times, to the list of namespaces. It concerns those
-        in `names`. `done` gets "OK" or an error, by `redis.deadline_ms`.
+        """Prepares a change of the databases whose namespaces are in `names`. `change` returns the changed list of
+        namespaces, and may be called several times. `done` gets "OK" or an error within `redis.deadline_ms`.
         """
         self._env = services.env
         self._catalog = services.databases.catalog
@@ -90,8 +90,9 @@ class DatabaseChange:
         return changed
 
     def _on_updated(self, error: RaftCacheError | None) -> None:
-        """Continues after an attempt to change the list of namespaces: polls the shards on success, retries after a
-        transient `error`, and otherwise replies with the error.
+        """Handles the result of an attempt to change the list of namespaces in the catalog. After a success, it starts
+        polling the shards until they have the new list. It retries after a transient `error`, and replies with any
+        other.
         """
         self._obstacle = "" if error is None else error.message
         if error is None:

@@ -32,14 +32,20 @@ _DENSE_BYTES: Final = _REGISTERS * 6 // 8
 _HEADER: Final = b"HYLL" + bytes(11) + b"\x80"
 """The header of the dense encoding. Its last bit marks the count that Redis caches there as out of date."""
 _EVEN: Final = int.from_bytes(b"\x3f\xf0\x03" * (_REGISTERS // 4), "little")
-"""The bits of the registers with even numbers."""
+"""The mask that selects the even-numbered registers of a HyperLogLog, whose 6-bit registers are packed into one
+integer.
+"""
 _GUARDS: Final = int.from_bytes(b"\x40\x00\x04" * (_REGISTERS // 4), "little")
-"""The bit above each register with an even number."""
+"""The mask of the bit just above each even-numbered register of a packed HyperLogLog. With these bits set, one
+subtraction compares all those registers at once.
+"""
 _LOW_SIX_BITS: Final = bytes(range(64)) * 4
 _RUNS: Final = [
     bytes(code + 1) if code < 0x80 else bytes([(code >> 2 & 31) + 1] * (code % 4 + 1)) for code in range(256)
 ]
-"""The registers, one in each byte, for which each one-byte code of the sparse encoding stands."""
+"""For each one-byte opcode of the sparse HyperLogLog encoding, the run of registers that it stands for, with one byte
+per register.
+"""
 _WORD: Final = (1 << 64) - 1
 _MULTIPLIER: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
@@ -123,7 +129,9 @@ def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
 
 
 def _maxima(first: int, second: int) -> int:
-    """Returns the higher of each pair of registers in two integers that have only the bits of `_EVEN`."""
+    """Returns the register-by-register maximum of two packed HyperLogLogs, in both of which only the even-numbered
+    registers (the mask `_EVEN`) are set.
+    """
     # A guard bit survives the subtraction exactly where the register of `first` is not lower.
     guards = ((first | _GUARDS) - second) & _GUARDS
     return second ^ (first ^ second) & (guards - (guards >> 6))
@@ -144,7 +152,9 @@ def _estimate(dense: bytes) -> int:
 
 
 def _sigma(share: float) -> float:
-    """Returns Ertl's correction for the `share` of registers that are 0."""
+    """Returns the function sigma of Ertl's HyperLogLog estimator, which corrects the estimate for registers that are
+    still 0. `share` is the fraction of such registers.
+    """
     if share == 1:
         return math.inf
     total, before, weight = share, -1.0, 1.0
@@ -155,7 +165,9 @@ def _sigma(share: float) -> float:
 
 
 def _tau(share: float) -> float:
-    """Returns Ertl's correction for the `share` of registers that are below their maximum."""
+    """Returns the function tau of Ertl's HyperLogLog estimator, which corrects the estimate for registers that have
+    reached their maximum. `share` is the fraction of registers that have not.
+    """
     if share in (0, 1):
         return 0.0
     total, before, weight = 1 - share, -1.0, 1.0

@@ -32,18 +32,20 @@ from raftcache.statemachine.operations.ranges.keyspace import PAGE_KEY_BYTES_MAX
 CURSOR_END: Final = SLOT_COUNT << HASH_BITS
 """A number above the cursor of every key."""
 SCAN_WINDOW_SLOTS: Final = 256
-"""The most slots that one SCAN covers for a user who may read only some keys. So it passes over at most a 64th of the
-other keys, and stops at a position that says nothing about them.
+"""The most slots that one SCAN covers for a user who may read only some keys. So it examines at most a 64th of the
+other keys, and stops at a position that reveals nothing about them.
 """
 PASSED_KEYS_MAX: Final = 20_000
-"""The most keys that one command passes over, which takes about 50 ms. Long keys and costly patterns count several
-times.
+"""The most keys that one KEYS, SCAN or DBSIZE in a script or transaction examines, which takes about 50 ms. Long keys
+and costly patterns count several times.
 """
 PASSED_BYTES_MAX: Final = 64 << 20
-"""The most bytes of records that one command passes over. Each is verified, which takes about a millisecond per MiB."""
+"""The most bytes of records that one KEYS, SCAN or DBSIZE in a script or transaction reads. Each record is verified,
+which takes about a millisecond per MiB.
+"""
 
 _COUNTED_KEY_BYTES: Final = 256
-"""A key counts as one more passed key for each this many bytes."""
+"""A long key counts as one more key against `PASSED_KEYS_MAX` for every this many bytes of its length."""
 
 
 @dataclass(slots=True)
@@ -94,8 +96,8 @@ class _Listing:
         self._passed_bytes = 0
 
     def add_by_prefix(self, most: int) -> Generator[None, None, bool]:
-        """Adds all keys that begin like the pattern, and returns True. If more than `most` do, it adds none and returns
-        False.
+        """Adds the matching keys among those that begin with the pattern's literal prefix, and returns True. If more
+        than `most` keys have that prefix, it adds nothing and returns False.
         """
         prefix, keys = self._options.pattern.prefix[:KEY_BYTES_CEILING], []
         for lo, hi in self.readable.intersect(prefix, prefix_end(prefix)):
@@ -162,13 +164,16 @@ class _Listing:
         return max(1, PAGE_KEYS_MAX // self._options.pattern.match_cost)
 
     def _read(self, operation: Scan | ListKeys) -> ScanResult:
-        """Reads one page of stored keys. Raises: `BatchTooLarge` if the command has passed over too much."""
+        """Reads one page of stored keys. Raises: `BatchTooLarge` if the command has examined too many keys or bytes."""
         page, work_bytes = self._view.list_keys(operation)
         self._pass(0, work_bytes)
         return page
 
     def _pass(self, keys: int, work_bytes: int) -> None:
-        """Counts keys that are matched, and bytes of records that were read. Raises: `BatchTooLarge` beyond a limit."""
+        """Counts the work of matching `keys` keys against the pattern, and of reading `work_bytes` bytes of records.
+
+        Raises: `BatchTooLarge` beyond `PASSED_KEYS_MAX` or `PASSED_BYTES_MAX`.
+        """
         self._passed_keys += keys * self._options.pattern.match_cost
         self._passed_bytes += work_bytes
         if self._passed_keys > PASSED_KEYS_MAX or self._passed_bytes > PASSED_BYTES_MAX:
@@ -176,7 +181,7 @@ class _Listing:
 
 
 def _too_many_keys() -> BatchTooLarge:
-    """Returns the error for a command that would pass over too many keys."""
+    """Returns the error for a KEYS, SCAN or DBSIZE that would examine too many keys in a script or transaction."""
     return BatchTooLarge(
         f"in a script or transaction, one command may pass over at most {PASSED_KEYS_MAX} keys or {PASSED_BYTES_MAX} "
         "bytes: begin the pattern with a longer literal prefix, or SCAN with a small COUNT"
@@ -184,7 +189,7 @@ def _too_many_keys() -> BatchTooLarge:
 
 
 def _all_matches(listing: _Listing) -> Generator[None, None, list[bytes]]:
-    """Returns all keys that `listing` selects. Raises: `BatchTooLarge` if it would pass over too many."""
+    """Returns all keys that `listing` selects. Raises: `BatchTooLarge` if it would have to examine too many."""
     if not (yield from listing.add_by_prefix(PASSED_KEYS_MAX)):
         raise _too_many_keys()
     return (yield from listing.selected())
@@ -196,8 +201,8 @@ def run_keys(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def run_scan(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs SCAN on `view`, and returns the next cursor and the keys found. A new scan returns all at once if at most a
-    page of keys begins like its pattern, so that it need not pass over a large database.
+    """Runs SCAN on `view`, and returns the next cursor and the keys found. If at most one page of keys begins with the
+    pattern's literal prefix, a new scan returns all matches at once, without examining the rest of the database.
     """
     options = parse_scan(arguments)
     listing, cursor = _Listing(view, arguments[0], options), 0

@@ -31,8 +31,8 @@ events may be longer by the length of the longest key.
 
 
 def _check_names(names: list[bytes], *, channels: bool = False) -> None:
-    """Raises `InvalidRequest` if a channel name or pattern is longer than `NAME_BYTES_MAX`. If the names are `channels`
-    to listen to, that of a key's keyspace events may be longer.
+    """Raises `InvalidRequest` if a channel name or pattern is longer than `NAME_BYTES_MAX`. With `channels`, the name
+    of a keyspace event channel may be longer by the length of the longest key.
     """
     for name in names:
         extra = KEY_BYTES_CEILING if channels and name.startswith(KEYSPACE_PREFIX) else 0

@@ -79,8 +79,8 @@ class _RunningExec:
         self._reply_limit = RedisReplyLimit(client.env.gateway.settings.batch_reply_bytes_max)
         self._watched = transaction.watched
         self._lists_at_leader = transaction.has_key_commands or bool(transaction.watched)
-        """Whether KEYS, SCAN and DBSIZE of a pinned database run with the commands on keys. Without any, they run as
-        they do outside MULTI, where they can handle more keys.
+        """Whether this transaction's KEYS, SCAN and DBSIZE run at the leader of a pinned database, atomically with its
+        commands on keys. If it has no such commands, they run as outside MULTI, where they can handle more keys.
         """
         self._watches_pinned = transaction.watched_slot == WHOLE_DATABASE
         self._held_bytes = transaction.held_bytes

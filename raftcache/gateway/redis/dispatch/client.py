@@ -56,7 +56,7 @@ PIPELINE_BYTES_MAX: Final = 4 << 20
 size of a full gRPC batch.
 """
 GIVEN_UP_NS: Final[int] = 100 * NS_PER_MS
-"""For this long after a command has waited in vain for its database, the next ones fail without waiting. Otherwise each
+"""For this long after a command has timed out waiting for its database, the next commands fail at once. Otherwise each
 command of a pipeline would wait for a deadline of its own.
 """
 
@@ -135,7 +135,9 @@ class RedisClient(ClientState):
         self._exclusive_call: CommandCall | None = None
         """The exclusive command that waits for the earlier commands to finish."""
         self._exclusive_wait: Wait | None = None
-        """How that command waits for its keys, if it is a blocking one."""
+        """The timeout and the wake-up condition of `_exclusive_call` if that is a blocking command, and
+        otherwise None.
+        """
         self._start_blocking = start_blocking
         self._replies_off = False
         """Whether CLIENT REPLY OFF is in effect."""
@@ -152,8 +154,8 @@ class RedisClient(ClientState):
             self.set_reply_mode(b"ON")
 
     def set_reply_mode(self, mode: bytes) -> None:
-        """Switches replies `ON` or `OFF`, or makes the client `SKIP` that of its next command. The running command,
-        which must be one that runs alone, gets a reply only with `ON`.
+        """Applies CLIENT REPLY: `mode` switches the client's replies `ON` or `OFF`, or with `SKIP` suppresses the reply
+        to its next command. The running command must be an exclusive one, and gets a reply only with `ON`.
         """
         assert self._exclusive is not None
         self._exclusive.silent = mode != b"ON"
@@ -190,8 +192,9 @@ class RedisClient(ClientState):
                 self.access.require_again(CommandCall(command, arguments, command.keys(arguments)), self.namespace)
 
     def interrupt_blocking(self) -> None:
-        """Ends the client's blocking command, if it has one, because the client has hung up or the node stops. The
-        latter gives it nil. A client that has hung up gets no reply, and its later commands are dropped, as in Redis.
+        """Ends the client's blocking command, if it has one, because the client has disconnected or the node is
+        stopping. If the node is stopping, the reply is nil. A disconnected client gets no reply, and its later commands
+        are dropped, as in Redis.
         """
         blocking = self.blocking
         if blocking is not None:
@@ -247,8 +250,9 @@ class RedisClient(ClientState):
             self._on_begun(arguments[0], pending, error)
 
     def _learn_kind(self) -> bool:
-        """Sets `pinned` for the command on keys that is starting, and returns True. Returns False if the command must
-        wait: because this node does not know its database, or because earlier commands were started for another kind.
+        """Looks up whether the client's database is pinned, stores that in `pinned`, and returns whether the next
+        command on keys may start. The command must wait if this node does not know the database yet, or if earlier
+        commands are still running that were started for the other kind of database (pinned or sharded).
         """
         transaction = self.transaction
         name = transaction.selected or self.namespace

@@ -91,13 +91,15 @@ class _PutGroup:
 
 
 class _ReadGroup:
-    """The reads of one merged request, which are in flight at the same time."""
+    """The pipelined reads of one client that were merged into one request, and are sent as separate native operations,
+    all at once. It collects their results.
+    """
 
     def __init__(self, merged: SlotRequest, parts: list[SlotRequest]) -> None:
         self.merged = merged
         self.parts = parts
         self.attempts: list[Attempt] = []
-        """The attempt of each part."""
+        """The attempt of each read, in the order of `parts`."""
         self.results: dict[Attempt, object] = {}
 
 
@@ -230,8 +232,9 @@ class Dispatcher:
             slot_request.operation = operation
 
     def _send_reads(self, merged: SlotRequest, parts: list[SlotRequest], shard: ShardId) -> bool:
-        """Sends the `parts` of a merged request that only reads as one operation each, and returns True. It returns
-        False and sends nothing unless each has such a fast path, and that has not been tried yet.
+        """Tries to send the read commands `parts`, of which the request `merged` consists, as one native operation
+        each, so that a follower can serve them. Returns False and sends nothing if a command has no native operation,
+        or if this was tried before and has failed.
         """
         if merged.reads_failed:
             return False
@@ -444,8 +447,9 @@ class Dispatcher:
             self._write_queues[slot_request.session.shard, slot_request.small_reply].record_reply_size(size)
 
     def _on_reads_done(self, group: _ReadGroup) -> None:
-        """Completes a merged request whose reads all have their results, or sends it to the leader if they cannot be
-        used.
+        """Replies to a group of pipelined reads that were sent as separate operations, once all have their results. If
+        one has failed, or their revisions show that they were served out of order, it sends the whole group to the
+        leader as one request instead.
         """
         results: list[GetResult] = []
         for attempt in group.attempts:
@@ -477,8 +481,9 @@ class Dispatcher:
             self._on_error(slot_request, error)
 
     def _on_merged_puts_reply(self, merged: SlotRequest, puts: PutMany, reply: Reply) -> None:
-        """Handles the reply to a merged request that was sent as `puts`. If the puts had different results, each part
-        takes over its sequence number, and is sent again in order to learn its own.
+        """Handles the reply to pipelined SETs that were merged and sent as the one operation `puts`. If the puts had
+        different results, each is sent again alone under its own sequence number, so that the session returns its
+        result.
         """
         error, session, parts = failure_of(reply), merged.session, merged.parts
         if isinstance(reply.result, PutManyResult) and not reply.result.refused:

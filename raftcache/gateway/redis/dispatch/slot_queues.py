@@ -30,7 +30,7 @@ IN_FLIGHT_MAX: Final = 128
 they take half of the default `limits.in_flight_bytes_max`.
 """
 MERGED_BYTES_MAX: Final = 1 << 20
-"""Requests are merged only up to this much memory, which is well below the limits of one leader call."""
+"""The most memory of the commands that are merged into one request. It is well below the limits of one leader call."""
 
 
 class _MergedRequest(SlotRequest):

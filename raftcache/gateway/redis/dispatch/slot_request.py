@@ -131,7 +131,9 @@ class SlotRequest:
         self.puts: PutMany | None = None
         """The operation that is sent instead of a `LeaderCall` if all `parts` are unconditional puts, or None."""
         self.reads_failed = False
-        """Whether `parts` were sent as native reads in vain, so that the request must be sent as a `LeaderCall`."""
+        """Whether sending `parts` as separate native reads has failed, so that the request must be sent as a
+        `LeaderCall`.
+        """
         self.size = 0
         """The approximate bytes that a write takes on its way to the leader."""
         self.small_reply = False

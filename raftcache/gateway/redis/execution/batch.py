@@ -64,8 +64,8 @@ class CallBatch:
         self.writes = first.stamp is not None
         """Whether the Redis commands in this batch may write."""
         self.holds_slot = holds_slot
-        """Whether `queue` is the slot's queue, whose calls wait for this batch. A call that only reads first runs
-        beside it.
+        """Whether this is the batch for which the other calls of its slot wait. It is False for the first run of a
+        read-only call, which runs concurrently with that batch.
         """
         self.queue = queue
         """The calls that wait for a later batch of the slot, oldest first."""
@@ -142,8 +142,9 @@ class CallBatch:
         self.finished, self.view, self._preparation = [], None, None
 
     def prepare_commit(self, view: BatchView, budget: TimeBudget) -> bool:
-        """Encodes the pages that the finished calls have changed, if they are many, until `budget` is spent. Returns
-        whether the rest is little enough for `final_operation`. No further call may run afterwards.
+        """Encodes the collection pages that the finished calls have changed, until the time `budget` is spent. Returns
+        True once `final_operation` can do the rest without stalling the event loop, and False if it must be called
+        again. No further call may run in this batch afterwards.
         """
         if self._changed_pages <= ENCODED_AT_ONCE_MAX:
             return True
@@ -168,11 +169,12 @@ class CallBatch:
     def commit_of(
         self, seen: list[tuple[bytes, bytes]], changes: list[KeyOperation], *, stamped: bool, key_set: bytes = b""
     ) -> OptimisticCommit:
-        """Returns the commit that applies `changes` if the keys in `seen` still have their version tags, and the tag of
-        the namespace's set of keys still begins with `key_set`. If it is `stamped`, it also carries the session stamp
-        and the response of each finished call.
+        """Returns the commit that applies `changes` on two conditions: the keys in `seen` still have their version
+        tags, and the namespace's key set tag, which changes when a key is created or removed, still begins with
+        `key_set`.
 
-        If no change adds data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.
+        With `stamped`, it also carries the session stamp and the response of each finished call. If no change adds
+        data, it is a `DeleteOnlyCommit`, which is accepted even when a disk is full.
         """
         replies: list[tuple[SessionStamp, bytes]] = []
         if stamped:

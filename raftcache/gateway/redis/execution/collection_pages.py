@@ -21,13 +21,14 @@ executor then runs them again.
 
 
 class CollectionPages(PageSource):
-    """The stored pages of one version of a collection, as one list of Redis commands (a `LeaderCall`) reads them from
-    the leader's state machine. It counts the cost of reading and changing them in `meter`.
+    """Reads the stored pages of one version of a collection from the leader's state machine, for one `LeaderCall` (a
+    list of Redis commands that run atomically). It counts the cost of reading and changing pages in that call's
+    `CostMeter`.
     """
 
     def __init__(self, reader: LeaderReader, call: LeaderCall, meter: CostMeter, stored: KeyEntry | None) -> None:
-        """Prepares to read the pages of the collection that `reader` has returned as `stored`. For a new collection,
-        which has no stored pages, that is None.
+        """Prepares to read the pages of a collection. `stored` is its key's entry as `reader` has returned it, or None
+        for a new collection, which has no stored pages.
         """
         self.stored = stored
         self._reader = reader

@@ -46,8 +46,8 @@ function.
 """
 
 WHOLE_DATABASE: Final[Slot] = SHARD_WIDE
-"""What the client's node takes for the slot of every key of a pinned database. The real slot changes with each flush,
-so it is looked up only when a request is sent.
+"""The placeholder that the client's node uses as the slot of every key of a pinned database. The real slot changes with
+each flush, so it is looked up only when a request is sent.
 """
 
 READ: Final = 1
@@ -142,8 +142,9 @@ class SteppedReply:
 
 @dataclass(slots=True)
 class Wait:
-    """How one call of a blocking Redis command waits. While its reply is nil, it is repeated whenever one of its keys
-    holds something of `value_type` for it. In a transaction or a script it runs only once.
+    """The timeout and the wake-up condition of one blocking Redis command. While its reply is nil, the command is
+    repeated whenever one of its keys holds a collection of `value_type` with something for it. In a transaction or a
+    script it runs only once.
     """
 
     value_type: ValueType
@@ -202,8 +203,8 @@ class RedisCommand(Generic[AnyClient]):
         self.flags = flags.split()
         self.writes = "write" in self.flags or "may_replicate" in self.flags
         self.creates_keys = "denyoom" in self.flags
-        """Whether a key that cannot be stored makes the command fail at once. Other commands treat it as absent, and
-        fail only if they come to store it, as RENAME may.
+        """Whether the command fails at once if one of its keys cannot be stored, for example because it is too long.
+        Other commands treat such a key as absent, and fail only if they try to store it, as RENAME may.
         """
         self.key_positions = positions
         self.needs: Needs = needs or (Needs.KEYS if positions[0] else Needs.ADMIN)
@@ -222,8 +223,8 @@ class RedisCommand(Generic[AnyClient]):
         self.run = run
         """Executes the command on the keys of one slot, and returns its reply."""
         self.waits = waits
-        """Returns how a blocking command waits for its keys, or None if it does not with these arguments. It raises the
-        same `CommandError` for invalid arguments as `run`.
+        """For a blocking command, a function that returns its timeout and wake-up condition, or None if the given
+        arguments do not block. It raises the same `CommandError` for invalid arguments as `run`.
         """
         self.native_op = native_op
         self.split = split

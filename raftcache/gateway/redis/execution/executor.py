@@ -360,7 +360,8 @@ class LeaderExecutor:
 
     def _on_conflict(self, batch: CallBatch, keys: set[bytes]) -> None:
         """Arranges for the calls of `batch` to run again, because another write has changed one of the `keys` that they
-        have read. A call that has run beside the slot's queue joins it. Any other batch first takes a latch.
+        have read. A read-only call that has run outside its slot's queue now joins that queue. Any other batch first
+        takes a latch, which delays conflicting writes.
 
         Raises: `Overloaded` if the batch has had too many conflicts.
         """

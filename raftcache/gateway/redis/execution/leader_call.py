@@ -78,8 +78,8 @@ class LeaderResult:
     to the audit log.
     """
     wait_hint: list[bytes] | None = None
-    """From a blocking command that removes nothing and has found nothing: the shard's revision in decimal, and then the
-    last arguments with which to repeat the command.
+    """What the client's node needs to repeat a blocking read such as XREAD that has found nothing: the shard's revision
+    in decimal, followed by replacements for the command's last arguments. It is None for other commands.
     """
 
 

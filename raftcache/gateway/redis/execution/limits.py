@@ -26,8 +26,8 @@ sorted set of any size, and each replica applies it in about a tenth of a second
 """
 
 PAGE_READ_COST_BYTES: Final = 7 << 10
-"""What reading one page of a collection counts for against `COPIED_BYTES_MAX`, in addition to its length. So a call
-reads at most about 130,000 pages. That takes 2 to 3 seconds, and its refusal comes before the default
+"""The work, in bytes against `COPIED_BYTES_MAX`, of reading one page of a collection, in addition to the page's length.
+So a call reads at most about 130,000 pages. That takes 2 to 3 seconds, so a call is refused before the default
 `redis.deadline_ms`.
 """
 

@@ -21,8 +21,8 @@ AT_ONCE_MAX: Final = 256
 """The number of arguments or replies that may be processed in one step. That takes at most about a millisecond."""
 LONG_KEY_BYTES: Final = 4 << 10
 LONG_AT_ONCE_MAX: Final = 8
-"""The number of arguments for one step if a key is longer than `LONG_KEY_BYTES`, because finding the slot of
-a key takes 4 us for each KiB.
+"""The number of arguments that are processed in one step if a key is longer than `LONG_KEY_BYTES`. It is small because
+finding the slot of a key takes 4 us for each KiB.
 """
 
 

@@ -130,8 +130,8 @@ class BatchView:
         self.written: set[bytes] = set()
         """The changed keys that got a new value, and not just a new TTL."""
         self.key_set = b""
-        """The start of the tag of the namespace's set of keys on which the replies of the calls depend, or b"" if no
-        call has listed or counted keys.
+        """The bytes with which the namespace's key set tag must still begin when the batch commits, or b"" if no call
+        has listed or counted keys. That tag changes whenever a key is created or removed.
         """
         self._whole_key_set = b""
         self.grows = False
@@ -144,16 +144,17 @@ class BatchView:
         return [(key, version_tag_of(entry)) for key, entry in self.stored.items()]
 
     def require_key_set(self, *, with_count: bool) -> int:
-        """Makes it a condition of the commit that no key is created in the pinned namespace and, `with_count`, that
-        none is removed. Returns the number of keys that the shard stored when this was first called.
+        """Makes it a condition of the commit that no key has been created in the pinned namespace and, if `with_count`
+        is set, that none has been removed. Returns the number of keys that the namespace had stored when this was first
+        called.
         """
         tag = self._whole_key_set = self._whole_key_set or self.reader.key_set_tag(self.namespace)
         self.key_set = tag if with_count else self.key_set or tag[:CREATIONS_TAG_BYTES]
         return int.from_bytes(tag[CREATIONS_TAG_BYTES:], "big")
 
     def prepare_changes(self) -> Generator[None, None, None]:
-        """Does most of the work of `changes` for large changes of collections, and yields between short steps. No call
-        may run afterwards.
+        """Encodes the changed leaves of the batch's collections in short steps, between which it yields, so that
+        `changes` has little left to do. No call may run in the batch afterwards.
         """
         for key, item in self.changed.items():
             if item is not None and item.collection is not None and key in self.written:
@@ -222,9 +223,13 @@ class SlotView:
         self.may_add = False
         """Whether the running command may add data, as its flag `denyoom` says."""
         self._has_added = False
-        """Whether such a command has changed a collection, even if that has not grown."""
+        """Whether a command that may add data (flag `denyoom`) has changed a collection, even if the collection has not
+        grown.
+        """
         self.wait_hint: list[bytes] = []
-        """What `wait_for_writes` has noted, in the format of `LeaderResult.wait_hint`."""
+        """The revision and the arguments with which to repeat a blocking read that has found nothing. `wait_for_writes`
+        sets it, in the format of `LeaderResult.wait_hint`.
+        """
         self._batch = batch
         self._stored: dict[bytes, KeyEntry | None] = {}
         """The keys that these commands were the first of their batch to read from the shard; None stands for an absent
@@ -262,8 +267,8 @@ class SlotView:
         return item
 
     def _own_collection(self, key: bytes, changed: Collection | None) -> Collection:
-        """Returns the collection under `key` in a form that these commands may change. `changed` is that collection as
-        an earlier call of the batch has left it, or None if it is as the shard stores it.
+        """Returns a private copy of the collection under `key`, which these commands may change. `changed` is that
+        collection as an earlier call of the batch has left it, or None to decode the version that the shard stores.
         """
         if changed is not None:
             earlier = changed.pager.source
@@ -276,8 +281,8 @@ class SlotView:
         return collection
 
     def _pages_of(self, stored: KeyEntry | None) -> CollectionPages:
-        """Returns the source from which these commands read the pages of the collection that the shard stores as
-        `stored`, which is None for a new collection.
+        """Returns the reader of a collection's pages for these commands. `stored` is the entry of the collection's key
+        in the shard, or None for a new collection.
         """
         return CollectionPages(self._batch.reader, self.call, self.meter, stored)
 
@@ -286,8 +291,9 @@ class SlotView:
         return {*self._batch.stored, *self._stored}
 
     def _count_key(self, key: bytes) -> None:
-        """Counts a long key that the commands use for the first time as written bytes, because the commit names it.
-        The limit on the number of keys bounds the bytes of the short ones.
+        """Counts the length of `key` against the limit on written bytes, if it is a long key that the commands use for
+        the first time. The commit's log entry contains every key that was used, even one that was only read. Short keys
+        need no counting, because the limit on the number of keys bounds their bytes.
         """
         if len(key) > PLAIN_KEY_BYTES_MAX and key not in self._before and key not in self._changed:
             self.meter.count_write(len(key), replaced=0)
@@ -323,8 +329,9 @@ class SlotView:
         return _item_of(entry)
 
     def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult, int]:
-        """Returns a page of the keys that the shard stores of a pinned namespace, and the bytes of work that this took.
-        The commit then requires that no key has been created. Only `get` tells whether a listed key still exists.
+        """Returns one page of the stored keys of a pinned namespace, and the work that this took, in bytes. It makes
+        the commit fail if a key is created meanwhile. The page ignores uncommitted writes, so only `get` tells whether
+        a listed key still exists.
         """
         self._batch.require_key_set(with_count=False)
         page, work_bytes = self._batch.reader.list_keys(operation)
@@ -391,10 +398,11 @@ class SlotView:
         return new_collection(value_type, collection_id, self._pages_of(None), self.limits.collection_page_bytes)
 
     def save(self, key: bytes, collection: Collection, event: bytes, expiry: KeyExpiry | None = None) -> None:
-        """Makes `key` hold `collection`, or deletes the key if that is empty and no stream. `event` is the name of the
-        keyspace event, such as `hset`. No other key may hold the collection when the command ends.
+        """Makes `key` hold `collection`. An empty collection deletes the key instead, unless it is a stream. `event` is
+        the name of the keyspace event, such as `hset`. No other key may hold the collection when the command ends.
 
-        Without `expiry`, the key keeps its TTL if it holds this collection already, and otherwise gets the default.
+        Without `expiry`, the key keeps its TTL if it holds this collection already, and otherwise gets the namespace's
+        default TTL.
         """
         item = self.get(key)
         if not collection.length() and collection.value_type is not ValueType.STREAM:
@@ -421,7 +429,9 @@ class SlotView:
         self._write(key, ViewEntry(value, self._resolved(expiry)))
 
     def _resolved(self, expiry: KeyExpiry) -> KeyExpiry:
-        """Returns `expiry`, with the time that is left filled in if it stands for the namespace's default TTL."""
+        """Returns the namespace's default TTL as a fixed expiry if `expiry` is `DEFAULT_EXPIRY` and the namespace has
+        one. Otherwise it returns `expiry`.
+        """
         if expiry is DEFAULT_EXPIRY and (ttl_ms := self._batch.reader.default_ttl_ms(self._batch.namespace)):
             return KeyExpiry(TtlKind.FIXED, 0, ttl_ms)
         return expiry
@@ -462,9 +472,9 @@ class SlotView:
         self.messages.append(message)
 
     def wait_for_writes(self, last_arguments: list[bytes]) -> None:
-        """Notes that a blocking command which removes nothing has found nothing. It is repeated once one of its keys is
-        written after this view was read, with `last_arguments` in place of as many of its last arguments. In a
-        transaction or a script that has no effect.
+        """Notes that a blocking read such as XREAD has found nothing. The command is repeated once one of its keys is
+        written after the revision of this view, with its last arguments replaced by `last_arguments`. In a transaction
+        or a script this has no effect.
         """
         if self.call.stamp is None:
             self.wait_hint = [b"%d" % self._batch.reader.revision, *last_arguments]

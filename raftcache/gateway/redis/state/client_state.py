@@ -17,8 +17,8 @@ WRITE_BYTES_MAX: Final = 1 << 20
 RELEASED_AT_ONCE_MAX: Final = 4096
 """The most withheld messages that are sent in one event-loop iteration. It is more than arrive in one."""
 WHOLE_COMMAND_BYTES_MAX: Final = 4096
-"""A larger command is shortened for the slow log when it starts, because no limit counts its memory once it has a
-reply. A smaller one is shortened only if it is logged.
+"""The size above which a command's arguments are shortened for the slow log as soon as it starts, because no limit
+counts its memory once it has a reply. A smaller command is shortened only if it is logged.
 """
 
 
@@ -198,8 +198,8 @@ class ClientState:
         return b"".join(replies)
 
     def _record_metrics(self, pending_replies: list[PendingReply], replies: list[bytes], now_ns: int) -> None:
-        """Records finished commands in the metrics, INFO's counters and the slow log. Successful commands with the name
-        and start time of the first are recorded together.
+        """Records finished commands in the metrics, INFO's counters and the slow log. Successful commands that have the
+        same name and start time as the first one are recorded together.
         """
         on_ended, stats = self.env.limiter.on_ended, self.env.stats
         first, alike = pending_replies[0], 0

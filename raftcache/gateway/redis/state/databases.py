@@ -23,7 +23,7 @@ DATABASES: Final = 16
 MAXMEMORY: Final = "maxmemory"
 MAXMEMORY_POLICY: Final = "maxmemory-policy"
 DATABASE_SETTINGS: Final = (MAXMEMORY, MAXMEMORY_POLICY)
-"""The settings of Redis that each database has for itself here."""
+"""The Redis settings that apply to one database in raftcache, and not to the whole server as in Redis."""
 EVICTIONS: Final[dict[str, Eviction]] = {
     "volatile-lru": Eviction.TTL,
     "volatile-lfu": Eviction.TTL,
@@ -34,8 +34,8 @@ EVICTIONS: Final[dict[str, Eviction]] = {
     "allkeys-random": Eviction.S3FIFO,
     "noeviction": Eviction.NONE,
 }
-"""The eviction policy for each `maxmemory-policy` of Redis.
-It may evict the same keys, in some cases in another order.
+"""The eviction policy that stands in for each `maxmemory-policy` of Redis. The same keys are candidates for eviction,
+but the order may differ.
 """
 _POLICIES: Final[dict[Eviction, str]] = {
     Eviction.NONE: "noeviction",

@@ -22,7 +22,9 @@ ARGUMENTS_SHOWN_MAX: Final = 32
 ARGUMENT_SHOWN_BYTES_MAX: Final = 128
 """The most bytes that an entry keeps of one argument, as in Redis."""
 NEVER_NS: Final = 1 << 61
-"""A threshold that no command reaches. Compiled code still compares it as a machine word."""
+"""A threshold of the slow log that no command reaches. It is small enough for compiled code to compare it as a machine
+word.
+"""
 
 _WITH_SECRETS: Final[frozenset[str]] = frozenset(["redis.auth", "redis.hello", "redis.acl", "redis.config|set"])
 """The commands whose arguments are never kept, because they may hold a password."""
@@ -52,11 +54,13 @@ class SlowLog:
         self.entries: deque[SlowCommand] = deque()
         """The entries, newest first."""
         self.threshold_us = 0
-        """Redis' `slowlog-log-slower-than`. A negative value switches the log off."""
+        """Redis' setting `slowlog-log-slower-than`: the duration in microseconds from which a command is logged. A
+        negative value switches the log off.
+        """
         self.threshold_ns = 0
         """The shortest duration of a command that is logged, or `NEVER_NS`."""
         self.entries_max = 0
-        """Redis' `slowlog-max-len`."""
+        """Redis' setting `slowlog-max-len`: the most entries that the slow log keeps."""
         self._clock = gateway.clock
         self._next_id = 0
         self._changes = Broadcast(gateway, relay, b"redis.slow_log", sync_handler(self._on_setting_changed))
@@ -82,8 +86,9 @@ class SlowLog:
         return {THRESHOLD: str(self.threshold_us), LENGTH: str(self.entries_max)}
 
     def set_on_all_nodes(self, name: str, value: int, done: Callable[[], None]) -> None:
-        """Sets one of `SETTING_RANGES` on all running nodes, and then calls `done`. Raises: `Unavailable` if this node
-        belongs to no cluster.
+        """Sets the slow log's setting `name` to `value` on all running nodes, and then calls `done`.
+
+        Raises: `Unavailable` if this node belongs to no cluster.
         """
         self._changes.send(f"{name} {value}".encode(), lambda _: done())
 
@@ -94,7 +99,7 @@ class SlowLog:
         return b""
 
     def _set(self, name: str, value: int) -> None:
-        """Sets one of `SETTING_RANGES` on this node."""
+        """Sets the slow log's setting `name`, a key of `SETTING_RANGES`, to `value` on this node."""
         if name == THRESHOLD:
             self.threshold_us, self.threshold_ns = value, NEVER_NS if value < 0 else min(value * 1000, NEVER_NS)
         else:

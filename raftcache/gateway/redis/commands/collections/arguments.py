@@ -43,7 +43,9 @@ def parse_at_least(argument: bytes, least: int, error: str) -> int:
 
 def parse_timeout_seconds(argument: bytes) -> int:
     """Parses the timeout of a command such as BLPOP, which is in seconds and may have a fraction, and returns it in
-    milliseconds, rounded up. 0 means none. Raises: `CommandError` if it is no number, negative or too large.
+    milliseconds, rounded up. 0 means no timeout.
+
+    Raises: `CommandError` if it is not a number, is negative or is too large.
     """
     timeout_ms = parse_decimal(argument, "ERR timeout is not a float or out of range") * 1000
     if not -1 < timeout_ms <= INTEGER_MAX:
@@ -52,15 +54,15 @@ def parse_timeout_seconds(argument: bytes) -> int:
 
 
 def _key_count_position(arguments: list[bytes]) -> int:
-    """Returns the position of the number of keys in LMPOP or ZMPOP, or in BLMPOP or BZMPOP, where a timeout
-    is first.
+    """Returns the index of the argument `numkeys`: 1 in LMPOP and ZMPOP, and 2 in BLMPOP and BZMPOP, whose first
+    argument is the timeout.
     """
     return 2 if arguments[0][:1] in b"bB" else 1
 
 
 def mpop_keys(arguments: list[bytes]) -> list[bytes]:
-    """Returns the keys of LMPOP, ZMPOP, BLMPOP or BZMPOP. If their number is invalid it returns none, and the command
-    fails when it runs.
+    """Returns the keys of LMPOP, ZMPOP, BLMPOP or BZMPOP. If the argument `numkeys` is invalid, it returns an empty
+    list, and the command fails when it runs.
     """
     at = _key_count_position(arguments)
     count = int(arguments[at]) if len(arguments[at]) < 10 and arguments[at].isdigit() else 0
@@ -68,8 +70,10 @@ def mpop_keys(arguments: list[bytes]) -> list[bytes]:
 
 
 def parse_mpop(arguments: list[bytes], ends: tuple[bytes, bytes]) -> tuple[list[bytes], bool, int]:
-    """Parses LMPOP, ZMPOP, BLMPOP or BZMPOP. Returns the keys, whether the command names the first of the two words
-    `ends`, and how many elements to pop. Raises: `CommandError`, also for an invalid timeout.
+    """Parses LMPOP, ZMPOP, BLMPOP or BZMPOP. `ends` are the two words for the end to pop from, such as LEFT and RIGHT.
+    Returns the keys, whether the command pops from the first of `ends`, and how many elements to pop.
+
+    Raises: `CommandError`, also for an invalid timeout.
     """
     at = _key_count_position(arguments)
     end_at = at + 1 + parse_at_least(arguments[at], 1, "ERR numkeys should be greater than 0")

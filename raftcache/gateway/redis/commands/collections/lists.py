@@ -40,8 +40,9 @@ _ENDS: Final = (b"LEFT", b"RIGHT")
 
 _COPY_RATIO_MIN: Final = 200
 _COPY_BYTES_MAX: Final = 1 << 20
-"""LTRIM copies the elements that it keeps if they have about this size at most, and the list is `_COPY_RATIO_MIN` times
-as long. Dropping a whole list takes constant time, while each page that is removed from one takes 8 bytes of the log.
+"""The most bytes of elements that LTRIM copies to a new list instead of trimming in place. It copies only if the list
+is `_COPY_RATIO_MIN` times as long as the part that it keeps. Dropping a whole list takes constant time, while each page
+that is removed from a list takes 8 bytes of the log.
 """
 
 
@@ -330,18 +331,18 @@ def _parse_lpos(arguments: list[bytes]) -> Generator[None, None, tuple[int, int,
 
 
 def _pop_waits(arguments: list[bytes]) -> Wait:
-    """Returns how BLPOP or BRPOP waits."""
+    """Returns the timeout of a BLPOP or BRPOP and what it waits for: one element in any of its lists."""
     return Wait(ValueType.LIST, parse_timeout_seconds(arguments[-1]))
 
 
 def _mpop_waits(arguments: list[bytes]) -> Wait:
-    """Returns how BLMPOP waits."""
+    """Returns the timeout of a BLMPOP and what it waits for: elements in any of its lists."""
     count = parse_mpop(arguments, _ENDS)[2]
     return Wait(ValueType.LIST, parse_timeout_seconds(arguments[1]), count)
 
 
 def _move_waits(arguments: list[bytes]) -> Wait:
-    """Returns how BLMOVE or BRPOPLPUSH waits. Only its source, the first key, can wake it."""
+    """Returns the timeout of a BLMOVE or BRPOPLPUSH and what it waits for: one element in its source, the first key."""
     _parse_ends(arguments)
     return Wait(ValueType.LIST, parse_timeout_seconds(arguments[-1]), first_key_only=True)
 

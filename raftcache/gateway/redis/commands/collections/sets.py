@@ -43,7 +43,9 @@ class _MeteredMemory(BlockMemory):
         self.held_bytes = 0
 
     def block_bytes_max(self) -> int:
-        """Returns half of the memory that the commands may still take. The other half is for their reply."""
+        """Returns how many bytes of members an operation on sets should hold at a time: half of the memory that the
+        commands may still use. The other half is for their reply.
+        """
         return self._meter.read_bytes_left() // 2
 
     def hold(self, size: int) -> None:
@@ -73,8 +75,8 @@ def _members_in(chunks: Iterator[Chunk]) -> Iterator[list[bytes]]:
 
 
 def _reply_with(view: SlotView, parts: Iterator[list[bytes]], kind: bytes = SET) -> Steps:
-    """Returns the reply of `kind` with the members in all `parts`.
-    They are sorted if they are a small set of integers.
+    """Returns a reply with the members in all `parts`. `kind` is its RESP type, such as `SET`. As in Redis, a small set
+    of integers is returned sorted.
     """
     reply = ReplyBuilder(view, kind)
     integers: list[bytes] = []
@@ -221,7 +223,9 @@ def _smove(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _sets_to_read(view: SlotView, keys: list[bytes]) -> Generator[None, None, list[FieldMap]]:
-    """Returns the sets under `keys` in order. A key that repeats after the first position is left out."""
+    """Returns the sets under `keys`, in order, and yields between them. Duplicates among the keys after the first are
+    read only once. The first key may appear again, which matters for SDIFF.
+    """
     sets = [_set_to_read(view, keys[0])]
     seen: set[bytes] = set()
     for key in keys[1:]:
@@ -233,8 +237,8 @@ def _sets_to_read(view: SlotView, keys: list[bytes]) -> Generator[None, None, li
 
 
 def _combined(view: SlotView, name: bytes, sets: list[FieldMap]) -> Iterator[list[bytes]]:
-    """Yields the members that SINTER, SUNION or SDIFF finds in `sets`.
-    `name` begins with the name of one of the three.
+    """Yields the intersection, union or difference of `sets`, a few members at a time. The command's `name`, which
+    begins with SINTER, SUNION or SDIFF, selects the operation.
     """
     memory = _MeteredMemory(view.meter)
     if name.startswith(b"SINTER"):
@@ -292,8 +296,8 @@ def _key_count(arguments: list[bytes]) -> int:
 
 
 def _sintercard_keys(arguments: list[bytes]) -> list[bytes]:
-    """Returns the keys of SINTERCARD. If their number is invalid it returns one, so that the error comes when the
-    command runs, and does not abort a transaction.
+    """Returns the keys of SINTERCARD. If the argument `numkeys` is invalid, it returns only the first key. The error is
+    then reported when the command runs, and does not abort a transaction.
     """
     try:
         return arguments[2 : 2 + _key_count(arguments)]

@@ -39,13 +39,17 @@ ELEMENT_OVERHEAD_BYTES: Final = 140
 """The memory that an element takes while it is sorted, beyond its bytes and those of its weight."""
 
 LOOKUP_COST_BYTES: Final = 2048
-"""What one use of a pattern counts for as work, in addition to the lengths of the pattern and the element."""
+"""The work that SORT counts for each lookup through a BY or GET pattern, in bytes. The lengths of the pattern and the
+element are added to it.
+"""
 
 _OPERANDS: Final = {b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
 """How many arguments follow each option that has any."""
 
 _Weighted = tuple[float | bytes, bytes]
-"""The number or the bytes by which an element is sorted, and the element, which decides among equal weights."""
+"""One element of a SORT as the pair `(weight, element)`. The weight is the number or the bytes to sort by, and the
+element breaks ties.
+"""
 
 
 @dataclass(slots=True)
@@ -56,7 +60,9 @@ class _SortOptions:
     alpha: bool = False
     """Whether weights are compared as bytes, and not as numbers."""
     sorts: bool = True
-    """False after a BY without `*`, which leaves the elements in the order of their collection."""
+    """Whether the elements are sorted. It is False after a BY pattern without `*`, which leaves them in the order of
+    their collection.
+    """
     offset: int = 0
     count: int = -1
     """The most elements to return. A negative number means all."""
@@ -66,8 +72,8 @@ class _SortOptions:
 
 
 def _options_in(arguments: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
-    """Yields each option of a SORT command in upper case, with its operands. One that lacks an operand is yielded as
-    b"".
+    """Yields each option of a SORT command in upper case, with its operands. If an option lacks an operand, its name is
+    yielded as b"".
     """
     at = 2
     while at < len(arguments):
@@ -202,8 +208,10 @@ def _sorted(view: SlotView, source: Collection, options: _SortOptions, lo: int, 
 
 
 def _weight_of(view: SlotView, element: bytes, options: _SortOptions) -> float | bytes:
-    """Returns the number or the bytes by which `element` is sorted. Raises: `CommandError` if that should be a number
-    and is none. A weight that BY does not find is 0, or with ALPHA below every other.
+    """Returns the weight of `element`: the number or, with ALPHA, the bytes by which SORT orders it. If the BY pattern
+    finds nothing, the weight is 0, or with ALPHA lower than every other.
+
+    Raises: `CommandError` if the weight must be a number and is not.
     """
     value = element if options.by is None else _look_up(view, options.by, element)
     if options.alpha:

@@ -41,8 +41,8 @@ def format_id(entry_id: bytes) -> bytes:
 
 
 def shifted_id(entry_id: bytes, distance: int) -> bytes:
-    """Returns the id that lies `distance` above `entry_id`, which must exist.
-    A sequence number carries into the time.
+    """Returns the stream id `entry_id` plus `distance`, with the id taken as one 128-bit number. The sum must be a
+    valid id.
     """
     return (int.from_bytes(entry_id, "big") + distance).to_bytes(STREAM_ID_BYTES, "big")
 
@@ -63,7 +63,9 @@ def parse_interval(start: bytes, end: bytes) -> tuple[bytes, bytes]:
 
 
 def _parse_bound(argument: bytes, missing_sequence: int) -> bytes:
-    """Returns the id that a bound of XRANGE names, whether it includes or excludes it."""
+    """Returns the id in the start or end argument of XRANGE, and ignores a leading `(`. `-` and `+` are the lowest and
+    the highest id. An id without a sequence number gets `missing_sequence`.
+    """
     if argument in (b"-", b"+"):
         return ZERO_ID if argument == b"-" else MAX_ID
     return parse_id(argument.removeprefix(b"("), missing_sequence)
@@ -75,12 +77,14 @@ class AddOptions:
     def __init__(self, arguments: list[bytes], *, adds: bool) -> None:
         """Parses the arguments of XADD if `adds`, and otherwise those of XTRIM. Raises: `CommandError`."""
         self.length_max = -1
-        """The value of MAXLEN, or -1."""
+        """The value of the option MAXLEN, which is the most entries to keep, or -1 without that option."""
         self.id_min = b""
-        """The id of MINID, or b""."""
+        """The value of the option MINID, which is the lowest id to keep, or b"" without that option."""
         self.approximate = False
         self.removed_max = -1
-        """The value of LIMIT, or -1. It is 0 for no limit."""
+        """The value of the option LIMIT, which is the most entries to remove, or -1 without that option. 0 means no
+        limit.
+        """
         self.creates = True
         self.new_id = b""
         """The id of the new entry, or b"" for `*`. Its sequence number is 0 unless `has_sequence`."""
@@ -103,7 +107,9 @@ class AddOptions:
         return self.length_max >= 0 or bool(self.id_min)
 
     def _parse_options(self, arguments: list[bytes], adds: bool) -> int:
-        """Reads the options behind the key, and returns the position of the first argument that is none."""
+        """Reads the options that follow the key, and returns the position of the first argument that is not
+        an option.
+        """
         at = 2
         while at < len(arguments):
             word, following = keyword(arguments[at]), len(arguments) - at - 1
@@ -189,9 +195,10 @@ def _is_noack(arguments: list[bytes], at: int) -> bool:
 
 
 def keys_of_xread(arguments: list[bytes]) -> list[bytes]:
-    """Returns the keys of an XREAD, or none if its options are invalid. As in Redis, it then fails only when it runs.
+    """Returns the keys of an XREAD, or an empty list if its options are invalid. As in Redis, the command then fails
+    only when it runs.
 
-    Raises: `InvalidRequest` if there are more than `READ_STREAMS_MAX`.
+    Raises: `InvalidRequest` if it has more than `READ_STREAMS_MAX` keys.
     """
     try:
         keys = ReadOptions(arguments).keys

@@ -50,7 +50,9 @@ So most XADDs change only one end.
 """
 
 BLOCK_BYTES_MAX: Final = 8192
-"""A block of trimming with `~` has fewer entries if they would on average count for more bytes than this in a quota."""
+"""The quota bytes that limit one block of entries which approximate trimming (`~`) removes together. With large
+entries, a block therefore has fewer than `BLOCK_ENTRIES_MAX`.
+"""
 
 
 def _stream_to_read(view: SlotView, key: bytes) -> EntryStream:
@@ -183,7 +185,7 @@ def _xlen(view: SlotView, arguments: list[bytes]) -> object:
 
 
 def _shown(entry: StreamEntry) -> list[object]:
-    """Returns an entry as a reply has it: its id as text, and the array of its fields and values."""
+    """Returns a stream entry in the form of a reply: its id as text, and the array of its fields and values."""
     return [format_id(entry[0]), entry[1]]
 
 
@@ -255,7 +257,9 @@ def _xread(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _xread_waits(arguments: list[bytes]) -> Wait | None:
-    """Returns how XREAD waits, or None if it has no option BLOCK."""
+    """Returns the timeout of an XREAD and what it waits for, which is a write to any of its streams. Returns None
+    without the option BLOCK.
+    """
     block_ms = ReadOptions(arguments).block_ms
     return None if block_ms < 0 else Wait(ValueType.STREAM, block_ms, count=0)
 

@@ -40,8 +40,8 @@ It is Redis' `zset-max-listpack-entries`.
 """
 
 ORDERED_BYTES_MAX: Final = 128 << 10
-"""The most bytes that a sorted set which is scanned at once may count for in a quota.
-Members of 64 bytes always fit.
+"""The most quota bytes of a sorted set that ZSCAN returns whole and in order. `ORDERED_MEMBERS_MAX` members of 64 bytes
+always fit.
 """
 
 ValueFormat = Callable[[bytes], Any]
@@ -50,7 +50,7 @@ ValueFormat = Callable[[bytes], Any]
 
 def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, show: ValueFormat | None) -> Steps:
     """Runs HSCAN, SSCAN or ZSCAN on a collection of `value_type`. Returns the next cursor, and the fields that match.
-    Each is followed by `show` of its value, unless `show` is None.
+    Unless `show` is None, each field is followed by its value as `show` formats it.
     """
     cursor = parse_cursor(arguments[2])
     fields = FieldMap(view.collection(arguments[1], value_type, counted=True))
@@ -91,8 +91,8 @@ def _all_in_order(fields: FieldMap) -> Chunk | None:
 
 
 def _sorted_integers(members: FieldMap) -> list[bytes]:
-    """Returns the members of a set in ascending order if they are at most `SORTED_INTEGERS_MAX` integers, and else
-    none.
+    """Returns the members of a set in numerical order if all are integers and there are at most `SORTED_INTEGERS_MAX`.
+    Otherwise it returns an empty list.
     """
     integers: list[bytes] = []
     if members.length() <= SORTED_INTEGERS_MAX:

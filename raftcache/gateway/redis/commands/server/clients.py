@@ -52,8 +52,9 @@ def check_names(arguments: list[bytes], limits: KvLimits) -> None:
 
 
 def check_printable(name: bytes, what: str) -> bytes:
-    """Returns `name` if it has only printable ASCII characters and no spaces. Raises: `CommandError`, which calls it
-    `what`, otherwise.
+    """Returns `name` if it has only printable ASCII characters and no spaces.
+
+    Raises: `CommandError` otherwise. `what` describes the name in the error's text.
     """
     if name.translate(None, _PRINTABLE):
         raise CommandError(f"ERR {what} cannot contain spaces, newlines or special characters.")
@@ -154,7 +155,7 @@ class _KillFilter:
     skips_caller: bool = True
 
     def matches(self, client: ClientState) -> bool:
-        """Returns whether `client` meets all conditions but `skips_caller`."""
+        """Returns whether `client` meets all conditions of the filter. It ignores `skips_caller`."""
         return (
             self.id in (None, client.id)
             and self.type in (None, _type_of(client))

@@ -119,7 +119,8 @@ def _config_set(client: RedisClient, arguments: list[bytes]) -> object:
 
 
 def _node_change(client: RedisClient, name: str, value: str) -> Callable[[Callable[[], None]], None]:
-    """Returns a function that sets the setting `name` to `value` on all running nodes, and then calls its argument.
+    """Returns a function that sets the setting `name` to `value` on all running nodes, and then calls the callback that
+    it is given.
 
     Raises: `CommandError` if the value is invalid.
     """

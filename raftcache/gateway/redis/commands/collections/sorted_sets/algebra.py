@@ -38,14 +38,18 @@ a list.
 """
 
 READ_COST_BYTES: Final = 384
-"""What reading one member of an input in order counts for in `CostMeter.count_scan`. With the cost of the pages, a
-command can read about 1.5 million.
+"""The work, in bytes for `CostMeter.count_scan`, of reading one member of an input set in order. Together with the cost
+of the pages, it lets a command read about 1.5 million members.
 """
 LOOKUP_COST_BYTES: Final = 6144
-"""What looking up one member in an input counts for in `CostMeter.count_scan`. It may decode a whole page."""
+"""The work, in bytes for `CostMeter.count_scan`, of looking up one member in an input set. A lookup may decode a whole
+page.
+"""
 
 _LIMITED_BLOCK_MIN: Final = 256
-"""How many members ZINTERCARD with a LIMIT tests first. Each further block is twice as large, up to the maximum."""
+"""The number of members in the first block that ZINTERCARD with a LIMIT tests against the other inputs. Each further
+block is twice as large, up to a maximum.
+"""
 _LIMITED_BLOCK_MAX: Final = 1 << 16
 _SORTED_AT_ONCE_MAX: Final = 1024
 """How many members are sorted in one step, which takes about half a millisecond."""
@@ -56,7 +60,7 @@ Scores = dict[bytes, float]
 
 
 def _number(score: float) -> float:
-    """Returns `score`, or 0 if it is NaN, as Redis does for infinity times 0 and for the sum of both infinities."""
+    """Returns `score`, or 0 if it is NaN. Redis does the same for infinity times 0, and for `+inf` plus `-inf`."""
     return 0.0 if math.isnan(score) else score
 
 
@@ -266,8 +270,8 @@ def _zintercard(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _in_order(scores: Scores) -> Generator[None, None, Iterator[ScoredChunk]]:
-    """Empties `scores`, and returns its members in the order of a sorted set. It sorts a few at a time, and the result
-    merges these runs while it is read.
+    """Returns the members of `scores` with their scores, ordered by score and then by member, and empties `scores`. It
+    sorts a few members in each step, and the returned iterator merges these sorted runs.
     """
     runs: list[Iterator[tuple[float, bytes]]] = []
     while scores:
@@ -284,8 +288,8 @@ def _chunks_of(pairs: Iterator[tuple[float, bytes]]) -> Iterator[ScoredChunk]:
 
 
 def _keys(arguments: list[bytes]) -> list[bytes]:
-    """Returns the destination of a STORE command, and the inputs of any. If the number of inputs is invalid it leaves
-    them out, and the command fails when it runs.
+    """Returns the keys of a command such as ZUNION or ZUNIONSTORE: its destination if it has one, and then its inputs.
+    If the argument `numkeys` is invalid, the inputs are left out, and the command fails when it runs.
     """
     at = 2 if keyword(arguments[0]).endswith(b"STORE") else 1
     count = int(arguments[at]) if len(arguments[at]) < 10 and arguments[at].isdigit() else 0

@@ -50,8 +50,9 @@ def _zincrby(view: SlotView, arguments: list[bytes]) -> Steps:
 
 
 def _add(view: SlotView, arguments: list[bytes], options: set[bytes]) -> Steps:
-    """Runs ZADD with `options` and those among its arguments. Returns the number of new members, to which CH adds that
-    of the changed ones. With INCR it returns the new score, or nil if another option has prevented the change.
+    """Runs ZADD with the options among its arguments, in addition to the given `options`. Returns the number of new
+    members or, with CH, of new and changed members. With INCR it returns the new score, or nil if another option has
+    prevented the change.
     """
     first = _parse_add_options(arguments, options)
     scores: list[float] = []

@@ -74,8 +74,9 @@ def _first_existing(view: SlotView, keys: list[bytes]) -> Generator[None, None, 
 
 
 def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest: bool, nested: bool) -> Steps:
-    """Moves up to `count` members with the `lowest` or else the highest scores from the sorted set under `key` to
-    `reply`. Each is followed by its score, and with `nested` the two are an array of their own.
+    """Removes up to `count` members from the sorted set under `key`, and appends them with their scores to `reply`. It
+    takes those with the lowest scores if `lowest` is set, and otherwise those with the highest. With `nested`, each
+    member and its score form an array of their own.
     """
     members = sorted_set_to_write(view, key)
     length = members.length()
@@ -90,12 +91,12 @@ def _pop(view: SlotView, key: bytes, count: int, reply: ReplyBuilder, *, lowest:
 
 
 def _pop_waits(arguments: list[bytes]) -> Wait:
-    """Returns how BZPOPMIN or BZPOPMAX waits."""
+    """Returns the timeout of a BZPOPMIN or BZPOPMAX and what it waits for: one member in any of its sorted sets."""
     return Wait(ValueType.ZSET, parse_timeout_seconds(arguments[-1]))
 
 
 def _mpop_waits(arguments: list[bytes]) -> Wait:
-    """Returns how BZMPOP waits."""
+    """Returns the timeout of a BZMPOP and what it waits for: members in any of its sorted sets."""
     count = parse_mpop(arguments, (b"MIN", b"MAX"))[2]
     return Wait(ValueType.ZSET, parse_timeout_seconds(arguments[1]), count)
 

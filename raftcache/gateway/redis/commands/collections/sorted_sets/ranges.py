@@ -34,20 +34,28 @@ MEMBER_OVERHEAD_BYTES: Final = 32
 """The bytes that the two trees of a sorted set take for a member, besides one copy of it in each."""
 
 INSERTION_COST_BYTES: Final = 8192
-"""What adding one member to a new sorted set counts for in `CostMeter.count_scan`."""
+"""The work, in bytes for `CostMeter.count_scan`, of adding one member to a new sorted set."""
 
 RankFinder = Callable[[SortedSet], tuple[int, int]]
 """A parsed range. It returns the ranks `[lo, hi)` that the range covers in a sorted set, with `lo <= hi`."""
 
 
 def _by_rank(start: bytes, stop: bytes) -> RankFinder:
-    """Parses a range between two inclusive indexes. A negative one counts from the end. Raises: `CommandError`."""
+    """Parses the range between the inclusive indexes `start` and `stop`, of which negative ones count from the end.
+    Returns a function that finds the ranks of that range in a sorted set.
+
+    Raises: `CommandError`.
+    """
     first, last = parse_integer(start), parse_integer(stop)
     return lambda members: rank_range(first, last, members.length())
 
 
 def _by_score(low: bytes, high: bytes) -> RankFinder:
-    """Parses a range between two scores, such as `(1` and `+inf`. Raises: `CommandError`."""
+    """Parses a range between two scores, such as `(1` and `+inf`. Returns a function that finds the ranks of that range
+    in a sorted set.
+
+    Raises: `CommandError`.
+    """
     (lowest, skips_lowest), (highest, skips_highest) = parse_score_bound(low), parse_score_bound(high)
 
     def find(members: SortedSet) -> tuple[int, int]:
@@ -58,7 +66,11 @@ def _by_score(low: bytes, high: bytes) -> RankFinder:
 
 
 def _by_member(low: bytes, high: bytes) -> RankFinder:
-    """Parses a lexicographical range, whose ends are `[included`, `(excluded`, `-` or `+`. Raises: `CommandError`."""
+    """Parses a lexicographical range, whose ends are `[included`, `(excluded`, `-` or `+`. Returns a function that
+    finds the ranks of that range in a sorted set.
+
+    Raises: `CommandError`.
+    """
     if not all(bound in (b"-", b"+") or bound.startswith((b"[", b"(")) for bound in (low, high)):
         raise CommandError("ERR min or max not valid string range item")
 
@@ -80,8 +92,8 @@ _RANGE_PARSERS: Final = {b"BYRANK": _by_rank, b"BYSCORE": _by_score, b"BYLEX": _
 
 @dataclass(slots=True)
 class _RangeQuery:
-    """The options of ZRANGE or ZRANGESTORE.
-    The name of an older command, such as ZREVRANGEBYLEX, fixes the first two.
+    """The options of ZRANGE or ZRANGESTORE. For an older command, such as ZREVRANGEBYLEX, the command's name determines
+    `by` and `reverse`.
     """
 
     by: bytes | None = None
@@ -217,7 +229,9 @@ def remove_ranks(
 
 
 def _is_rest_small(view: SlotView, members: SortedSet, ranks: tuple[int, int]) -> Generator[None, None, bool]:
-    """Returns whether a sorted set is large, and its members outside `ranks` are small enough to be written again."""
+    """Returns whether the members with the `ranks` `[lo, hi)` should be removed by copying the others to a new sorted
+    set. That requires a large set, and a remainder that needs less quota than the set and fits into one commit.
+    """
     footprint = members.collection.stored_footprint
     if footprint < REBUILT_PAGES_MIN * view.limits.collection_page_bytes:
         return False

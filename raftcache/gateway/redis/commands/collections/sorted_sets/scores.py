@@ -42,8 +42,10 @@ def parse_score_bound(argument: bytes) -> tuple[float, bool]:
 
 
 def _parse_double(argument: bytes, error: str) -> tuple[float, bytes]:
-    """Returns the double that is nearest to the number `argument`, and that number's digits before the exponent, which
-    `inf` does not have. Raises: `CommandError` with the text `error` if it is no number.
+    """Parses `argument` as a floating-point number. Returns the nearest double, and the digits that were written before
+    the exponent, which are empty for `inf`.
+
+    Raises: `CommandError` with the text `error` if it is not a number.
     """
     if len(argument) <= SCORE_BYTES_MAX:
         if match := _DECIMAL.fullmatch(argument):
