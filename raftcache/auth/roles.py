@@ -13,8 +13,8 @@ from raftcache.errors import InvalidRequest
 NAME_LENGTH_MAX: Final = 128
 """The most characters in the name of a user or role. It is enough for an email address."""
 PREFIX_BYTES_MAX: Final = 448
-"""The most bytes in the key prefix or channel prefix of a grant. A scan has keys in order only by so many bytes, so a
-longer prefix would not select a contiguous part of it.
+"""The maximum length of the key prefix or channel prefix of a grant. Scans order keys only by this many leading bytes,
+so the keys with a longer prefix would not be contiguous in a scan.
 """
 GRANTS_MAX: Final = 256
 """The most grants on keys that one role may have, and also the most grants on channels."""

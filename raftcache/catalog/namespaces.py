@@ -31,7 +31,9 @@ usage.
 NAME_BYTES_MAX: Final = 64
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9_.-]*")
 _SERIAL_MAX: Final = PINNED - 2
-"""The highest `serial_of` a namespace. Numbers have 32 bits, and the number plus one bounds a namespace's records."""
+"""The highest serial number of a namespace, which is its number without the bit `PINNED`. A namespace's number plus one
+is the upper bound of its records, and must still fit into 32 bits.
+"""
 _ALL_SLOTS: Final[SlotRanges] = ((0, SLOT_COUNT),)
 
 
@@ -94,7 +96,8 @@ class NamespaceList:
     ) -> "NamespaceList":
         """Returns the list with a new namespace, or `self` if it exists already with the same settings.
 
-        `shards` has the slots of each shard that may hold a pinned namespace. One with the fewest of them gets it.
+        `shards` has the slot ranges of each shard that may hold a pinned namespace. A new pinned namespace is placed on
+        one of the shards that have the fewest pinned namespaces.
 
         Raises: `InvalidRequest` for an invalid name or invalid settings; `PreconditionFailed` if the namespace exists
         with other settings, or if there are too many.
@@ -116,7 +119,8 @@ class NamespaceList:
     def with_changed(self, name: str, change: NamespaceChange) -> "NamespaceList":
         """Returns the list with the settings of the namespace `name` changed.
 
-        Raises: `NamespaceNotFound`; `InvalidRequest` for invalid settings; `PreconditionFailed` for another kind.
+        Raises: `NamespaceNotFound`; `InvalidRequest` for invalid settings; `PreconditionFailed` if `change` would make
+        a pinned namespace sharded, or the reverse.
         """
         old = self.named(name)
         _check_kind(old, change)
@@ -176,8 +180,9 @@ class NamespaceList:
         return tuple([span for ranges, count in zip(shards, counts, strict=True) if count == fewest for span in ranges])
 
     def _new_number(self, pinned_in: SlotRanges | None) -> int:
-        """Returns the first unused number of a namespace that is pinned to one of the slots `pinned_in`, or for None
-        that of a sharded namespace.
+        """Returns the number for a new namespace. With `pinned_in` None, that is the next unused number of a sharded
+        namespace. A pinned namespace's number determines its slot, so otherwise it is the next one whose slot lies in
+        `pinned_in`.
 
         Raises: `PreconditionFailed` if no such number is left.
         """

@@ -40,8 +40,8 @@ from raftcache.net.addresses import parse_address
 ENVIRONMENT_PREFIX = "RAFTCACHE_"
 
 DERIVED_LIMITS = ("transaction_bytes_max", "scan_bytes_max", "batch_bytes_max", "frame_bytes_max")
-"""The limits that must hold the largest value, each after those that it must hold too. They rise by themselves, so that
-an operator allows larger values with one setting.
+"""The limits that must be large enough for the largest value. Each is listed after the limits on which its minimum
+depends. They are raised automatically, so that an operator can allow larger values with one setting.
 """
 
 Value = str | int | float | bool
@@ -96,8 +96,8 @@ def load(
 
 
 def _raise_derived_limits(config: Config, *, given: Container[str]) -> Config:
-    """Returns `config` with each of `DERIVED_LIMITS` raised to the whole MiB that the other settings need. The limits
-    whose names are in `given` were set by the operator, and stay.
+    """Returns `config` with each of `DERIVED_LIMITS` raised to the minimum that the other settings require, rounded up
+    to whole MiB. The limits named in `given` were set by the operator, and are not changed.
     """
     for key in DERIVED_LIMITS:
         needed = -(-minimum_of(config, f"limits.{key}") // MIB) * MIB

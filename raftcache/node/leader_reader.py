@@ -56,7 +56,9 @@ class LeaderReader:
         A change means that more of that entry was applied.
         """
         self._unchanged: KeyEntry | None = None
-        """The collection that was last found to be unchanged, unless the state has moved on since."""
+        """The entry of the collection that `page` has last confirmed to be unchanged, so that it need not check again
+        for each page. It is reset to None when the state machine applies anything.
+        """
         self.random = engine.random
         """The node's generator of random numbers."""
 
@@ -94,7 +96,7 @@ class LeaderReader:
 
     def peek(self, key: bytes, namespace: int) -> KeyEntry | None:
         """Returns the entry of `key` as it is stored now, even if it is due to expire, or None if it is absent. The
-        read counts for nothing, and no reply may depend on it.
+        read is not recorded as a use of the key, and no reply to a client may depend on it.
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged.
         """
@@ -105,8 +107,11 @@ class LeaderReader:
             raise self._stop_replica(error) from error
 
     def page(self, owner: KeyEntry, namespace: int, page_key: bytes) -> bytes | None:
-        """Returns the page under `page_key` of the collection that `get` has returned as `owner` from `namespace`.
-        Returns None if that key has been written or removed since, so that its pages may be those of another version.
+        """Returns one page of a collection in `namespace`. `owner` is the entry of the collection's key as `get` has
+        returned it, and `page_key` is the key of the page's record.
+
+        Returns None if the collection's key has been written or removed since, because its pages may then belong to
+        another version.
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged; `InvalidRequest` if the page is
         lost.
@@ -131,8 +136,8 @@ class LeaderReader:
         return page.value
 
     def list_keys(self, operation: Scan | ListKeys) -> tuple[ScanResult, int]:
-        """Returns a page of keys, and the `KeyTable.work_bytes` that it took. It includes the keys that are due to
-        expire and that the log has not reached yet.
+        """Returns one page of keys, and the work that this took in bytes (see `KeyTable.work_bytes`). It includes keys
+        that are due to expire, as long as no applied log entry has reached their expiry time.
 
         Raises: `Unavailable` if the replica no longer leads or its state is damaged; `NamespaceNotFound`.
         """
@@ -150,7 +155,8 @@ class LeaderReader:
         return result, machine.table.work_bytes - before
 
     def key_set_tag(self, namespace: int) -> bytes:
-        """Returns the current `NamespaceTable.key_set_tag_of` a pinned namespace.
+        """Returns the key set tag of a pinned namespace, which changes whenever a key is created in it or removed from
+        it.
 
         Raises: `Unavailable` if the replica no longer leads; `NamespaceNotFound`.
         """

@@ -317,7 +317,9 @@ class StateMachine:
 
     @property
     def key_count(self) -> int:
-        """The `record_count` without the pages of collections and the lists of unused pages."""
+        """The number of stored keys in all namespaces, including expired ones that are not removed yet. Unlike
+        `record_count`, it leaves out the pages of collections and the lists of unused pages.
+        """
         return self.record_count - self.keys_in(PAGES) - self.keys_in(GARBAGE)
 
     def keys_in(self, namespace: int) -> int:

@@ -193,7 +193,8 @@ def _split_requests(keys: list[admin_pb2.SavedKey]) -> Iterator[list[admin_pb2.S
 
 def _create_namespaces(admin: AdminClient, manifest: BackupManifest) -> None:
     """Makes sure that every namespace of the backup exists and has no limits, so that nothing is evicted during the
-    restore. One that exists with another kind or slot is replaced: it is empty, since no earlier run has written to it.
+    restore. An existing namespace that is not pinned or sharded as in the backup, or is pinned to another slot, is
+    dropped and created again. It is empty, since no earlier run has written to it.
     """
     listed = admin.call_with_retries(
         "ListNamespaces", admin_pb2.ListNamespacesRequest(), admin_pb2.ListNamespacesResponse

@@ -58,7 +58,9 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 SHOWN_BYTES_MAX = 200
 """The most bytes of a value that an error message shows."""
 HINT_SECONDS = 1.0
-"""The timeout of the request by which `get` learns, after a miss, whether the cluster has Redis database 0."""
+"""The timeout of the extra request that `raftcache get` sends after a miss, to learn whether the cluster has Redis
+database 0.
+"""
 
 
 def consistency_option(function: Decorated) -> Decorated:
@@ -214,8 +216,8 @@ def get(
 
 
 def _has_redis_database(target: Target) -> bool:
-    """Returns whether the cluster has Redis database 0, and the user some right in it.
-    After an error it returns False.
+    """Returns whether the cluster has Redis database 0 and the user has some right in it. It returns False if the
+    request fails.
     """
     try:
         with open_client(replace(target, namespace="redis-0")) as client:

@@ -233,8 +233,8 @@ class AdminClient:
         return self._read(name, request, response)
 
     def write(self, name: str, request: Message, response: type[Response]) -> Response:
-        """Calls the admin method `name` as `change` does, with a fresh deadline. A call that may have had an effect is
-        not repeated.
+        """Calls the admin method `name` with a fresh deadline, and returns its response. The call goes to another node
+        only if it certainly had no effect.
         """
         self._deadline_ns = self._clock.monotonic_ns() + int(self._target.timeout * NS_PER_SECOND)
         return self.change(name, request, response)

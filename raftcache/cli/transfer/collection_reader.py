@@ -35,7 +35,9 @@ class CollectionSource(Protocol):
         ...
 
     def watch(self, key: bytes) -> Callable[[], bool]:
-        """Returns a function that says, once, whether `key` has been written or removed since this call."""
+        """Starts watching `key`, and returns a function that tells whether the key has been written or removed since.
+        That function may be called only once.
+        """
         ...
 
 
@@ -49,8 +51,8 @@ def first_read(key: bytes, type_name: str) -> Command:
 
 
 def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionPart] | None:
-    """Returns the parts of a collection if the `reply` to its `first_read` has all of it, and no parts if it is gone.
-    Returns None if `read_parts` must read it.
+    """Returns the parts of the collection under `key` if `reply`, the reply to the command from `first_read`, has all
+    its elements. Returns an empty list if the key is gone, and None if the collection must be read with `read_parts`.
     """
     if isinstance(reply, Exception) or type_name == "stream":
         return None

@@ -33,11 +33,13 @@ TEMPORARY_TTL_MS = 600_000
 """How long a temporary key outlives its last part."""
 BATCH_KEYS_MAX = 100
 BATCH_ELEMENTS_MAX = 2000
-"""With `BATCH_KEYS_MAX` and `PART_BYTES_MAX`, the size of a call that writes several small collections."""
+"""The most elements in one call that writes several small collections. `BATCH_KEYS_MAX` and `PART_BYTES_MAX` limit that
+call too.
+"""
 
 _ADD = {"hash": b"HSET", "set": b"SADD", "list": b"RPUSH", "zset": b"ZADD"}
 _REFUSALS = (InvalidRequest, PermissionDenied, PreconditionFailed)
-"""The errors that concern one key. Any other one ends the import."""
+"""The errors that refuse only one key. Any other error ends the import."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -72,11 +74,11 @@ class CollectionWriter:
         self._temporary = b""
         """The key under which a large collection is being built, or empty if there is none or it was refused."""
         self._is_created = False
-        """Whether that key has been written."""
+        """Whether the temporary key, under which a large collection is being built, has been written yet."""
 
     def write(self, part: CollectionPart, ttl: CollectionTtl) -> None:
-        """Writes the next part of a collection, or keeps it for a later call.
-        Only the `ttl` of the last part counts.
+        """Writes the next part of a collection. A small collection may be buffered until a later `write` or `flush`.
+        Only the `ttl` that comes with the last part is used.
         """
         groups = list(split_elements(part.elements))
         if not part.number and not part.more and len(groups) == 1 and part.type != "stream":
@@ -103,8 +105,8 @@ class CollectionWriter:
             self._commands.write([[b"DEL", temporary]])
 
     def flush(self) -> None:
-        """Writes the small collections that `write` has kept.
-        After an error it writes each alone, to find the cause.
+        """Writes the small collections that `write` has buffered. If that fails, it writes them one by one to find the
+        key that is refused.
         """
         batch, self._batch, self._batch_bytes, self._batch_elements = self._batch, {}, 0, 0
         if len(batch) > 1 and self._try([command for commands in batch.values() for command in commands]) is None:
@@ -117,8 +119,8 @@ class CollectionWriter:
                 self._on_refused(key, error)
 
     def _add_to_batch(self, part: CollectionPart, ttl: CollectionTtl) -> None:
-        """Keeps the commands that replace a key by the collection in its only `part`, and sends them once there are
-        enough.
+        """Buffers the commands that replace a key by the small collection whose only part is `part`. It sends the
+        buffer when that is full.
         """
         key, size = part.key, 3 * len(part.key) + bytes_of(part.elements)
         if self._batch_bytes + size > PART_BYTES_MAX:
@@ -130,9 +132,9 @@ class CollectionWriter:
             self.flush()
 
     def _extend(self, commands: list[Command]) -> None:
-        """Runs `commands` that add to the temporary key, and renews its TTL.
+        """Runs `commands`, which add elements to the temporary key of a large collection, and renews that key's TTL.
 
-        Raises: `PreconditionFailed` if it was gone.
+        Raises: `PreconditionFailed` if the temporary key has disappeared.
         """
         renew = CollectionTtl(TEMPORARY_TTL_MS).command(self._temporary)
         existed, *replies = self._commands.write([renew, *commands, renew])
@@ -142,7 +144,9 @@ class CollectionWriter:
             raise _vanished_error()
 
     def _finish(self, part: CollectionPart, ttl: CollectionTtl) -> None:
-        """Gives the collection under the temporary key its state, its TTL and its real key, after its last `part`."""
+        """Completes a large collection after its last `part`: it sets a stream's counters and the TTL, and renames the
+        temporary key to the real one.
+        """
         key = self._temporary
         if part.stream is not None:
             # XSETID needs a stream, and only XADD creates one.
@@ -158,7 +162,9 @@ class CollectionWriter:
         self._temporary = b""
 
     def _try(self, commands: list[Command]) -> RaftCacheError | None:
-        """Runs `commands`, and returns None if all succeed. Otherwise it returns an error that concerns their keys."""
+        """Runs `commands`, and returns None if all succeed. If one of their keys is refused, it returns that error. Any
+        other error is raised.
+        """
         try:
             _check(self._commands.write(commands))
         except _REFUSALS as error:
@@ -182,7 +188,9 @@ def _check(replies: list[Any]) -> None:
 
 
 def _vanished_error() -> PreconditionFailed:
-    """Returns the error for a temporary key that is gone before its collection is complete."""
+    """Returns the error for an import whose temporary key, under which a large collection is built part by part, has
+    been evicted, deleted or expired before the last part.
+    """
     return PreconditionFailed("its temporary key was evicted, was deleted or has expired before it was complete")
 
 
@@ -195,7 +203,9 @@ def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[C
 
 
 def _state_command(key: bytes, state: StreamCounters) -> Command:
-    """Returns the command that gives the stream under `key` this last id and these counters."""
+    """Returns the Redis command that sets the last id and the counters of the stream under `key` to those
+    in `state`.
+    """
     added = [] if state.entries_added is None else [b"ENTRIESADDED", b"%d" % state.entries_added]
     deleted = [] if state.max_deleted_id is None else [b"MAXDELETEDID", state.max_deleted_id]
     return [b"XSETID", key, state.last_id, *added, *deleted]

@@ -95,7 +95,9 @@ def _copy_keys(admin: AdminClient, source: Target, copy: Target, versions: IO[by
 
 
 def _listed(groups: Iterable[_Group], versions: IO[bytes]) -> Iterator[_Group]:
-    """Yields the `groups` of entries with their expiries unchanged, and appends each entry to the file `versions`."""
+    """Yields `groups` unchanged, and records the key, revision and expiry of each of their entries in the file
+    `versions`, so that later writes can be detected.
+    """
     for group in groups:
         versions.writelines(_VERSION.pack(_digest(entry), at_ms or 0) for entry, at_ms in group)
         yield group

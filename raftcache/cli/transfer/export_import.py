@@ -111,7 +111,9 @@ class _ChangedCollections:
         self._count = 0
 
     def check(self, line: KeyLine) -> KeyLine:
-        """Returns `line`, after counting it if it ends such a collection."""
+        """Returns `line` unchanged. If it is the last line of a collection that changed during the export, it counts
+        that collection, and names the first few on standard error.
+        """
         if isinstance(line.content, CollectionPart) and line.content.changed:
             self._count += 1
             if self._count <= CHANGED_SHOWN:
@@ -119,7 +121,7 @@ class _ChangedCollections:
         return line
 
     def raise_if_any(self) -> None:
-        """Raises `CliError` if there was such a collection."""
+        """Raises `CliError` if any collection changed while it was exported."""
         if self._count:
             raise CliError(
                 f"{plural(self._count, 'collection')} may lack or repeat elements",

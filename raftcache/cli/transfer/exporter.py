@@ -15,7 +15,7 @@ from raftcache.client.sync_client import Client
 from raftcache.errors import InvalidRequest
 
 GROUP_KEYS = 64
-"""The most keys whose first elements one call reads."""
+"""The most keys in one group of an export. One call reads the first elements of all collections in a group."""
 
 
 class Exporter:
@@ -66,8 +66,8 @@ class Exporter:
             raise CliError(f"the {entry.type} {printable(entry.key[:80])} cannot be read: {error}") from error
 
     def read(self, commands: list[Command]) -> list[Any]:
-        """Runs Redis commands that change nothing, and returns their replies. If they exceed a limit, each is that
-        error.
+        """Runs Redis commands that change nothing, and returns their replies. If together they exceed a limit, that
+        error is returned as the reply to each.
         """
         try:
             return self._commands.read(commands)

@@ -23,8 +23,8 @@ from raftcache.statemachine.model.ttl import TtlKind, check_ttl
 
 BATCH_LINES = 500
 BATCH_BYTES = 1 << 20
-"""With `BATCH_LINES`, the size of one batch of an import: a quarter of the bytes and half of the operations that a node
-accepts by default.
+"""The most bytes in one batch of an import, which is a quarter of what a node accepts by default. `BATCH_LINES` limits
+a batch too, to half of the operations that a node accepts.
 """
 PROBE_EXPIRY_MS = 4_102_444_800_000
 """The expiry time (the year 2100) of the temporary key from whose TTL an import learns the cluster's clock."""
@@ -61,7 +61,9 @@ class ClusterClock:
 
 
 class Importer:
-    """Writes lines over the keys of one namespace, in batches, and skips those that have expired."""
+    """Writes the lines of an export into one namespace, in batches. It overwrites existing keys, and skips those that
+    have expired.
+    """
 
     def __init__(self, client: Client, commands: NamespaceCommands, clock: ClusterClock) -> None:
         self.expired = 0
@@ -77,9 +79,11 @@ class Importer:
         Lines of the same key must not overtake each other.
         """
         self._previous: CollectionPart | None = None
-        """The last part of a collection if another must follow it, and otherwise None."""
+        """The collection part on the previous line if that collection continues on the next line, and
+        otherwise None.
+        """
         self._skips = False
-        """Whether the key of the last line has expired."""
+        """Whether the key of the latest line has expired, so that its lines are skipped."""
 
     @property
     def imported(self) -> int:
@@ -139,7 +143,11 @@ class Importer:
         self._batch_bytes += len(line.key) + len(content)
 
     def _check_order(self, part: CollectionPart | None) -> None:
-        """Raises `ValueError` unless `part` may follow the previous line. None stands for a line with a plain value."""
+        """Checks that the parts of each collection come on consecutive lines, in order and with none missing. `part` is
+        the content of the next line, or None if that has a plain value.
+
+        Raises: `ValueError` if a part is missing.
+        """
         previous = self._previous
         if previous is None:
             if part is not None and part.number:
@@ -151,7 +159,7 @@ class Importer:
         self._previous = part if part is not None and part.more else None
 
     def _flush(self) -> None:
-        """Sends the plain values and the small collections that wait. Raises: `CliError` for the first that fails."""
+        """Sends the buffered plain values and small collections. Raises: `CliError` for the first that fails."""
         puts, self._puts, self._batch_keys, self._batch_bytes = self._puts, {}, set(), 0
         outcomes = self._client.batch(list(puts.values()))
         self._collections.flush()

@@ -99,8 +99,10 @@ def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
 
 
 def _parse_element(type_name: str, field: object) -> Element:
-    """Returns an element of a collection of this type. It is checked in full, because a small collection is written in
-    place of the old one. Raises: `ValueError`.
+    """Parses the JSON value `field` as one element of a collection of the type `type_name`. It refuses a score that is
+    no number here, because the import deletes the old key before it adds the elements.
+
+    Raises: `ValueError`.
     """
     match type_name, field:
         case "set" | "list", _:

@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 COLLECTION_TYPES = ("hash", "set", "list", "zset", "stream")
 PART_ELEMENTS_MAX = 500
 PART_BYTES_MAX = 256 << 10
-"""With `PART_ELEMENTS_MAX`, the size of a part, unless it has a single element. A node writes that in some
-milliseconds.
+"""The most bytes of elements in one part of a collection, unless the part has a single element. `PART_ELEMENTS_MAX`
+limits a part too. A node writes a part in a few milliseconds.
 """
 
 Element = list[bytes]
@@ -38,7 +38,7 @@ class CollectionPart:
     number: int = 0
     """The position among the collection's parts, from 0."""
     more: bool = False
-    """Whether another part follows. The fields below are set only in the last."""
+    """Whether another part of the collection follows. The fields after this one are set only in the last part."""
     changed: bool = False
     """Whether the collection changed while it was read, so that the parts may not add up to any version of it."""
     stream: StreamCounters | None = None
@@ -52,7 +52,9 @@ def bytes_of(elements: list[Element]) -> int:
 
 
 def split_elements(elements: list[Element]) -> Iterator[list[Element]]:
-    """Splits `elements` into lists that have the size of a part. It yields no empty list."""
+    """Splits `elements` into non-empty lists that stay within `PART_ELEMENTS_MAX` and `PART_BYTES_MAX`. A larger
+    element gets a list of its own.
+    """
     part: list[Element] = []
     size = 0
     for element in elements:

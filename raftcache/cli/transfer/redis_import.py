@@ -232,7 +232,9 @@ class _RedisCopier:
         self._counts.imported += self._collections.written - written
 
     def _copy_collection(self, key: bytes, type_name: str) -> None:
-        """Reads one collection from Redis and writes it part by part. It gets the TTL that it has after the last."""
+        """Reads one collection from Redis and writes it part by part. The copy gets the TTL that the key has in Redis
+        after its last part was read.
+        """
         first, ttl_ms = self._source.read([first_read(key, type_name), [b"PTTL", key]])
         whole = whole_collection(key, type_name, first)
         try:
@@ -251,7 +253,9 @@ class _RedisCopier:
         self._collections.abandon()
 
     def _note_losses(self, last: CollectionPart, ttl_ms: int) -> None:
-        """Counts what the copy of a collection lacks, given its `last` part and its TTL in Redis."""
+        """Counts how the copy of a collection differs from the original: a shortened TTL, consumer groups that were
+        left out, or a change while it was read. `last` is its last part, and `ttl_ms` its TTL in Redis.
+        """
         self.cut_ttls += ttl_ms > TTL_MS_MAX
         self.groups += last.groups
         self.changed += last.changed

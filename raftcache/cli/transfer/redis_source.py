@@ -118,8 +118,9 @@ class RedisSource:
         return [self._receive() for _ in commands]
 
     def watch(self, key: bytes) -> Callable[[], bool]:
-        """Returns a function that says, once, whether `key` has been changed since this call. If the user may not use
-        WATCH and MULTI, it says no, and `can_watch` is cleared.
+        """Starts watching `key`, and returns a function that tells whether the key has changed since. That function may
+        be called only once. If the user may not use WATCH and MULTI, it always returns False, and `can_watch` becomes
+        False.
         """
         # A refused EXEC ends an open MULTI too. An accepted one ends the watch of a key whose reading has failed.
         replies = self.read([[b"MULTI"], [b"EXEC"], [b"WATCH", key]]) if self.can_watch else []

@@ -22,8 +22,8 @@ from raftcache.shard.settings import MS
 STOPPED_EVERY_TICKS = 10
 """How often the node looks for stopped replicas. That is a pass over all its replicas, once a second."""
 USAGE_EVERY_TICKS = 300
-"""The period over which the node averages its CPU use and its replicas' request rates for `raftcache status`. With the
-default tick this is 30 s, which a short burst does not fill.
+"""The period, in ticks, over which the node averages its CPU use and its replicas' request rates for
+`raftcache status`. With the default tick this is 30 s, so a short burst has little effect.
 """
 
 

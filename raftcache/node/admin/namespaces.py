@@ -40,8 +40,8 @@ class NamespaceAdmin:
     ) -> str:
         """Creates a namespace, waits until the nodes and shards know it, and returns a message for the operator.
 
-        `slot` is the slot that a pinned namespace must get. Without it, a shard with the fewest of them gets it.
-        `pinned_by_default` is the kind of a new namespace if `settings` name none.
+        `slot` is the slot that a pinned namespace must get. Without it, the namespace is placed on a shard with the
+        fewest pinned namespaces. `pinned_by_default` says whether it is pinned if `settings` leave that open.
 
         Raises: `InvalidRequest` for an invalid name or settings; `PreconditionFailed` if it exists with other settings,
         or there are too many.

@@ -403,8 +403,8 @@ class LeaderTransfers:
 
 
 def _attempts_in_term(replica: Replica) -> dict[ReplicaId, int]:
-    """Returns how often the leader `replica` has told each voter to take over in its current term, all without success.
-    The caller may add to the counts.
+    """Returns, for each voter, how many leader transfers to it `replica` has tried without success in its current term
+    as the leader. The caller may update the returned dictionary.
     """
     if replica.transfer.term != replica.raft.term:
         replica.transfer.term, replica.transfer.by_target = replica.raft.term, {}

@@ -44,8 +44,8 @@ class WatchFilter:
         return self.hi is not None and self.hi == self.lo + b"\0"
 
     def common_prefix(self) -> bytes:
-        """Returns a prefix, possibly empty, with which every key in the range begins. It is at most as long as a key
-        that is stored as it is, because each change is looked up once for every length of prefix.
+        """Returns a prefix, possibly empty, with which every key in the range begins. It has at most
+        `PLAIN_KEY_BYTES_MAX` bytes, because each change of a key is looked up once for every length of prefix.
         """
         lo, hi = self.lo[:PLAIN_KEY_BYTES_MAX], self.hi or b""
         shared = 0

@@ -22,7 +22,9 @@ class EncodedCollection:
 
     root: bytes
     spliced: list[tuple[int, bytes]]
-    """The number of each page that is new or has changed, with the encoded splices that make it from its old bytes."""
+    """The number of each new or changed page, with its encoded splices: the byte edits that turn its old content into
+    the new.
+    """
     freed: list[int]
     """The ascending numbers of the stored pages that the collection no longer uses."""
     footprint: int
@@ -42,17 +44,19 @@ class Collection:
         self.trees = trees
         """The tree with one item for each element. A sorted set has a second one, in the order of the scores."""
         self.seed = 0
-        """The seed of the hash function by which a `FieldMap` orders its fields. It is random, since clients choose
-        those.
+        """The seed of the hash function by which a `FieldMap` orders its fields. It is random, so that clients cannot
+        choose fields whose hashes collide.
         """
         self.state = b""
         """Further data whose format the type defines, such as the last id of a stream."""
         self.events: list[bytes] = []
-        """The names of the keyspace events, such as `hset`, of the changes since the collection was read, each once."""
+        """The distinct names of the keyspace events, such as `hset`, of all changes since the collection was read."""
         self.stored_footprint = 0
         """The bytes that the collection counted for in a quota when it was read, or 0 if it is new."""
         self._spliced: list[tuple[int, bytes]] = []
-        """The number and the splices of each changed page that has been encoded so far."""
+        """The number of each changed page that has been encoded so far, with its splices: the byte edits that turn its
+        old content into the new.
+        """
 
     def length(self) -> int:
         """Returns the number of elements."""
@@ -83,8 +87,8 @@ class Collection:
             target.move_to_pages()
 
     def encode_leaves(self) -> Iterator[None]:
-        """Does most of the work of `encode` in short steps, between which it yields. Only `encode` may be called
-        afterwards.
+        """Encodes the changed leaves in short steps, between which it yields, so that `encode` has little left to do.
+        Only `encode` may be called afterwards.
         """
         for tree in self.trees:
             yield from tree.encode_leaves(self._spliced)

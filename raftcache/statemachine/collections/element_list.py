@@ -63,8 +63,9 @@ class ElementList:
         return self._tree.remove_end(count, first=left)
 
     def remove_equal(self, element: bytes, count_max: int, *, left: bool) -> Iterator[None]:
-        """Removes the `count_max` elements equal to `element` that are nearest to the left or the right end, or all if
-        there are fewer. It yields after each page. Adjacent ones go as one range, so their pages are not rewritten.
+        """Removes up to `count_max` elements that equal `element`, beginning at the left end if `left` is set and
+        otherwise at the right. It yields after each page. Adjacent matches are removed as one range, so their pages are
+        not rewritten.
         """
         distance = adjacent = 0
         while count_max and distance < self._tree.count:

@@ -25,22 +25,30 @@ class TreeNode:
 
     def __init__(self, keys: list[bytes], size: int, owner: object | None) -> None:
         self.keys = keys
-        """In a leaf, the key of each item. In a branch, the lower bound of each child's keys; the first is empty."""
+        """In a leaf, the key of each item. In a branch, the lower bound of each child's keys, which is b"" for the
+        first child.
+        """
         self.size = size
         """The approximate length of the encoded node in bytes, which decides when it splits or merges."""
         self.owner = owner
-        """The mark of the `Pager` that may change this node in place, or None if the node is as it is stored."""
+        """The token (`Pager.owner`) of the pager that may change this node in place, or None if the node is unchanged
+        since it was read. Any other pager must copy the node first.
+        """
         self.number = 0
         """The number of the page that stores this node, or 0 if it has none yet or is the top of its tree."""
         self.stored = b""
-        """The content of that page as it is stored."""
+        """The stored bytes of this node's page, against which its changes are encoded.
+        They are empty for a new node.
+        """
 
     def item_count(self) -> int:
         """Returns the number of items in this node or below it."""
         raise NotImplementedError
 
     def copy(self, owner: object) -> "TreeNode":
-        """Returns a copy of this node that `owner` may change. It stands for the same page, and shares the children."""
+        """Returns a copy of this node for copy-on-write. The pager with the token `owner` may change the copy in place.
+        It keeps this node's page number, and shares its children.
+        """
         raise NotImplementedError
 
     def cut(self, at: int) -> "TreeNode":
@@ -48,7 +56,7 @@ class TreeNode:
         raise NotImplementedError
 
     def fields(self) -> list[Any]:
-        """Returns the node as the array that its encoding consists of."""
+        """Returns the list that is encoded with MessagePack to store this node."""
         raise NotImplementedError
 
 
@@ -64,7 +72,9 @@ class Leaf(TreeNode):
         return len(self.keys)
 
     def copy(self, owner: object) -> "Leaf":
-        """Returns a copy of this leaf that `owner` may change. It stands for the same page."""
+        """Returns a copy of this leaf for copy-on-write. The pager with the token `owner` may change the copy in place.
+        It keeps this leaf's page number.
+        """
         leaf = Leaf(self.keys.copy(), self.values.copy(), self.size, owner)
         leaf.number, leaf.stored = self.number, self.stored
         return leaf
@@ -113,8 +123,8 @@ class Branch(TreeNode):
         return sum(self.counts)
 
     def copy(self, owner: object) -> "Branch":
-        """Returns a copy of this branch that `owner` may change.
-        It stands for the same page, and shares the children.
+        """Returns a copy of this branch for copy-on-write. The pager with the token `owner` may change the copy in
+        place. It keeps this branch's page number, and shares its children.
         """
         columns = [self.keys.copy(), self.pages.copy(), self.counts.copy(), self.footprints.copy()]
         branch = Branch(self.level, columns, self.children.copy(), owner)

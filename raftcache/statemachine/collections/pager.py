@@ -41,7 +41,9 @@ class Pager:
         self.freed = freed
         """The numbers of the stored pages that the trees no longer use."""
         self.owner = object()
-        """The mark of the nodes that were copied or created through this pager. Only those may be changed in place."""
+        """A unique token that marks the nodes which were copied or created through this pager. Only those may be
+        changed in place.
+        """
 
     def fork(self, source: PageSource) -> "Pager":
         """Returns a pager that continues from this one's state, reads from `source`, and may change no

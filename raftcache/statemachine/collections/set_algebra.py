@@ -14,10 +14,14 @@ from typing import Final
 from raftcache.statemachine.collections.field_map import FieldMap
 
 MEMBER_OVERHEAD_BYTES: Final = 80
-"""The memory that a member takes in a block beyond its length: a `bytes` object and an entry of a dictionary."""
+"""The memory that a member takes, beyond its length, while an operation on sets holds it: a `bytes` object and an entry
+of a dictionary.
+"""
 
 LOOKUP_COST_MEMBERS: Final = 32
-"""Looking one member up reads a page, and so takes about as long as reading this many members in order."""
+"""The cost of looking up one member in a set, as the number of members that can be read in order in the same time. Each
+lookup reads a page.
+"""
 
 _STEP_MEMBERS: Final = 64
 """The most members that are yielded at once. They are fewer if they exceed `_STEP_BYTES`."""
@@ -36,7 +40,10 @@ class BlockMemory:
         raise NotImplementedError
 
     def hold(self, size: int) -> None:
-        """Counts `size` more bytes as held, or fewer if it is negative. Raises: `RaftCacheError` beyond a limit."""
+        """Adds `size` bytes to the memory that an operation on sets holds. A negative `size` releases memory.
+
+        Raises: `RaftCacheError` beyond a limit.
+        """
         raise NotImplementedError
 
 
@@ -70,8 +77,11 @@ def union(sets: list[FieldMap], memory: BlockMemory) -> Iterator[list[bytes]]:
 def _filtered(
     first: FieldMap, others: list[FieldMap], memory: BlockMemory, wanted: int, *, common: bool
 ) -> Iterator[list[bytes]]:
-    """Yields the members of `first` that all `others` have if `common` is true, and else those that none of them has.
-    Unless `wanted` is 0, the first block has only about that many members, and each further one four times as many.
+    """Yields the members of `first` that all `others` have if `common` is set, and otherwise those that none of them
+    has.
+
+    It holds one block of `first`'s members in memory at a time. Unless `wanted` is 0, the first block has only about
+    `wanted` members, and each further block four times as many as the one before.
     """
     bytes_max = memory.block_bytes_max()
     block: dict[bytes, None] = {}
@@ -125,7 +135,7 @@ def _drained(block: dict[bytes, None], memory: BlockMemory) -> Iterator[list[byt
 
 
 def _add(block: dict[bytes, None], members: list[bytes]) -> int:
-    """Adds distinct `members` to `block`, and returns the memory that those take which it did not have."""
+    """Adds the distinct `members` to `block`, and returns the memory of those that were not in it yet."""
     size = 0
     for member in members:
         if member not in block:

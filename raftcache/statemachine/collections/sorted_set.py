@@ -28,7 +28,8 @@ ScoredChunk = tuple[list[bytes], list[float]]
 
 
 class SortedSet:
-    """The two trees of a collection, used as a sorted set. The *rank* of a member is its position, from 0.
+    """A sorted set that is stored in the two B+trees of a collection: one by member, and one by score. The *rank* of a
+    member is its position in the order of the scores, from 0.
 
     Every method may raise what the collection's `PageSource` raises, after which the collection must be discarded.
     """
@@ -103,8 +104,8 @@ class SortedSet:
             yield [key[_SCORE_BYTES:] for key in keys], [decode_score(key[:_SCORE_BYTES]) for key in keys]
 
     def remove_range(self, lo: int, hi: int) -> Iterator[None]:
-        """Removes the members with the ranks `[lo, hi)`, and yields after every few. Each may change a page, because
-        the first tree has them in another order.
+        """Removes the members with the ranks `[lo, hi)`, and yields after every few. Each removal may change another
+        page, because the tree that maps members to scores has them in another order.
         """
         if hi - lo == 1:
             self._scores.remove(self._order.remove_at(lo)[0][_SCORE_BYTES:])

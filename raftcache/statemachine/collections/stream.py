@@ -34,7 +34,9 @@ class EntryStream:
         self._tree = collection.trees[0]
         state = collection.state or bytes(2 * STREAM_ID_BYTES + 8)
         self.last_id = state[:STREAM_ID_BYTES]
-        """The id above which that of the next entry must lie. It stays when entries are removed."""
+        """The id of the last entry that was appended, unless `set_state` has changed it. The next entry's id must be
+        higher. Removing entries does not change it.
+        """
         self.max_deleted_id = state[STREAM_ID_BYTES : 2 * STREAM_ID_BYTES]
         """The highest id that `remove` has removed, or `ZERO_ID`."""
         self.entries_added = int.from_bytes(state[2 * STREAM_ID_BYTES :], "big")
@@ -62,7 +64,7 @@ class EntryStream:
         return self._tree.remove_end(count, first=True)
 
     def set_state(self, last_id: bytes, max_deleted_id: bytes, entries_added: int) -> None:
-        """Sets the attributes of these names, and stores them in the collection.
+        """Sets the stream's last id, highest deleted id and count of added entries, and stores them in the collection.
         No entry's id may be above `last_id`.
         """
         self.last_id, self.max_deleted_id, self.entries_added = last_id, max_deleted_id, entries_added

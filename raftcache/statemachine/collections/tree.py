@@ -35,18 +35,20 @@ from raftcache.statemachine.model.footprint import node_footprint
 from raftcache.statemachine.model.splices import common_prefix_bytes, splices_between
 
 BOUND_BYTES_MAX: Final = 128
-"""The longest bound in a branch. Keys that agree in more bytes are told apart by reading the children, so that members
-of a megabyte cannot make branches that large.
+"""The maximum length of a separator key (the lower bound of a child) in a branch. Keys that share a longer prefix are
+told apart by reading the children, so that very long members cannot make branches large.
 """
 
 _SPLIT_CHILDREN_MIN: Final = 4
 """A branch with fewer children is never split, so that the depth of a tree stays logarithmic with any bounds."""
 
 REMOVED_AT_ONCE_MAX: Final = 2048
-"""The most items whose removal as a range needs no pause."""
+"""The most items that are removed as one range without pausing for the event loop."""
 
 _REMOVAL_STEPS_MAX: Final = 500
-"""About how many parts a long removal has at most, because each counts a few pages as changed."""
+"""The approximate maximum number of steps into which a long removal is split. It is limited because each step counts a
+few pages as changed.
+"""
 
 Item = tuple[bytes, bytes]
 """The key and the value of one item of a tree."""
@@ -92,7 +94,9 @@ class CountedTree:
         return CountedTree(pager, self._top, self.count)
 
     def only_leaf(self) -> Leaf | None:
-        """Returns the leaf that holds all items if the tree has no pages, and otherwise None. Nobody may change it."""
+        """Returns the leaf that holds all items if the tree has no pages, and otherwise None. The caller must not
+        change it.
+        """
         return self._top if isinstance(self._top, Leaf) else None
 
     # --- By key -------------------------------------------------------------------------------------------------------
@@ -139,8 +143,8 @@ class CountedTree:
         self._insert(self._find_rank(rank), key, value)
 
     def set_at(self, rank: int, value: bytes) -> bytes:
-        """Replaces the value of the item at position `rank`, which must be in `[0, count)`, and returns the
-        old value.
+        """Replaces the value of the item at position `rank`, and returns the old value.
+        `rank` must be in `[0, count)`.
         """
         return self._overwrite(self._find_rank(rank), value)
 
@@ -159,7 +163,9 @@ class CountedTree:
             self._rebalance_top(0)
 
     def remove_end(self, count: int, *, first: bool) -> Iterator[None]:
-        """Removes the `first` or else the last `count` items, and yields between the parts of a long removal."""
+        """Removes `count` items from the beginning of the tree if `first` is set, and otherwise from its end. It yields
+        between the steps of a long removal.
+        """
         step = max(REMOVED_AT_ONCE_MAX, count // _REMOVAL_STEPS_MAX)
         while count:
             part = min(step, count)
@@ -188,9 +194,7 @@ class CountedTree:
             yield keys, values
 
     def set_only_leaf(self, keys: list[bytes], values: list[bytes]) -> None:
-        """Replaces all items of a tree that has no pages by the given ones. The tree gets no pages, whatever their
-        size.
-        """
+        """Replaces all items of a tree that has no pages. The new items stay in one leaf, whatever their size."""
         assert isinstance(self._top, Leaf), "the pages of the tree would be lost"
         self._top, self.count = Leaf(keys, values, leaf_bytes(keys, values), self._pager.owner), len(keys)
 
@@ -313,8 +317,8 @@ class CountedTree:
         return key, value
 
     def _own_path(self, place: _Place, added: int) -> tuple[list[Branch], Leaf]:
-        """Makes the nodes from the top down to `place` changeable, adds `added` items to the counts on the way, and
-        returns the branches and the leaf.
+        """Copies the nodes from the top down to `place` as necessary, so that this tree may change them in place, and
+        adds `added` to their counts of items. Returns the branches on that path and the leaf.
         """
         node = self._top = self._owned(self._top)
         branches: list[Branch] = []
@@ -451,8 +455,8 @@ class CountedTree:
         return True
 
     def _maybe_merge(self, branch: Branch, at: int) -> None:
-        """Merges the changeable child of `branch` at position `at` with a neighbour, if it is small and both fit a
-        page.
+        """Merges the child of `branch` at position `at` with a neighbour, if the child is small and both fit into one
+        page. The child must be changeable in place.
         """
         page_bytes, child = self._pager.page_bytes, self._child(branch, at)
         if 4 * child.size >= page_bytes:
@@ -516,8 +520,8 @@ class CountedTree:
             yield
 
     def _encode_children(self, branch: Branch, spliced: list[tuple[int, bytes]]) -> int:
-        """Encodes the changed nodes below `branch` as `encode` does, and returns the quota bytes of all nodes
-        below it.
+        """Encodes the changed nodes below `branch`, and appends the number and the splices of each page to `spliced`.
+        Returns the bytes that all nodes below `branch` count for in a quota.
         """
         for at, child in enumerate(branch.children):
             if child is not None and child.owner is not None:
@@ -536,17 +540,17 @@ def empty_tree(pager: Pager) -> CountedTree:
 
 
 def decode_tree(pager: Pager, encoded: list[Any]) -> CountedTree:
-    """Returns the tree whose top node `CountedTree.encode` has returned as the array `encoded`. `pager` reads its
-    pages.
-    """
+    """Returns the tree whose top node is `encoded`, an array from `CountedTree.encode`. `pager` reads its pages."""
     top = node_of(encoded[0], encoded[1])
     return CountedTree(pager, top, top.item_count())
 
 
 def _right_keeps_page(left: TreeNode, right: TreeNode, page_bytes: int) -> bool:
-    """Returns whether fewer bytes change if the stored page of `left` goes to `right`, which was just cut off from it.
+    """Decides which half of a split node keeps the node's stored page. Returns True for `right`, which was just cut off
+    from `left`. The page goes to the half for which fewer bytes change.
 
-    A large item keeps its page. Otherwise adding one beside it would write both, which may exceed the size of a commit.
+    A large item always keeps its page. Otherwise inserting an item beside it would write both, which may exceed the
+    size of a commit.
     """
     if isinstance(left, Leaf) and len(left.stored) > 2 * page_bytes:
         stored: list[bytes] = decode_fields(left.stored)

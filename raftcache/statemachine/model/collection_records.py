@@ -58,7 +58,7 @@ def page_record_key(prefix: bytes, number: int) -> bytes:
 
 
 def split_page_key(key: bytes) -> tuple[bytes, int]:
-    """Returns the `page_prefix` and the page number of which the key of a page or of a garbage record consists."""
+    """Splits the key of a page or of a garbage record into its collection's `page_prefix` and its page number."""
     return key[:-_NUMBER_BYTES], int.from_bytes(key[-_NUMBER_BYTES:], "big")
 
 

@@ -64,8 +64,8 @@ SLIDING: Final = 0x02
 COLLECTION: Final = 0x04
 """The record flag which says that the value is the root of a collection (see `collection_records`)."""
 LONG_KEY: Final = 0x08
-"""The record flag which says that the key is stored folded, and that its length (u32) and the whole key precede the
-value.
+"""The record flag which says that the key is too long for the storage engine, and is stored under a shortened form with
+a hash (see `long_keys`). The key's length (u32) and the whole key then precede the value.
 """
 _LIFETIMES: Final = {HAS_LIFETIME: Struct(">QQ"), HAS_LIFETIME | SLIDING: Struct(">QQQ")}
 _MOD_REVISION: Final = Struct(">10xQ")

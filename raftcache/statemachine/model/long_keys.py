@@ -28,8 +28,8 @@ _DIGEST_CHARACTERS: Final = 40
 FOLDED_KEY_BYTES: Final = PLAIN_KEY_BYTES_MAX + _DIGEST_CHARACTERS + 2
 """The length of the stored key of every longer key."""
 _FOLDS_CACHED: Final = 64
-"""How many long keys are cached with their stored keys: as many as a transaction can hold of the longest ones, which is
-4 MiB. A write needs its stored key several times, and folding takes about 6 ms for each MiB.
+"""How many long keys are cached with their stored keys. It is as many keys of the maximum length as fit into a
+transaction of 4 MiB. A write needs its stored key several times, and computing that takes about 6 ms for each MiB.
 """
 
 
@@ -39,8 +39,8 @@ def stored_key(key: bytes) -> bytes:
 
 
 def scan_order(key: bytes) -> bytes:
-    """Returns bytes by which keys sort in the order of a scan. They also compare with the stored key of any other key
-    as the key's own stored key would, and are quicker to compute.
+    """Returns a sort key that orders `key` as a scan does. Compared with the stored key of any other key, it gives the
+    same result as `stored_key(key)` would, and it is quicker to compute.
     """
     if len(key) <= PLAIN_KEY_BYTES_MAX:
         return key

@@ -205,7 +205,7 @@ def entry_bytes(entry: KeyEntry) -> int:
 
 
 def value_bytes(result: Result) -> int:
-    """Returns the total bytes of the values in `result`, and of its keys that are long enough to matter."""
+    """Returns the total bytes of the values in `result`, and of its keys that are longer than `PLAIN_KEY_BYTES_MAX`."""
     match result:
         # The result of a plain put: most results are.
         case WriteResult(previous=None, current=None):

@@ -13,8 +13,8 @@ _SPLICE: Final = Struct(">III")
 _SPLICE_BYTES: Final = 12
 
 _HEAD_BYTES: Final = 3
-"""The first bytes of a page hold the number of its elements. They change with every insertion, wherever it is, and
-therefore get a splice of their own.
+"""The number of bytes at the start of a page that hold its count of elements. They change with every insertion,
+wherever it is, and therefore get a splice of their own.
 """
 
 

@@ -415,9 +415,8 @@ class ObserveLock(LeaseOperation):
 
 
 def _is_expired(table: KeyTable, key: bytes, namespace: int) -> bool:
-    """Returns whether the key of a living lease with the stored key `key` has run out of its own TTL.
-
-    The key's record is read only while the expiry index is still being built, after a restart.
+    """Returns whether a key that is attached to a live lease has expired by its own TTL. `key` is its stored key. The
+    key's record is read only while the expiry index is still being built, after a restart.
     """
     expiry_ms = table.expiries.leased.get((namespace, key))
     if expiry_ms is not None:

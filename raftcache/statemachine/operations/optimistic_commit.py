@@ -85,8 +85,8 @@ class OptimisticCommit(Operation):
     replies: list[tuple[SessionStamp, bytes]]
     namespace: int = DEFAULT_NAMESPACE
     key_set: bytes = b""
-    """The bytes with which the namespace's `key_set_tag_of` must still begin.
-    They are empty unless keys were listed.
+    """The bytes with which the namespace's key set tag must still begin, or b"" if no keys were listed or counted. That
+    tag changes whenever a key is created or removed (see `NamespaceTable.key_set_tag_of`).
     """
 
     def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
@@ -242,8 +242,8 @@ class CheckUnchanged(Operation):
     keys.
     """
     key_set: bytes = b""
-    """The bytes with which the namespace's `key_set_tag_of` must still begin.
-    They are empty unless keys were listed.
+    """The bytes with which the namespace's key set tag must still begin, or b"" if no keys were listed or counted. That
+    tag changes whenever a key is created or removed (see `NamespaceTable.key_set_tag_of`).
     """
 
     @staticmethod

@@ -89,7 +89,9 @@ from raftcache.statemachine.tables.state_hash import StateHash
 RECORD_WORK_BYTES: Final = 1 << 10
 """The fixed cost that each lookup or write of a record adds to `KeyTable.work_bytes`. It stands for 1 to 2 us."""
 LONG_KEY_WORK: Final = 6
-"""What each byte of a long key adds to `KeyTable.work_bytes` when the key is looked up or written, for hashing it."""
+"""The work that each byte of a long key adds to `KeyTable.work_bytes` when the key is looked up or written. It accounts
+for hashing the key.
+"""
 NO_PAUSE: Final = 1 << 60
 """A work limit that `KeyTable.work_bytes` never reaches, for callers that do not want to pause."""
 
@@ -182,7 +184,9 @@ class KeyTable:
         self._expired_leases: dict[int, None] = {}
         """The expired leases whose keys the current command has overwritten."""
         self._written_collections: set[bytes] = set()
-        """The ids of the collections that the current command writes. They keep their pages if they change keys."""
+        """The ids of the collections that the current command writes. Such a collection keeps its pages when its old
+        key is removed, as in a RENAME.
+        """
         self.scrub_cursor = b""
         """The record key below which the running `LiveStateCheck` has read everything.
 

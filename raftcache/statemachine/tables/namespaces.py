@@ -36,7 +36,9 @@ DEFAULT_NAME: Final = "default"
 UNLIMITED: Final = (1 << 62) - 1
 """The quota value that means no limit. It is the largest number that compiled code keeps in a machine word."""
 CREATIONS_TAG_BYTES: Final = 8
-"""The length of that start of a `NamespaceTable.key_set_tag_of` which changes only when a key is created."""
+"""The number of leading bytes of a key set tag (`NamespaceTable.key_set_tag_of`) that change only when a key is
+created, and not when one is removed.
+"""
 
 _KEY_SET_TAG = Struct(">QQ")
 _ALLOCATION = Struct(">QQQIH")
@@ -103,7 +105,9 @@ class QuotaAllocation:
     epoch: int
     """The epoch of the cluster's namespace list that this allocation was made from."""
     next_number: int
-    """The lowest `serial_of` that a new namespace can get. A namespace below it that is not in `shares` was dropped."""
+    """The lowest serial number (the number without the bit `PINNED`) that a new namespace can get. A namespace with a
+    lower one that is not in `shares` was dropped.
+    """
     shares: tuple[QuotaShare, ...]
     """The shard's quota share of each namespace, starting with the default namespace."""
 
@@ -168,7 +172,9 @@ class NamespaceStats:
     `wanted_bytes` and `wanted_keys` say how much, until a write finds it.
     """
     victim_bytes: int = 0
-    """The moving average of the bytes that the last evicted keys counted for, or 0. It decides no state."""
+    """The moving average of the quota bytes of recently evicted keys, or 0 before the first eviction. No replicated
+    state depends on it.
+    """
 
     def record_victim(self, size: int) -> None:
         """Adds an evicted key that counted for `size` bytes to the average `victim_bytes`."""
@@ -242,10 +248,11 @@ class NamespaceTable:
         return _KEY_SET_TAG.pack(0 if stats is None else stats.creations, self.usage(number).keys)
 
     def keys_within(self, number: int, bytes_max: int) -> int:
-        """Estimates how many keys of the namespace `number` have `bytes_max` bytes of records, and returns at least 1.
+        """Estimates how many keys of the namespace `number` together have `bytes_max` bytes of records, and returns at
+        least 1.
 
-        The pages of collections are left out, because removing a key reads none. They are not counted by namespace, so
-        the estimate is too high if another namespace has many.
+        The pages of collections are left out, because removing a key reads none of them. Pages are counted only for the
+        whole shard, so the estimate is too high if another namespace has many.
         """
         used = self.usage(number)
         # A page counts for up to a half more in its collection's quota than as a record.

@@ -54,7 +54,7 @@ class PageDeleter:
         self._bytes_left: int = MAINTENANCE_RECORD_BYTES_MAX
 
     def is_exhausted(self) -> bool:
-        """Returns whether the command has deleted as many pages or bytes as it may."""
+        """Returns whether this deleter has reached its limit of pages or bytes for one command."""
         return self._pages_left <= 0 or self._bytes_left <= 0
 
     def free(self, prefix: bytes, numbers: list[int]) -> None:
@@ -73,8 +73,9 @@ class PageDeleter:
             self._table.add_garbage(prefix, ranges[at : at + GARBAGE_RANGES_MAX])
 
     def collect(self, garbage_key: bytes) -> None:
-        """Deletes pages that the garbage record under `garbage_key` lists, as many as the command may. It then removes
-        that record, or leaves the remaining pages in it. It does nothing if there is no such record.
+        """Deletes the unused pages that are listed in the garbage record under `garbage_key`, until this deleter
+        reaches its limit of pages or bytes. It removes the record if all are gone, and otherwise rewrites it with the
+        remaining pages. It does nothing if there is no such record.
 
         Raises: `Corruption`, `UnsupportedVersion`.
         """
@@ -94,8 +95,8 @@ class PageDeleter:
             table.discard(garbage_key, GARBAGE, ChangeKind.DELETED)
 
     def _delete_range(self, prefix: bytes, lo: int, hi: int) -> int:
-        """Deletes the stored pages with numbers in `[lo, hi)` in order, as many as the command may, and returns the
-        number below which none is left.
+        """Deletes the stored pages with numbers in `[lo, hi)` in order, until this deleter reaches its limit of pages
+        or bytes. Returns the number below which no page of the range is left.
         """
         table, most = self._table, self._pages_left
         first, end = [data_prefix(PAGES) + page_record_key(prefix, number) for number in (lo, hi)]

@@ -88,7 +88,9 @@ class WriteSet:
         return self._keys.if_alive(entry)
 
     def key_set_tag(self) -> bytes:
-        """Returns the tag of the namespace's set of stored keys, without the buffered writes: see `key_set_tag_of`."""
+        """Returns the namespace's key set tag, which changes whenever a key is created or removed. It ignores the
+        buffered writes.
+        """
         return self._keys.namespaces.key_set_tag_of(self._namespace)
 
     def lifetime(self, ttl_ms: int, kind: TtlKind, entry: KeyEntry | None) -> Lifetime:

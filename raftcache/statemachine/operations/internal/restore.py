@@ -98,8 +98,9 @@ class Restore(Operation):
         table.release_pages(slot_in(self.namespace, saved.key), saved.value)
 
     def _keep_pages(self, table: KeyTable, saved: SavedKey) -> None:
-        """Takes back that the pages of a collection are garbage. They are if an earlier attempt has written its key,
-        and the shard's time has let it expire sooner than the wall clock does.
+        """Deletes the garbage record that lists the pages of the restored collection `saved`, if there is one. It
+        exists if an earlier attempt has written the key, and the key has then expired by the shard's time but not yet
+        by the wall clock.
         """
         key, _ = garbage_of_root(slot_in(self.namespace, saved.key), saved.value)
         if table.stored(key, GARBAGE) is not None:

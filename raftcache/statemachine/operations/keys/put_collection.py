@@ -31,7 +31,9 @@ class PutCollection(KeyOperation):
     key: bytes
     root: bytes
     spliced: list[tuple[int, bytes]] = field(default_factory=list)
-    """The number of each page that is new or has changed, with the encoded splices that make it from its old bytes."""
+    """The number of each new or changed page, with its encoded splices: the byte edits that turn its old content into
+    the new.
+    """
     freed: list[int] = field(default_factory=list)
     """The ascending numbers of the stored pages that the collection no longer uses."""
     ttl_ms: int = 0
