@@ -9,7 +9,9 @@ The hook works on a copy of the package, so the sources stay as they are. In the
 
 import contextlib
 import os
+import re
 import shutil
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -30,6 +32,12 @@ COMPILER_FLAGS = ("-fno-plt",)
 """Extra flags for the C compiler. Compiled code consists mostly of calls into the interpreter's library, and this saves
 a jump in each.
 """
+
+MODULE_SOURCES = "__native_raftcache*.c"
+"""The names of the C files into which mypyc translates the modules. All of them begin with the same two headers."""
+
+_MODULE_BODY = re.compile(r"^(?=char CPyDef_\w+___top_level__\(void\) \{)", re.MULTILINE)
+_NOT_OPTIMIZED = '#ifndef __clang__\n__attribute__((optimize("O0")))\n#endif\n'
 
 
 class CompiledBuild(BuildHookInterface[WheelBuilderConfig]):
@@ -68,6 +76,9 @@ def compile_files(files: list[Path]) -> None:
     # Level 1 builds faster and runs 3 to 5 % slower, so it is for development only.
     level = os.environ.get("MYPYC_OPT_LEVEL", "2")
     extensions = mypycify([*checks, *names], opt_level=level, debug_level="0", multi_file=True, target_dir="c")
+    for source in Path("c").glob(MODULE_SOURCES):
+        # The body of a module runs once, at its import. It is a third of the code, and not worth the optimizer's time.
+        source.write_text(_MODULE_BODY.sub(_NOT_OPTIMIZED, source.read_text("utf-8")), "utf-8")
     build = BuildExtensions(Distribution({"ext_modules": extensions}))
     build.build_lib, build.build_temp = ".", "objects"
     build.ensure_finalized()
@@ -81,13 +92,15 @@ class BuildExtensions(build_ext):  # type: ignore[misc] # setuptools has no type
 
     def build_extensions(self) -> None:
         """Compiles all C files in parallel, and leaves only the linking to setuptools."""
+        header = self._precompile_headers()
 
         def compiled(extension: Extension, source: str) -> list[str]:
+            included = ["-include", str(header)] if Path(source).match(MODULE_SOURCES) else []
             objects: list[str] = self.compiler.compile(
                 [source],
                 output_dir=self.build_temp,
                 include_dirs=extension.include_dirs,
-                extra_postargs=[*extension.extra_compile_args, *COMPILER_FLAGS],
+                extra_postargs=[*extension.extra_compile_args, *COMPILER_FLAGS, *included],
             )
             return objects
 
@@ -99,3 +112,18 @@ class BuildExtensions(build_ext):  # type: ignore[misc] # setuptools has no type
             extension.extra_objects = [name for compilation in compilations for name in compilation.result()]
             extension.sources = []
         super().build_extensions()
+
+    def _precompile_headers(self) -> Path:
+        """Precompiles the headers that the C files of all modules include, and returns the file to include in their place.
+        They declare every compiled function, and parsing them for each module would take a seventh of the build.
+        """
+        shared = max(self.extensions, key=lambda extension: len(extension.sources))
+        first = next(Path(source) for source in shared.sources if Path(source).match(MODULE_SOURCES))
+        header = first.with_name("modules.h")
+        header.write_text("".join(re.findall(r'^#include "__native.*\n', first.read_text("utf-8"), re.MULTILINE)))
+        folders = [f"-I{folder}" for folder in (*shared.include_dirs, *self.compiler.include_dirs)]
+        flags = [*folders, *shared.extra_compile_args, *COMPILER_FLAGS]
+        subprocess.run(
+            [*self.compiler.compiler_so, *flags, "-x", "c-header", header, "-o", f"{header}.gch"], check=True
+        )
+        return header
