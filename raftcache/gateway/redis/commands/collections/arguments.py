@@ -60,13 +60,19 @@ def _key_count_position(arguments: list[bytes]) -> int:
     return 2 if arguments[0][:1] in b"bB" else 1
 
 
+def counted_keys(arguments: list[bytes], at: int) -> list[bytes]:
+    """Returns the keys that follow the argument `numkeys`, which is at position `at` of a command. If that is invalid, it
+    returns an empty list. The command then fails when it runs, which does not abort a transaction.
+    """
+    count = int(arguments[at]) if len(arguments[at]) < 10 and arguments[at].isdigit() else 0
+    return arguments[at + 1 : at + 1 + count] if at + count < len(arguments) else []
+
+
 def mpop_keys(arguments: list[bytes]) -> list[bytes]:
     """Returns the keys of LMPOP, ZMPOP, BLMPOP or BZMPOP. If the argument `numkeys` is invalid, it returns an empty
     list, and the command fails when it runs.
     """
-    at = _key_count_position(arguments)
-    count = int(arguments[at]) if len(arguments[at]) < 10 and arguments[at].isdigit() else 0
-    return arguments[at + 1 : at + 1 + count] if at + 1 + count < len(arguments) else []
+    return counted_keys(arguments, _key_count_position(arguments))
 
 
 def parse_mpop(arguments: list[bytes], ends: tuple[bytes, bytes]) -> tuple[list[bytes], bool, int]:

@@ -7,7 +7,12 @@ from collections.abc import Generator, Iterator
 from typing import Final
 
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, check_elements, parse_at_least
+from raftcache.gateway.redis.commands.collections.arguments import (
+    ELEMENTS_PER_STEP,
+    check_elements,
+    counted_keys,
+    parse_at_least,
+)
 from raftcache.gateway.redis.commands.collections.replies import ARRAY, SET, ReplyBuilder
 from raftcache.gateway.redis.commands.collections.unordered import (
     SORTED_INTEGERS_MAX,
@@ -296,13 +301,8 @@ def _key_count(arguments: list[bytes]) -> int:
 
 
 def _sintercard_keys(arguments: list[bytes]) -> list[bytes]:
-    """Returns the keys of SINTERCARD. If the argument `numkeys` is invalid, it returns only the first key. The error is
-    then reported when the command runs, and does not abort a transaction.
-    """
-    try:
-        return arguments[2 : 2 + _key_count(arguments)]
-    except CommandError:
-        return [arguments[2]]
+    """Returns the keys of SINTERCARD, or an empty list if its argument `numkeys` is invalid."""
+    return counted_keys(arguments, 1)
 
 
 _STORES: Final = "write denyoom"

@@ -13,7 +13,7 @@ from itertools import islice
 from typing import Final
 
 from raftcache.errors import BatchTooLarge
-from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, parse_at_least
+from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, counted_keys, parse_at_least
 from raftcache.gateway.redis.commands.collections.sorted_sets.ranges import reply_of_members, store_members
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -292,8 +292,7 @@ def _keys(arguments: list[bytes]) -> list[bytes]:
     If the argument `numkeys` is invalid, the inputs are left out, and the command fails when it runs.
     """
     at = 2 if keyword(arguments[0]).endswith(b"STORE") else 1
-    count = int(arguments[at]) if len(arguments[at]) < 10 and arguments[at].isdigit() else 0
-    return arguments[1:at] + (arguments[at + 1 : at + 1 + count] if at + count < len(arguments) else [])
+    return arguments[1:at] + counted_keys(arguments, at)
 
 
 def _reading(name: str, run: Callable[[SlotView, list[bytes]], Steps]) -> RedisCommand[RedisClient]:
