@@ -70,8 +70,8 @@ endif
 	@scripts/print_versions.sh $(BIN)/python
 	@touch $@
 
-examples/%/node_modules/.installed: examples/%/package-lock.json
-	@scripts/install_node_packages.sh examples/$*
+%/node_modules/.installed: %/package-lock.json
+	@scripts/install_node_packages.sh $*
 
 ##@ Change the code
 
@@ -131,7 +131,7 @@ conformance: setup $(EXAMPLES_NODE) ## Test both gRPC servers with several clien
 		$(patsubst %,tests/gateway/grpc/server/test_%.py,conformance servers rfc9113 python_client nodejs_example)
 
 # make redis-suites SUITES="django rails" KILL=1        runs two suites while leaders are killed (tests/redis_suites/README.md)
-redis-suites: .venv-redis/.installed ## Run the test suites of Redis client libraries against three nodes.
+redis-suites: .venv-redis/.installed tests/redis_suites/programs/bullmq/node_modules/.installed ## Run the test suites of Redis client libraries against three nodes.
 	$(BIN)/python -m tests.redis_suites $(if $(filter-out 0,$(KILL)),--kill) $(SUITES)
 
 # Those libraries get an environment of their own, because their pytest plugins must not meet our tests.

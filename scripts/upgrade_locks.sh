@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Usage: upgrade_locks.sh PYTHON
 #
-# Moves every lock file to the newest versions that pyproject.toml and the examples' package.json allow.
+# Moves every lock file to the newest versions that pyproject.toml and each package.json allow.
 set -euo pipefail
 
 if [ ! -x .venv-lock/bin/uv ]; then
@@ -24,7 +24,7 @@ compile --group plots -c requirements/dev.txt -c requirements/s3.txt -o requirem
 for group in fuzz proto; do
     compile --group "$group" -o "requirements/$group.txt"
 done
-for example in nodejs redis/express; do
-    (cd "examples/$example" && npm install --package-lock-only --silent --no-audit --no-fund)
+for folder in examples/nodejs examples/redis/express tests/redis_suites/programs/bullmq; do
+    (cd "$folder" && npm install --package-lock-only --silent --no-audit --no-fund)
 done
-git diff --stat -- requirements examples
+git diff --stat -- requirements examples tests/redis_suites

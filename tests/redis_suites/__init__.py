@@ -5,6 +5,7 @@ details.
 - `suites`: which tests of each project run, and how.
 - `packages`: fetches and unpacks the pinned source packages that hold those tests.
 - `adapters`: plugins that run inside a suite's own process.
+- `programs`: our own tests of the libraries whose tests cannot be run.
 - `verdicts`: decides which failures `left_out.toml` excuses.
 - `test_verdicts`: checks that it excuses nothing else.
 - `test_examples`: runs the sites in examples/redis while leaders are killed.

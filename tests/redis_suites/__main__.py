@@ -12,10 +12,12 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from tests.framework.processes.cluster import Cluster
+import redis
+
+from tests.framework.processes.cluster import Cluster, wait_until
 from tests.framework.processes.redis_ports import kill_leader, port_of, serving_redis
-from tests.redis_suites.packages import BUILD, unpacked
-from tests.redis_suites.suites import SUITES
+from tests.redis_suites.packages import BUILD
+from tests.redis_suites.suites import PROGRAMS, SUITES
 from tests.redis_suites.verdicts import OUTCOMES, Result, judged, left_out
 
 KILL_SECONDS = 10
@@ -24,7 +26,8 @@ REPEATS_MAX = 2
 or a busy machine can take longer.
 """
 PASSED_MIN = 500
-GEMS = ("redis", "connection_pool", "i18n", "tzinfo", "rack", "dalli")
+GEMS = {"rails": ("redis", "connection_pool", "i18n", "tzinfo", "rack", "dalli"), "sidekiq": ("sidekiq",)}
+"""The Ruby gems that each suite needs from the system."""
 
 
 def main() -> None:
@@ -43,6 +46,7 @@ def main() -> None:
     with serving_redis(BUILD / "cluster") as cluster:
         with killing(cluster) if options.kill else contextlib.nullcontext():
             for name in names:
+                flush(port_of(cluster))
                 total += report(name, run(name, port_of(cluster, SUITES[name].listener)))
             print_row("all", [total[outcome] for outcome in OUTCOMES])
         for node in cluster.nodes:
@@ -53,13 +57,27 @@ def main() -> None:
 
 
 def prepare(names: list[str]) -> None:
-    if "rails" in names:
-        if not shutil.which("ruby") or subprocess.call(["ruby", *(f"-r{gem}" for gem in GEMS), "-e", ""]):
-            packages = " ".join(f"ruby-{gem}" for gem in GEMS).replace("_", "-")
-            raise SystemExit(f"Rails' tests need: apt install ruby {packages}")
+    gems = [gem for name in names for gem in GEMS.get(name, ())]
+    if gems and (not shutil.which("ruby") or subprocess.call(["ruby", *(f"-r{gem}" for gem in gems), "-e", ""])):
+        packages = " ".join(f"ruby-{gem}" for gem in gems).replace("_", "-")
+        raise SystemExit(f"The tests in Ruby need: apt install ruby {packages}")
+    if "bullmq" in names and not (PROGRAMS / "bullmq" / "node_modules" / ".installed").exists():
+        raise SystemExit("BullMQ needs Node.js 20 or newer, and npm")
     for name in names:
-        unpacked(SUITES[name].package, SUITES[name].members)
+        SUITES[name].directory()
     shutil.rmtree(BUILD / "cluster", ignore_errors=True)
+
+
+def flush(port: int) -> None:
+    """Empties every database, so that no suite sees the keys of another. RQ's tests need an empty one."""
+    with redis.Redis(port=port, socket_timeout=60) as client:
+
+        def flushed() -> bool:
+            with contextlib.suppress(redis.ResponseError):  # A leader may have been killed just now.
+                return client.flushall()
+            return False
+
+        wait_until(flushed, "FLUSHALL")
 
 
 def run(name: str, port: int) -> list[Result]:

@@ -3,8 +3,10 @@
 An adapter inside the suite's process reads the plan in `SUITE_PLAN` and writes one line of JSON for each test.
 """
 
+import contextlib
 import json
 import os
+import signal
 import subprocess
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -13,14 +15,18 @@ from tests.redis_suites.packages import BUILD, PYTHON, DebianSource, Sdist, unpa
 from tests.redis_suites.verdicts import Result
 
 ADAPTERS = Path(__file__).with_name("adapters")
+PROGRAMS = Path(__file__).with_name("programs")
+PATH = f"{PYTHON.parent}{os.pathsep}{os.environ['PATH']}"
+"""Where a suite finds programs. RQ's tests start `rqworker`."""
 SUITE_SECONDS_MAX = 3600
 
 
 @dataclass(frozen=True)
 class Suite:
-    """The tests of one other project: their source package, and the command that runs them."""
+    """The tests of one library: where they come from, and the command that runs them."""
 
-    package: Sdist | DebianSource
+    package: Sdist | DebianSource | None
+    """The library's source package, or None if the tests are our own, in `programs/`."""
     command: tuple[str, ...]
     members: tuple[str, ...] = ("tests",)
     """The paths of the package that are unpacked."""
@@ -28,22 +34,27 @@ class Suite:
     listener: str = "redis"
     """The port that the tests connect to: "redis" or "redis_cluster"."""
 
+    def directory(self) -> Path:
+        """Returns the directory that the tests run in, and first fetches their package if necessary."""
+        return unpacked(self.package, self.members) if self.package else PROGRAMS
+
     def run(self, name: str, port: int, left_out: dict[str, str], only: list[str]) -> list[Result]:
         """Runs the tests named in `only`, or all. `left_out` maps patterns of names to reasons."""
-        directory = unpacked(self.package, self.members)
         plan, results, log = (BUILD / f"{name}.{ending}" for ending in ("json", "jsonl", "log"))
         plan.write_text(json.dumps({"port": port, "left_out": left_out, "only": only, "results": str(results)}))
         results.write_text("")
-        with log.open("a" if only else "w") as output:
-            subprocess.run(
-                self.command,
-                cwd=directory,
-                env=os.environ | self.environment | {"SUITE_PLAN": str(plan), "PYTHONPATH": str(ADAPTERS)},
-                stdout=output,
-                stderr=subprocess.STDOUT,
-                timeout=SUITE_SECONDS_MAX,
-                check=False,
-            )
+        env = os.environ | self.environment | {"SUITE_PLAN": str(plan), "PYTHONPATH": str(ADAPTERS), "PATH": PATH}
+        with (
+            log.open("a" if only else "w") as output,
+            subprocess.Popen(
+                self.command, cwd=self.directory(), env=env, stdout=output, stderr=output, start_new_session=True
+            ) as process,
+        ):
+            try:
+                process.wait(SUITE_SECONDS_MAX)
+            finally:
+                with contextlib.suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)  # also the workers that the suite has started
         lines = [json.loads(line) for line in results.read_text().splitlines()]
         # The adapter's last line is the number of tests that there are.
         if len(lines) < 2 or lines.pop() != len(lines):
@@ -99,6 +110,32 @@ SUITES = {
             "not uds",
         ),
     ),
+    "cacheops": Suite(
+        Sdist("django-cacheops"),
+        _pytest("-p", "for_cacheops", "-o", "python_files=test*.py", "tests"),
+    ),
+    "channels-redis": Suite(Sdist("channels-redis"), _pytest("tests/test_core.py", "tests/test_pubsub.py")),
+    "rq": Suite(Sdist("rq"), _pytest("tests"), environment={"RUN_SLOW_TESTS_TOO": "1"}),
+    "kombu": Suite(
+        Sdist("kombu"),
+        _pytest(
+            "-o", "python_classes=test_*", *(f"t/integration/test_{name}.py" for name in ("redis", "redis_brpop_qos"))
+        ),
+        ("t",),
+    ),
+    "celery": Suite(
+        Sdist("celery"),
+        _pytest(
+            "-p",
+            "celery.contrib.pytest",
+            "-o",
+            "python_classes=test_*",
+            *(f"t/integration/test_{name}.py" for name in ("tasks", "inspect", "redis_backend", "canvas")),
+        ),
+        ("t",),
+        {"TEST_BROKER": "redis://", "TEST_BACKEND": "redis://"},
+    ),
+    "huey": Suite(Sdist("huey"), _pytest("huey/tests/test_storage.py", "-k", "Redis"), ("huey",)),
     "rails": Suite(
         DebianSource(
             "r/rails/rails_7.2.2.2+dfsg.orig.tar.xz", "0fc71b56afdc4721f45bc4c9134f43e71e7a66ea542b674b1f652743da0d760b"
@@ -112,4 +149,9 @@ SUITES = {
         ("activesupport", "tools"),
         {"PARALLEL_WORKERS": "1"},
     ),
+    "sidekiq": Suite(None, ("ruby", f"-r{ADAPTERS}/for_minitest", "sidekiq/checks.rb")),
+    "bullmq": Suite(None, ("node", "bullmq/checks.mjs")),
+    "dramatiq": Suite(None, _pytest("check_dramatiq.py")),
+    "python-redis-lock": Suite(None, _pytest("check_redis_lock.py")),
+    "requests-cache": Suite(None, _pytest("check_requests_cache.py")),
 }

@@ -8,7 +8,8 @@ from tests.redis_suites.verdicts import Result, judged
 @pytest.mark.parametrize(
     ("message", "outcome"),
     [
-        ("unknown command 'lpush', with args beginning with: 'a'", "left out"),
+        ("unknown command 'geoadd', with args beginning with: 'a'", "left out"),
+        ("unknown command 'lpush', with args beginning with: 'a'", "failed"),
         ("unknown subcommand 'PAUSE'. Try CLIENT HELP.", "left out"),
         ("DUMP command doesn't exist in Redis commands", "left out"),
         ("unknown command 'SETEX', with args beginning with: 'a'", "failed"),

@@ -1,29 +1,18 @@
-"""A pytest plugin for another project's tests. It redirects their connections to our port, and records each outcome.
-
-The tests name their ports in many places. Redirecting the sockets leaves the tests unchanged, and keeps them away from
-any real Redis on those ports.
-"""
+"""A pytest plugin for another project's tests. It selects the tests that the plan names, and records each outcome."""
 
 import json
-import os
+import multiprocessing
 import re
 import socket
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-
-PLAN = json.loads(Path(os.environ["SUITE_PLAN"]).read_text())
-THEIR_PORTS = (6379, 6360, 7379)
+from sitecustomize import PLAN
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    connect, recorder = socket.socket.connect, Recorder()
-
-    def redirected(self: socket.socket, address: tuple) -> None:
-        connect(self, (address[0], PLAN["port"]) if address[1] in THEIR_PORTS else address)
-
-    socket.socket.connect = redirected
+    recorder = Recorder()
     for name in ("send", "sendall", "sendmsg"):
         setattr(socket.socket, name, recorder.noting(getattr(socket.socket, name)))
     config.pluginmanager.register(recorder)
@@ -72,3 +61,6 @@ class Recorder:
             {"test": test, "outcome": outcome, "reason": reason} for test, (outcome, reason) in self.results.items()
         ]
         Path(PLAN["results"]).write_text("\n".join(map(json.dumps, [*lines, self.expected])))
+        # Python would wait for ever for the workers that a failed test has left behind.
+        for child in multiprocessing.active_children():
+            child.kill()
