@@ -57,6 +57,6 @@ def test_a_failing_message_is_retried_and_then_kept(broker: RedisBroker) -> None
 
     message = fail.send()
     while not (dead := broker.client.zrange(f"{broker.namespace}:default.XQ", 0, -1)):
-        time.sleep(0.1)
+        time.sleep(0.01)
     assert (3, 1) == (len(attempts), len(dead))
     assert message.message_id.encode() in broker.client.hget(f"{broker.namespace}:default.XQ.msgs", dead[0])
