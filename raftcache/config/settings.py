@@ -767,11 +767,11 @@ class RedisSection:
         "database. Otherwise it runs, and is atomic within each slot.",
     )
     script_cpu_ms: int = _duration_ms(
-        250,
+        1000,
         20,
-        500,
-        description="The CPU time after which a Lua script is stopped, without effect. The node's other scripts wait "
-        "while one runs.",
+        2000,
+        description="The CPU time after which a Lua script is stopped, without effect. Each redis.call takes about 25 us of "
+        "it. The other scripts of the same user, and the transactions of the same slot, wait while one runs.",
     )
     script_memory_bytes: int = _size(
         64 << 20,

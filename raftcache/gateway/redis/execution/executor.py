@@ -62,7 +62,7 @@ TURN_BYTES_MAX: Final = 4 << 20
 """The maximum bytes of responses that one event-loop iteration produces. The limits on the memory of connections are
 checked only between iterations.
 """
-LATCH_NS: Final[int] = 500 * NS_PER_MS
+LATCH_NS: Final[int] = 1250 * NS_PER_MS
 """The longest time for which a batch's latch delays other writes: enough for a log entry, a full batch and the default
 `redis.script_cpu_ms`.
 """

@@ -30,7 +30,7 @@ class RedisSettings:
     deadline_ms: int = 4_000
     strict_multi: bool = False
     database_bytes_max: int = 0
-    script_cpu_ms: int = 250
+    script_cpu_ms: int = 1000
     script_memory_bytes: int = 64 << 20
     keyspace_events: str = "AKE"
     strict_order: bool = False

@@ -31,7 +31,7 @@ PROBE = script(
 
 @pytest.fixture(scope="module")
 def wire() -> Wire:
-    return RedisServers(settings=replace(LONG_DEADLINE, script_memory_bytes=16 << 20)).connect()
+    return RedisServers(settings=replace(LONG_DEADLINE, script_cpu_ms=250, script_memory_bytes=16 << 20)).connect()
 
 
 @pytest.mark.slow

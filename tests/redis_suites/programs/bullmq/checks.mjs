@@ -130,6 +130,7 @@ await run({
     await queue.drain();
     assert.equal(await queue.count(), 0);
     const [job] = await queue.addBulk(jobs(100));
+    for (let round = 0; round < 25; round++) await queue.addBulk(jobs(100));
     await queue.obliterate();
     assert.equal(await queue.getJob(job.id), undefined);
   }),
