@@ -200,7 +200,7 @@ class CountedTree:
 
     def move_to_pages(self) -> None:
         """Moves the items of a tree that has no pages to as many pages as they need, and at least to one."""
-        if isinstance(self._top, Leaf):
+        if self.only_leaf() is not None:
             self._add_level(0)
             while self._top.size > self._pager.page_bytes and len(self._top.keys) >= _SPLIT_CHILDREN_MIN:
                 self._add_level(0)
