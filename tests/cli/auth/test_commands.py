@@ -188,7 +188,7 @@ def test_hidden_statistics_are_not_shown_as_zero(command: Command, cluster: Auth
     command("role create cart --read --namespace shop --prefix cart:")
     cluster.add_user("web", "cart")
     shown = command("namespace show shop", env=as_user("web", password_of("web").decode()))
-    assert ["shop", "hidden", "of", "7", "hidden"] == shown.stdout.splitlines()[1].split()[:5]
+    assert ["shop", "sharded", "hidden", "of", "7", "hidden"] == shown.stdout.splitlines()[1].split()[:6]
     assert 6 == shown.stdout.count("hidden")
     assert "privilege monitor" in shown.stderr
 

@@ -45,6 +45,7 @@ COMMANDS: dict[str, tuple[str, ExitCode]] = {
     "namespace set": ("pages --max-keys 100", ExitCode.OK),
     "namespace show": ("pages", ExitCode.OK),
     "namespace list": ("", ExitCode.OK),
+    "namespace convert": ("pages --sharded", ExitCode.OK),
     "namespace drop": ("pages --yes", ExitCode.OK),
     "status": ("", ExitCode.OK),
     "events": ("", ExitCode.OK),

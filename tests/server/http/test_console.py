@@ -200,7 +200,10 @@ def test_few_samples_find_the_hot_keys_among_many() -> None:
 
 def test_long_hot_keys_are_counted_apart_and_shown_cut() -> None:
     """A sample keeps only the stored key, of which the console shows the part that the client has chosen."""
-    sampler, keys = KeySampler(Mock(), Random(1)), [b"k" * 60_000 + end for end in (b"a", b"b")] * 2
+    sampler, keys = (
+        KeySampler(Mock(**{"submit.return_value": None}), Random(1)),
+        [b"k" * 60_000 + end for end in (b"a", b"b")] * 2,
+    )
     sampler.submit([Request(None, PutMany(keys, keys), -1, 0)], None)
     hot = [{"key": key, "namespace": ""} for _, key in sampler.end_window()[1]]
     shown = with_key_names({"hot_keys": hot}, lambda *_: True)["hot_keys"]

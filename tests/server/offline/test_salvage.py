@@ -433,6 +433,7 @@ def put_hash(replica: Replica, key: bytes) -> None:
     replica.run(OptimisticCommit(slot_of(key), [], [PutCollection(key, encoded.root, encoded.spliced)], []))
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize(("damaged", "lost"), [(b"broken holds <7>", 0), (DEFAULT_PREFIX + b"broken", 1)])
 def test_a_collection_that_lacks_a_record_is_left_out_whole(replica: Replica, damaged: bytes, lost: int) -> None:
     """A lost page is reported as its collection's key. The other pages become garbage, also if the root is lost. The log

@@ -40,6 +40,8 @@ from tests.framework.statemachine.collections import StoredCollection, check_pag
 from tests.framework.statemachine.leases import LeasingShard, reason_of
 from tests.framework.statemachine.shard import TERM
 
+pytestmark = pytest.mark.interpreted  # `StoredCollection` is a subclass of a compiled class.
+
 OURS = 16
 KEY = b"{t}h"
 SLOT = slot_of(KEY)

@@ -12,6 +12,8 @@ from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.splices import apply_splices, splices_between
 from tests.framework.statemachine.collections import StoredCollection
 
+pytestmark = pytest.mark.interpreted  # `StoredCollection` is a subclass of a compiled class.
+
 SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 60))]
 
 
