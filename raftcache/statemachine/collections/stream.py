@@ -13,6 +13,7 @@ from typing import Final
 
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.collections.nodes import decode_fields, encode_fields
+from raftcache.statemachine.model.limits import INTEGER_MAX
 
 STREAM_ID_BYTES: Final = 16
 ZERO_ID: Final = bytes(16)
@@ -40,7 +41,7 @@ class EntryStream:
         self.max_deleted_id = state[STREAM_ID_BYTES : 2 * STREAM_ID_BYTES]
         """The highest id that `remove` has removed, or `ZERO_ID`."""
         self.entries_added = int.from_bytes(state[2 * STREAM_ID_BYTES :], "big")
-        """The number of entries that were ever appended."""
+        """The number of entries that were ever appended. It stops rising at `INTEGER_MAX`."""
 
     def length(self) -> int:
         """Returns the number of entries."""
@@ -50,7 +51,7 @@ class EntryStream:
         """Adds an entry with these fields and values at the end. `entry_id` must be above `last_id`."""
         assert entry_id > self.last_id, (entry_id, self.last_id)
         self._tree.insert_at(self._tree.count, entry_id, encode_fields(fields))
-        self.set_state(entry_id, self.max_deleted_id, self.entries_added + 1)
+        self.set_state(entry_id, self.max_deleted_id, min(self.entries_added + 1, INTEGER_MAX))
 
     def remove(self, entry_id: bytes) -> None:
         """Removes the entry with this id, if there is one."""

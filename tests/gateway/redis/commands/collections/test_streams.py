@@ -125,6 +125,14 @@ def test_an_entry_is_bounded_as_a_whole() -> None:
     assert 1 == wire.call("XLEN s")
 
 
+def test_the_count_of_added_entries_stays_a_64_bit_integer() -> None:
+    """Clients cannot parse a larger integer, and XSETID would refuse it when the stream is copied elsewhere."""
+    servers = RedisServers(1, kind="pinned")
+    wire, largest = servers.connect(servers.nodes[1]), 2**63 - 1
+    info = wire.pipeline("XADD s 1 f v", f"XSETID s 1 ENTRIESADDED {largest}", "XADD s 2 f v", "XINFO STREAM s")[-1]
+    assert largest == info[info.index(b"entries-added") + 1]
+
+
 def test_xread_takes_a_bounded_number_of_streams() -> None:
     """More than 1,000 streams are refused with the limit, and COMMAND GETKEYS finds the keys of fewer."""
     servers = RedisServers(1, kind="pinned")
