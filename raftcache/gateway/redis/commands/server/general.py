@@ -90,6 +90,8 @@ def _command_keys(client: RedisClient, arguments: list[bytes]) -> object:
         keys = []
     if not keys and command.find_keys is None:
         raise CommandError("ERR The command has no key arguments")
+    if not keys and command.needs is Needs.KEYS:
+        raise CommandError("ERR Invalid arguments specified for command")
     return keys
 
 
