@@ -87,7 +87,7 @@ class WatchHub:
         """The queue of unfinished work. Each generator yields the cost of every step that it takes."""
         self._checking = False
         self._namespaces_epoch = 0
-        """The epoch of the namespace list when watchers were last checked for dropped namespaces."""
+        """The epoch of the namespace list when watchers were last checked for dropped and renamed namespaces."""
 
     # --- Called by the gateways ---------------------------------------------------------------------------------------
 
@@ -116,6 +116,9 @@ class WatchHub:
         if position and start.namespace != selection.namespace:
             raise bad_position_error("comes from another namespace, or from a dropped one of this name")
         watcher = Watcher(selection, sink, metadata.cluster, progress_ns=progress_ms * MS)
+        for namespace in metadata.namespaces.by_name.values():
+            if namespace.number == selection.namespace:
+                watcher.namespace_name = namespace.name
         watcher.sink = SupervisedSink(sink, partial(self._on_sink_error, watcher))
         for shard, ranges in slots.items():
             if shard in self._feeds and self._has_moved(self._feeds[shard]):
@@ -321,9 +324,11 @@ class WatchHub:
         listed = self._registry.metadata.namespaces
         if listed.epoch != self._namespaces_epoch:
             self._namespaces_epoch = listed.epoch
-            numbers = {namespace.number for namespace in listed.by_name.values()}
-            for watcher in [each for each in self.watchers if each.selection.namespace not in numbers]:
-                self.end(watcher, NamespaceNotFound("the namespace was dropped, with all its keys"))
+            names = {namespace.number: namespace.name for namespace in listed.by_name.values()}
+            for watcher in [
+                each for each in self.watchers if names.get(each.selection.namespace) != each.namespace_name
+            ]:
+                self.end(watcher, NamespaceNotFound("the namespace was dropped with all its keys, or was replaced"))
                 yield WATCHER_COST
         for feed in list(self._feeds.values()):
             moved = self._has_moved(feed)

@@ -111,6 +111,8 @@ class Watcher:
 
     def __init__(self, selection: WatchFilter, sink: WatchSink, cluster: int, *, progress_ns: int) -> None:
         self.selection = selection
+        self.namespace_name = ""
+        """The name that the watched namespace had when the watch began."""
         self.prefix = selection.common_prefix()
         self.sink = sink
         self.cluster = cluster

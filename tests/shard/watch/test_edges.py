@@ -50,6 +50,24 @@ def test_a_watcher_ends_with_its_namespace() -> None:
     assert "dropped" in named.watch(namespace="n", position=named.last.position).last.error.message
 
 
+def test_a_watcher_ends_when_its_namespace_is_replaced() -> None:
+    """A watcher does not silently stay with the original after a conversion has given its name to the copy."""
+    nodes = InProcessCluster(1)
+    node = nodes.lead()
+    namespaces = NamespaceAdmin(node.server)
+    routes = SimpleNamespace(
+        cluster=GATEWAY.routes.cluster,
+        namespace=lambda name: node.engine.registry.metadata.namespaces.named(name).number,
+        namespace_name=lambda number: "n",
+    )
+    for name in ("n", "copy", "other"):
+        administer(nodes, namespaces.create(name, NamespaceChange()))
+    named, other = (Stream(node, replace(GATEWAY, routes=routes)).watch(namespace=name) for name in ("n", "other"))
+    administer(nodes, namespaces.replace("n", replacement="copy", old_name="old"))
+    nodes.tick()
+    assert ("NAMESPACE_NOT_FOUND", "") == (named.last.error.reason, other.last.error.reason)
+
+
 def test_a_stream_that_breaks_during_a_delivery_frees_its_space() -> None:
     """A stream that breaks during a delivery frees the capacity of all its watchers (etcd #18879, #6134)."""
     nodes = InProcessCluster(1, watch_cursors_max=62)
