@@ -1,5 +1,6 @@
 """Runs Redis commands that have arrived without a Redis connection, such as those of `raftcache import`."""
 
+from raftcache.catalog.namespaces import check_name
 from raftcache.errors import CrossSlot, InvalidRequest
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
@@ -15,9 +16,13 @@ async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list
     Raises: `InvalidRequest`, `PermissionDenied` or `NamespaceNotFound` before anything has run. If all keys are in one
     slot, it also raises the error with which that slot's commands have failed together.
     """
+    check_name(client.namespace)
     pinned = bool(client.services.databases.is_pinned(client.namespace))
     try:
         client.access.admit("redis.exec")
+        if not client.access.has_right_in(client.namespace):
+            forbidden = f"read or write any key in namespace '{client.namespace}'"
+            raise client.env.gateway.authorizer.deny(client.connection.login, "redis.exec", forbidden)
         calls = [_checked_call(client, arguments, pinned=pinned) for arguments in commands]
     except CommandError as error:
         raise InvalidRequest(str(error)) from error
