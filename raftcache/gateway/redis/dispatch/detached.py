@@ -1,17 +1,17 @@
 """Runs Redis commands that have arrived without a Redis connection, such as those of `raftcache import`."""
 
+import asyncio
+
 from raftcache.catalog.namespaces import check_name
 from raftcache.errors import CrossSlot, InvalidRequest
 from raftcache.gateway.redis.dispatch.client import RedisClient
-from raftcache.gateway.redis.dispatch.multi_slot import MultiSlotRequest
 from raftcache.gateway.redis.execution.command_table import CommandCall, Needs, slots_of
 from raftcache.gateway.redis.protocol.replies import CommandError
-from raftcache.node.admin.peer_client import wait_for_callback
 
 
 async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list[bytes]:
     """Runs commands on keys in the namespace of the new `client`, atomically within each slot, and returns their
-    encoded replies. They continue if the caller is cancelled.
+    encoded replies. A cancellation takes effect only after they have finished.
 
     Raises: `InvalidRequest`, `PermissionDenied` or `NamespaceNotFound` before anything has run. If all keys are in one
     slot, it also raises the error with which that slot's commands have failed together.
@@ -27,9 +27,16 @@ async def run_detached(client: RedisClient, commands: list[list[bytes]]) -> list
     except CommandError as error:
         raise InvalidRequest(str(error)) from error
     client.env.gateway.routes.namespace(client.namespace)
-    request: MultiSlotRequest = await wait_for_callback(
-        lambda done: client.env.pacer.start(client.multi_slot(calls, done).start())
-    )
+    finished = asyncio.Event()
+    request = client.multi_slot(calls, lambda _: finished.set())
+    client.env.pacer.start(request.start())
+    try:
+        await finished.wait()
+    except asyncio.CancelledError:
+        # Only the limit on concurrent admin calls bounds the memory of these commands, so the call must outlast them.
+        client.connection.lost = True
+        await finished.wait()
+        raise
     if request.failure is not None and len(slots_of(calls)) == 1:
         raise request.failure
     return request.replies

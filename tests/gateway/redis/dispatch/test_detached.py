@@ -1,12 +1,34 @@
 """Redis commands that arrive by the admin method `RunRedisCommands`, without a Redis connection."""
 
+import asyncio
 
 import pytest
 
+from raftcache.auth.login import Login
 from raftcache.errors import InvalidRequest, PermissionDenied
 from tests.framework.auth import prefix_role
-from tests.framework.gateway.redis_servers import SecuredServers
+from tests.framework.gateway.redis_servers import RedisServers, SecuredServers
 from tests.framework.nodes.cluster import administer
+
+
+def test_a_cancelled_call_lasts_as_long_as_its_commands() -> None:
+    """A caller cannot evade the limit on concurrent admin calls by cancelling them while their commands continue."""
+    servers = RedisServers(1)
+    server = servers.by_node[servers.nodes[1]]
+
+    async def cancel_early() -> None:
+        call = asyncio.ensure_future(server.run_commands(Login("nowhere"), "redis-0", [[b"RPUSH", b"q", b"a"]]))
+        await asyncio.sleep(0)
+        call.cancel()
+        for _ in range(3):
+            await asyncio.sleep(0)
+        assert not call.done()
+        servers.nodes.run()
+        await asyncio.wait([call], timeout=5)
+        assert call.cancelled()
+
+    asyncio.run(cancel_early())
+    assert 1 == servers.connect(servers.nodes[1]).call("LLEN q")
 
 
 def test_a_user_without_a_right_in_a_namespace_is_refused() -> None:
