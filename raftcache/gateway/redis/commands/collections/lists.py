@@ -229,16 +229,29 @@ def _ltrim(view: SlotView, arguments: list[bytes]) -> Steps:
     lo, hi = rank_range(start, stop, length)
     if lo == hi:
         view.delete(arguments[1])
-    elif (
-        length > _COPY_RATIO_MIN * (hi - lo)
-        and 0 < (hi - lo) * elements.collection.stored_footprint // length < _COPY_BYTES_MAX
-    ):
+    elif (yield from _is_cheap_to_copy(view, elements, lo, hi)):
         yield from _keep_copy(view, arguments[1], elements, lo, hi)
     elif hi - lo < length:
         yield from elements.remove_end(length - hi, left=False)
         yield from elements.remove_end(lo, left=True)
         view.save(arguments[1], elements.collection, b"ltrim")
     return "OK"
+
+
+def _is_cheap_to_copy(view: SlotView, elements: ElementList, lo: int, hi: int) -> Generator[None, None, bool]:
+    """Returns whether LTRIM should copy the positions `[lo, hi)` of a stored list instead of trimming it in place."""
+    length = elements.length()
+    bytes_left = min(_COPY_BYTES_MAX, view.limits.transaction_bytes_max // 4)
+    estimate = (hi - lo) * elements.collection.stored_footprint // length
+    if length <= _COPY_RATIO_MIN * (hi - lo) or not 0 < estimate < _COPY_BYTES_MAX:
+        return False
+    # The kept elements may be far larger than the average.
+    for chunk in elements.chunks(lo, hi):
+        bytes_left -= sum([len(element) for element in chunk])
+        if bytes_left < 0:
+            return False
+        yield
+    return True
 
 
 def _keep_copy(view: SlotView, key: bytes, elements: ElementList, lo: int, hi: int) -> Generator[None, None, None]:
