@@ -6,6 +6,7 @@ Shift-And algorithm (Baeza-Yates and Gonnet, 1992), which reads each byte once.
 """
 
 import re
+from collections.abc import Generator
 from functools import lru_cache
 from typing import Final
 
@@ -17,6 +18,8 @@ PREFIX_BYTES_MAX: Final = 64 << 10
 """The maximum length of a glob pattern before its first special character. It is that of the longest key."""
 SHORT_NAME_BYTES_MAX: Final = 512
 """The longest name, not counting the pattern's literal start, that is always matched by a regular expression."""
+STEP_BYTES: Final = 4096
+"""How many bytes of a name `GlobPattern.matches_in_steps` matches in one step, which takes up to a millisecond."""
 
 _ALL_BYTES: Final = bytes(range(256))
 _SPECIAL: Final = re.compile(rb"[*?\[\\]")
@@ -59,8 +62,20 @@ class GlobPattern:
             return False
         start = len(self.prefix)
         if self.match_cost > 1 and len(name) - start > SHORT_NAME_BYTES_MAX:
-            return _shift_and(_automaton(self.glob[start:]), name[start:])
+            automaton = _automaton(self.glob[start:])
+            return bool(_shift_and(automaton, name[start:], 1) & automaton[2])
         return self._regex.fullmatch(name, start) is not None
+
+    def matches_in_steps(self, name: bytes) -> Generator[None, None, bool]:
+        """Returns whether the pattern matches the whole of `name`, and yields in between if the pattern is costly."""
+        if self.match_cost == 1 or len(name) <= STEP_BYTES or not name.startswith(self.prefix):
+            return self.matches(name)
+        automaton = _automaton(self.glob[len(self.prefix) :])
+        active = 1
+        for at in range(len(self.prefix), len(name), STEP_BYTES):
+            active = _shift_and(automaton, name[at : at + STEP_BYTES], active)
+            yield
+        return bool(active & automaton[2])
 
 
 def literal_prefix(glob: bytes) -> bytes:
@@ -101,15 +116,14 @@ def _automaton(glob: bytes) -> tuple[list[int], int, int]:
     return entered, kept, last
 
 
-def _shift_and(automaton: tuple[list[int], int, int], name: bytes) -> bool:
-    """Returns whether the pattern that `_automaton` has compiled matches `name`.
-    It takes up to 0.3 us for each byte.
+def _shift_and(automaton: tuple[list[int], int, int], name: bytes, active: int) -> int:
+    """Returns the states that the pattern which `_automaton` has compiled reaches from the states `active` by the bytes
+    of `name`. It takes up to 0.3 us for each byte.
     """
-    entered, kept, last = automaton
-    active = 1
+    entered, kept, _ = automaton
     for byte in name:
         active = (active << 1) & entered[byte] | active & kept
-    return bool(active & last)
+    return active
 
 
 def _character_class(members: bytes, *, negated: bool) -> bytes:

@@ -82,3 +82,15 @@ def test_long_names_are_matched_like_short_ones() -> None:
         assert pattern.matches(short) == pattern.matches(long), pattern.glob
         agreed.add(pattern.matches(long))
     assert {True, False} == agreed
+
+
+def test_a_costly_pattern_matches_a_long_element_in_steps() -> None:
+    """Matching pauses within a long name, and finds a part of the pattern that spans two steps."""
+    part = b"x" * 40
+    name = b"p" + b"a" * 8170 + part + b"a" * 30_000
+    assert len(list(GlobPattern(b"p*%b*" % part).matches_in_steps(name))) >= 9
+    servers = RedisServers(1)
+    wire = servers.connect(servers.nodes[1])
+    wire.call([b"SADD", b"s", name])
+    for glob, found in [(b"p*%b*", [name]), (b"p*%bx*", []), (b"p*%b", []), (b"q*%b*", [])]:
+        assert [b"0", found] == wire.call([b"SSCAN", b"s", b"0", b"MATCH", glob % part])

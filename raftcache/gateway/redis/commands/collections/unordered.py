@@ -11,7 +11,7 @@ from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.execution.command_table import Steps, parse_integer
 from raftcache.gateway.redis.execution.slot_view import SlotView
-from raftcache.gateway.redis.protocol.patterns import GlobPattern
+from raftcache.gateway.redis.protocol.patterns import STEP_BYTES, GlobPattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.collections.tree import Chunk
@@ -63,7 +63,9 @@ def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, s
         cursor, names, values = (0, *whole) if whole else fields.scan(cursor, min(count, SCAN_COUNT_MAX), bytes_left)
         for at, name in enumerate(names):
             bytes_left -= len(name) + len(values[at])
-            if pattern is None or _matches(pattern, name):
+            if pattern is None or (
+                pattern.matches(name) if len(name) <= STEP_BYTES else (yield from _matches_long(pattern, name))
+            ):
                 reply.add([name] if show is None else [name, show(values[at])])
             if len(name) > 256 or at % 32 == 31:
                 yield
@@ -126,11 +128,11 @@ def _scan_options(words: list[bytes]) -> tuple[int, GlobPattern | None]:
     return count, None if glob == b"*" else GlobPattern(glob)
 
 
-def _matches(pattern: GlobPattern, name: bytes) -> bool:
+def _matches_long(pattern: GlobPattern, name: bytes) -> Generator[None, None, bool]:
     """Returns whether `pattern` matches `name`. Raises: `InvalidRequest` if finding that out could take too long."""
     if len(name) * pattern.match_cost > MATCHED_BYTES_MAX:
         raise refusal(f"ERR the pattern is too long to be matched against an element of {len(name)} bytes")
-    return pattern.matches(name)
+    return (yield from pattern.matches_in_steps(name))
 
 
 def parse_random_count(argument: bytes, *, with_values: bool = False) -> int:
