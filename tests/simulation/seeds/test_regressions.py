@@ -9,6 +9,7 @@ from raftcache.shard.settings import MS, EngineSettings
 from tests.simulation.faults.plan import Plan, draw_plan
 from tests.simulation.run import run
 from tests.simulation.workloads.clients import Client
+from tests.simulation.world.nodes import _Scheduler
 from tests.simulation.world.world import World
 
 
@@ -94,3 +95,30 @@ def test_a_shard_that_answers_slowly_is_alive() -> None:
     plan = draw_plan(1798237781).only([18, 19, 20])
     calm = replace(plan, delay_ms_max=1, sync_ms_max=2, slow_node_ticks=0, restless=False, counters=0)
     assert [] == run(plan.seed, calm).problems
+
+
+def test_callbacks_keep_their_order_when_a_node_is_healed() -> None:
+    """A callback that a busy node scheduled before it was healed still runs before those that it schedules afterwards.
+    Otherwise one that polls for the other's result would run for ever.
+    """
+    world = World(1, replace(calm_plan(EngineSettings()), turn_us_max=100_000))
+    world.start()
+    order: list[str] = []
+    scheduler = _Scheduler(world.nodes[NodeId(1)])
+    scheduler.call_soon(lambda: order.append("before"))
+    world.heal(frozenset(world.nodes))
+    scheduler.call_soon(lambda: order.append("after"))
+    world.run_until(200 * MS)
+    assert order == ["before", "after"]
+
+
+def test_a_livelock_is_reported() -> None:
+    """A callback that keeps scheduling itself for the same instant fails the seed, and does not hang the simulator."""
+    world = World(1, calm_plan(EngineSettings()))
+
+    def again() -> None:
+        world.after(0, again)
+
+    again()
+    world.run_until(MS)
+    assert [problem.kind for problem in world.problems] == ["livelock"]

@@ -334,12 +334,12 @@ class _Scheduler:
 
     def call_soon(self, function: Callable[[], None]) -> None:
         owner, world = self._owner, self._world
-        delay_ns = 0
         if world.plan.turn_us_max and owner.node not in world.healed:
-            # A busy loop: later, and never out of order.
+            # The loop is busy, so the function runs later.
             due_ns = world.now_ns + int(world.random.random() * world.plan.turn_us_max) * 1_000
             owner._soon_ns = max(owner._soon_ns, due_ns)
-            delay_ns = owner._soon_ns - world.now_ns
+        # As on a real loop, it never overtakes an earlier function, not even one from before the node was healed.
+        delay_ns = max(0, owner._soon_ns - world.now_ns)
         kind = EventKind.TURN if getattr(function, "__name__", "") == Engine.turn.__name__ else EventKind.TIMER
         world.after(delay_ns, function, kind=kind, node=owner)
 

@@ -43,6 +43,8 @@ TICK, TURN = EventKind.TICK, EventKind.TURN
 _STAMP = struct.Struct("<QQII")
 HEALED_DELAY_NS = 1 * MS
 DELAY_NS_MIN = 50_000
+EVENTS_PER_INSTANT_MAX = 200_000
+"""More events than this at one simulated time are reported as a livelock, because time would never advance."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,8 +144,12 @@ class World:
         """Runs every event up to `time_ns`, or up to the first violation."""
         heap, pop, stamp, look = self._heap, heapq.heappop, _STAMP.pack, self.checker.look
         problems, trace = self.problems, self._trace.update
+        events_at_instant = 0
         while heap and heap[0][0] <= time_ns and not problems:
             at, sequence, kind, node, generation, function = pop(heap)
+            events_at_instant = events_at_instant + 1 if at == self.now_ns else 0
+            if events_at_instant > EVENTS_PER_INSTANT_MAX:
+                self.fail("livelock", f"time stands still, while {function!r} and other callbacks keep running")
             if node is None:
                 self.now_ns = at
                 trace(stamp(at, sequence, kind, 0))
