@@ -1,6 +1,6 @@
 """`raftcache serve` with a meter for the turns of its event loop: `python -m tests.framework.costs.metered_node serve ...`.
 
-A short timer divides the loop's work into turns. On SIGUSR1 the node writes the costliest turn since the last such signal
+A turn ends before each callback that was scheduled to run soon, and otherwise after a short timer. On SIGUSR1 the node writes the costliest turn since the last such signal
 to `meter.json` beside its data directory. `python -m tests.framework.costs.counted_node` also counts function calls, which makes it much slower.
 """
 
@@ -18,7 +18,7 @@ from raftcache.node.node import Node
 from raftcache.server.process import NodeProcess
 
 TIMER_SECONDS = 0.001
-"""Turns that are shorter than this are measured together, until one of them touches records."""
+"""Turns that are shorter than this are measured together, unless one of them schedules a callback."""
 
 
 class Meter:
@@ -34,6 +34,10 @@ class Meter:
         self._events = 0
         self._largest = dict.fromkeys(self._totals(), 0)
         self._before = self._totals()
+        self._timer: asyncio.TimerHandle | None = None
+        """The timer that ends the current turn, or None if the end is scheduled already or measuring has not begun."""
+        self._loop_call_soon = self._loop.call_soon
+        self._loop.call_soon = self._call_soon  # type: ignore[method-assign]
         self._loop.add_signal_handler(signal.SIGUSR1, self._write)
         self._loop.call_later(TIMER_SECONDS, self._begin)
         if counts_calls:
@@ -60,14 +64,19 @@ class Meter:
         self._before = self._totals()
         self._loop.call_later(TIMER_SECONDS, self._end_turn if self._is_open() else self._begin)
 
+    def _call_soon(self, *arguments: Any, **options: Any) -> asyncio.Handle:
+        """Schedules a callback on the loop, and the end of the current turn before it. The timer alone would not do,
+        because a fast machine runs several full turns before it is due.
+        """
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            self._loop_call_soon(self._end_turn)
+        return self._loop_call_soon(*arguments, **options)
+
     def _end_turn(self) -> None:
-        record_bytes = self._before["record_bytes"]
         self._measure()
-        if self._before["record_bytes"] != record_bytes:
-            # The compiled build does several full turns of such work before a timer is due.
-            self._loop.call_soon(self._end_turn)
-        else:
-            self._loop.call_later(TIMER_SECONDS, self._end_turn)
+        self._timer = self._loop.call_later(TIMER_SECONDS, self._end_turn)
 
     def _write(self) -> None:
         self._measure()
