@@ -187,11 +187,13 @@ class LeaderReader:
         return self.revision.to_bytes(8, "big") + self.random.randbytes(ID_BYTES - 8)
 
     def _has_moved(self) -> bool:
-        """Returns whether the state machine has applied anything since the last read, and notes where it is now."""
+        """Returns whether the state machine has applied anything since the last read, or is in the middle of an atomic
+        command. It notes where the state machine is now.
+        """
         machine = self._machine
         if self._index == machine.applied_index and self._pauses == machine.pauses:
-            return False
-        moved = self._index >= 0
+            return machine.mid_command
+        moved = self._index >= 0 or machine.mid_command
         self._index, self._pauses, self._unchanged = machine.applied_index, machine.pauses, None
         return moved
 

@@ -75,6 +75,7 @@ from raftcache.statemachine.operations import (
     CheckUnchanged,
     CloseSession,
     Command,
+    DeleteKeys,
     DeleteMany,
     Failure,
     Get,
@@ -210,6 +211,10 @@ class StateMachine:
         """How often the current entry has paused; 0 between entries.
 
         With `applied_index` it identifies the state that a read saw.
+        """
+        self.mid_command = False
+        """Whether `apply` has paused inside a command that must appear atomic, and has applied only a part of it. No
+        reply to a client may depend on the state until that has ended.
         """
         self._results: list[Result] = []
         """The results of the current step."""
@@ -467,7 +472,9 @@ class StateMachine:
                 position += len(command.keys)
                 continue
             operation, stamp = command.operation, command.stamp
-            if stamp is not None:
+            if type(operation) is DeleteKeys:
+                yield from self._apply_deletes(command, operation, index, position, results)
+            elif stamp is not None:
                 results.append(self._execute_once(command, stamp, index, position))
             elif type(operation) is PutMany:
                 yield from self._apply_puts(operation, results)
@@ -542,6 +549,36 @@ class StateMachine:
         elif alone and type(result) is Failure and _is_final(result):
             self._sessions.cache_reply(sessions[0], commit.replies[0][0].sequence, result)
         return result
+
+    def _apply_deletes(
+        self, command: Command, deletes: DeleteKeys, index: Index, position: int, results: list[Result]
+    ) -> Iterator[None]:
+        """Applies the operation `deletes` of `command` unless its session has seen it before, and appends the result to
+        `results`. `index` and `position` locate the command in the log.
+
+        It yields to let the event loop run whenever the current call of `apply` or `resume` has done enough work.
+        """
+        table, stamp, session = self._keys, command.stamp, None
+        if stamp is not None:
+            admitted = self._sessions.admit(stamp, index, position)
+            if not isinstance(admitted, ShardSession):
+                table.work_bytes += value_bytes(admitted)
+                results.append(admitted)
+                return
+            session = admitted
+        result = self._execute(command, index, position)
+        if not isinstance(result, Failure):
+            existed: list[bool] = []
+            self.mid_command = True
+            for exists in deletes.delete_each(table):
+                existed.append(exists)
+                if table.work_bytes >= self._pause_at:
+                    yield
+            self.mid_command = False
+            result = WriteResult(table.revision, True, KeyEntry(b"", bytes(existed), 0, Revision(0), Revision(0)))
+        if stamp is not None and session is not None and _is_final(result):
+            self._sessions.cache_reply(session, stamp.sequence, result)
+        results.append(result)
 
     def _apply_puts(self, puts: PutMany, results: list[Result]) -> Iterator[None]:
         """Applies each put of a `PutMany` as if it were sent alone, and appends their combined result to `results`.
@@ -952,6 +989,9 @@ class StateMachine:
                 for _ in self._apply_puts(operation, results):
                     pass
                 return results[0]
+            case DeleteKeys():
+                # It is only checked here, because `_apply_deletes` must be able to pause between its keys.
+                return self.namespaces.failure_if_missing(operation.namespace) or WriteResult(keys.revision)
             case DeleteMany():
                 return self.namespaces.failure_if_missing(operation.namespace) or operation.execute(keys)
             case Restore():

@@ -48,6 +48,7 @@ from raftcache.statemachine.operations import (
     CompareAndSwap,
     ConditionKind,
     Delete,
+    DeleteKeys,
     Evict,
     Expire,
     Failure,
@@ -193,7 +194,7 @@ class _PartialReplay:
         """Returns whether replaying `operation` on this incomplete state is certain to do what it did on the replicas.
         `written` lists the stored keys that it may write.
         """
-        if isinstance(operation, (SystemOperation, Expire, Renew, Purge, CollectGarbage)):
+        if isinstance(operation, (SystemOperation, Expire, Renew, Purge, CollectGarbage, DeleteKeys)):
             return True
         if isinstance(operation, Delete) and not operation.conditions:
             return True

@@ -233,12 +233,13 @@ class PendingReads:
 
     def serve(self, machine: StateMachine, now_ns: int, budget: WorkBudget, share_bytes: int) -> None:
         """Serves the reads that are ready, until `budget` is spent or they have used `share_bytes`. A read counts with
-        the bytes that it returns, or with those whose checksums it verified if that is more.
+        the bytes that it returns, or with those whose checksums it verified if that is more. It serves none while
+        `machine` has applied only a part of an atomic command.
 
         Raises: `Corruption` or `StateLost` if the replica's state is damaged or gone.
         """
         table = machine.table
-        while self._readable and share_bytes > 0 and not budget.spent():
+        while self._readable and not machine.mid_command and share_bytes > 0 and not budget.spent():
             request = self._readable.popleft()
             if request.replied:
                 continue

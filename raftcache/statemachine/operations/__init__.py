@@ -58,6 +58,7 @@ from raftcache.statemachine.operations.lease import (
 )
 from raftcache.statemachine.operations.operation import Command, KeyAccess, KeyOperation, Operation, register_operations
 from raftcache.statemachine.operations.optimistic_commit import CheckUnchanged, DeleteOnlyCommit, OptimisticCommit
+from raftcache.statemachine.operations.ranges.delete_keys import DeleteKeys
 from raftcache.statemachine.operations.ranges.delete_many import DeleteMany
 from raftcache.statemachine.operations.ranges.keyspace import CountKeys, KeyspaceRead, ListKeys, PickKey
 from raftcache.statemachine.operations.ranges.scan import Scan
@@ -78,6 +79,7 @@ __all__ = [
     "ConditionKind",
     "CountKeys",
     "Delete",
+    "DeleteKeys",
     "DeleteMany",
     "DeleteOnlyCommit",
     "Evict",
@@ -168,5 +170,6 @@ register_operations(
         69: CheckUnchanged,
         80: PutCollection,
         81: CollectGarbage,
+        82: DeleteKeys,
     }
 )

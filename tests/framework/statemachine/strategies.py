@@ -19,6 +19,7 @@ from raftcache.statemachine.operations import (
     ConditionKind,
     CountKeys,
     Delete,
+    DeleteKeys,
     DeleteMany,
     DeleteOnlyCommit,
     Expire,
@@ -60,6 +61,7 @@ from raftcache.statemachine.operations import (
     WriteResult,
 )
 from raftcache.statemachine.operations.internal.restore import Restore, SavedKey
+from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 
 U64 = st.integers(0, 2**64 - 1)
 I64 = st.integers(-(2**63), 2**63 - 1)
@@ -100,6 +102,7 @@ TOUCHES = st.builds(Touch, KEYS, RESERVED, TTL_KINDS, st.booleans(), NAMESPACES)
 MAINTENANCE = st.one_of(st.builds(kind, RESERVED, st.lists(KEYS, max_size=3), NAMESPACES) for kind in (Expire, Renew))
 MAINTENANCE |= st.builds(CollectGarbage, RESERVED, st.lists(KEYS, max_size=3), st.integers(0, 65535))
 MANY_DELETES = st.builds(DeleteMany, st.lists(KEYS, max_size=3), REVISIONS, NAMESPACES)
+MANY_DELETES |= st.builds(DeleteKeys, VALUES | st.lists(KEYS.map(pack_key), max_size=3).map(b"".join), NAMESPACES)
 PICKS = (
     st.builds(PickKey, U64, NAMESPACES, st.binary(max_size=8), st.none() | st.binary(min_size=1, max_size=8))
     | st.builds(CountKeys, NAMESPACES)

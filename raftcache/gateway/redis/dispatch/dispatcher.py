@@ -53,6 +53,7 @@ from raftcache.shard.replica.batch_results import RETRY_PUTS_SINGLY
 from raftcache.shard.request import Consistency, Reply, Request
 from raftcache.statemachine.model.slots import SHARD_WIDE, is_pinned, pinned_slot
 from raftcache.statemachine.operations import (
+    DeleteKeys,
     Failure,
     GetResult,
     KeyOperation,
@@ -63,6 +64,7 @@ from raftcache.statemachine.operations import (
     Requester,
     SessionResult,
     SessionStamp,
+    WriteResult,
     result_bytes,
 )
 from raftcache.time_budget import TimeBudget
@@ -217,6 +219,11 @@ class Dispatcher:
 
         Raises: `CommandError` or `RaftCacheError` if the command is invalid or too large.
         """
+        if slot_request.packed_keys:
+            deletes = DeleteKeys(slot_request.packed_keys, slot_request.namespace)
+            deletes.check(self._gateway.kv_limits)
+            slot_request.operation = deletes
+            return
         if slot_request.native_op is None:
             # Each command has at least one argument. This refuses a huge call before anything walks through it.
             check_call_size(arguments=len(slot_request.commands))
@@ -429,14 +436,17 @@ class Dispatcher:
         if isinstance(result, (Failure, RaftCacheError)):
             self._on_error(slot_request, _error_of(reply))
             return
-        assert slot_request.native_op is not None, "only native operations are submitted to the node"
-        assert slot_request.operation is not None, "only native operations are submitted to the node"
         if slot_request.writes and not slot_request.small_reply:
             self._record_reply_size(slot_request, result_bytes(result))
-        self._env.stats.count_lookup(slot_request.operation, result)
+        operation = slot_request.operation
+        if isinstance(operation, DeleteKeys):
+            self._succeed(slot_request, _delete_replies(result))
+            return
+        assert slot_request.native_op is not None, "only native operations are submitted to the node"
+        assert operation is not None, "only native operations are submitted to the node"
+        self._env.stats.count_lookup(operation, result)
         self._succeed(
-            slot_request,
-            [encode(slot_request.native_op.reply(slot_request.operation, result), slot_request.client.protocol)],
+            slot_request, [encode(slot_request.native_op.reply(operation, result), slot_request.client.protocol)]
         )
 
     def _record_reply_size(self, slot_request: SlotRequest, size: int) -> None:
@@ -462,7 +472,7 @@ class Dispatcher:
         replies: list[bytes] = []
         for place, part in enumerate(group.parts):
             assert part.native_op is not None, "only native operations are submitted to the node"
-            assert part.operation is not None, "only native operations are submitted to the node"
+            assert isinstance(part.operation, KeyOperation), "only native operations are submitted to the node"
             self._env.stats.count_lookup(part.operation, results[place])
             replies.append(encode(part.native_op.reply(part.operation, results[place]), part.client.protocol))
         self._succeed(group.merged, replies)
@@ -583,7 +593,7 @@ class Dispatcher:
                 _release_sequence(slot_request)
         if isinstance(error, NamespaceNotFound) and not slot_request.in_doubt:
             error = self._services.refresh_database(slot_request.client)
-        if native and isinstance(error, InvalidRequest):
+        if native and slot_request.native_op is not None and isinstance(error, InvalidRequest):
             slot_request.native_op = None
             self.send(slot_request)
         elif not _should_retry(slot_request, error):
@@ -645,6 +655,13 @@ def _as_puts(parts: list[SlotRequest], namespace: int) -> PutMany | None:
         puts.keys.append(put.key)
         puts.values.append(put.value)
     return puts
+
+
+def _delete_replies(result: object) -> list[bytes]:
+    """Returns the encoded reply of the DEL of each key, given the `result` of the `DeleteKeys` that stood for them."""
+    assert isinstance(result, WriteResult), type(result)
+    assert result.previous is not None, "the result does not say which keys have existed"
+    return [b":1\r\n" if existed else b":0\r\n" for existed in result.previous.value]
 
 
 def _set_namespace(slot_request: SlotRequest, namespace: int) -> None:

@@ -10,12 +10,13 @@ from typing import Any, Final
 from raftcache.errors import OutcomeUnknown, RaftCacheError
 from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
-from raftcache.gateway.redis.execution.command_table import CommandCall, CommandTable, RedisCommand
+from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandCall, CommandTable, RedisCommand
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit
 from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import encode, is_error
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.ids import Slot
+from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 
 SLOT_OVERHEAD_BYTES: Final = 512
 """The memory that is counted for each slot of a multi-slot request."""
@@ -23,6 +24,10 @@ PIECE_OVERHEAD_BYTES: Final = 128
 """The memory that is counted for each command of a multi-slot request, or for each key of a command that is split."""
 AT_ONCE_BYTES_MAX: Final = 1 << 20
 """Larger replies are put together within the time budget of the `Pacer`."""
+DELETED_IN_ONE_STEP_MAX: Final = 16
+"""A request that only deletes more keys than this from a pinned database is sent as a `DeleteKeys`, which is not limited
+by the number of keys or the size of their values. Fewer keys always fit into a transaction.
+"""
 
 
 class _SlotPart(SlotRequest):
@@ -35,6 +40,20 @@ class _SlotPart(SlotRequest):
         self.parent = parent
         self.positions: list[int] = []
         """The position of each of this part's commands among the commands of all parts."""
+
+    def pack_deleted_keys(self) -> Steps:
+        """Joins the commands of this request into one DEL that is sent as a `DeleteKeys` operation, if all of them are
+        DELs of one key. There will still be a reply for each. It yields after each command.
+        """
+        packed, joined = bytearray(), [b"DEL"]
+        for arguments in self.commands:
+            if arguments[0] != b"DEL":
+                return None
+            packed.extend(pack_key(arguments[1]))
+            joined.append(arguments[1])
+            yield
+        self.commands, self.packed_keys, self.unmergeable = [joined], bytes(packed), True
+        return None
 
     def succeed(self, replies: list[bytes]) -> None:
         """Passes this slot's encoded replies to the request over several slots, which merges them with the others."""
@@ -102,6 +121,8 @@ class MultiSlotRequest:
         self._awaited = len(parts)
         for part in parts.values():
             part.watch_versions, part.unmergeable = watch_versions, bool(watch_versions)
+            if part.slot == WHOLE_DATABASE and len(part.commands) > DELETED_IN_ONE_STEP_MAX:
+                yield from part.pack_deleted_keys()
             self._queues.add(part)
             yield
         return None

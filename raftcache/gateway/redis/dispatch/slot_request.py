@@ -9,7 +9,7 @@ from raftcache.errors import RaftCacheError
 from raftcache.gateway.redis.execution.command_table import NativeOp
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.ids import ShardId, Slot
-from raftcache.statemachine.operations import KeyOperation, PutMany
+from raftcache.statemachine.operations import DeleteKeys, KeyOperation, PutMany
 
 
 class GatewaySession:
@@ -106,6 +106,8 @@ class SlotRequest:
         """The version tags of the keys that the transaction has watched, if any. They become
         `LeaderCall.watch_versions`.
         """
+        self.packed_keys = b""
+        """The keys of a DEL that is sent as a `DeleteKeys` operation, in its format. Each gets a reply of its own."""
         self.unmergeable = False
         """Whether the request must be sent by itself, and not merged with other requests for its slot."""
         self.parts: list[SlotRequest] | None = None
@@ -124,9 +126,9 @@ class SlotRequest:
         self.namespace = 0
         self.routed_slot = slot
         """The slot in which `namespace` stores the commands' keys."""
-        self.operation: KeyOperation | None = None
-        """The native operation that `native_op` has built, or None if the commands are sent to the leader as a
-        `LeaderCall`.
+        self.operation: KeyOperation | DeleteKeys | None = None
+        """The native operation that was built from `native_op` or `packed_keys`, or None if the commands are sent to
+        the leader as a `LeaderCall`.
         """
         self.puts: PutMany | None = None
         """The operation that is sent instead of a `LeaderCall` if all `parts` are unconditional puts, or None."""
@@ -145,7 +147,9 @@ class SlotRequest:
         self.in_doubt = False
         """Whether an attempt with the current `sequence` may have taken effect, or may still do so."""
         self.wait_hint: list[bytes] | None = None
-        """The `LeaderResult.wait_hint` of a `blocking` request that has succeeded."""
+        """If a blocking read such as XREAD has found nothing, this has the shard's revision at that time, and then the
+        last arguments with which to repeat the read. It is None until the leader has responded.
+        """
 
     def is_withdrawn(self) -> bool:
         """Returns whether a `blocking` request must not be sent, or not again, because nobody would get its reply."""

@@ -166,12 +166,12 @@ def test_a_pipeline_waits_once_for_a_database_that_cannot_be_created() -> None:
 
 @pytest.mark.long
 def test_the_largest_batches_of_a_cache_are_atomic(wire: Wire) -> None:
-    """These are Django's `set_many`, `get_many` and `delete_many`. One more key is refused without effect."""
+    """These are Django's `set_many`, `get_many` and `delete_many`. One more key is refused."""
     keys = [b":1:page:%d" % number for number in range(CALL_KEYS_MAX)]
     pairs = [word for key in keys for word in (key, bytes(200))]
     replies = wire.pipeline("MULTI", [b"MSET", *pairs], *[[b"EXPIRE", key, b"300"] for key in keys], "EXEC")[-1]
     assert ([b"OK", *[1] * len(keys)], pairs[1::2]) == (replies, wire.call([b"MGET", *keys]))
-    assert f"at most {CALL_KEYS_MAX} keys" in wire.call([b"DEL", b"more", *keys])
+    assert f"at most {CALL_KEYS_MAX} keys" in wire.call([b"MGET", b"more", *keys])
     assert len(keys) == wire.call([b"DEL", *keys])
 
 

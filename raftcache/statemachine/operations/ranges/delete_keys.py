@@ -1,0 +1,108 @@
+"""`DeleteKeys` deletes a long list of keys from a pinned namespace atomically, however large their values are.
+
+A transaction is applied in one step, and is therefore limited in its keys and in the bytes of their values. That is too
+little for a cache that clears a prefix with one DEL. So the keys of this operation stay in one byte string until they are
+applied, and the state machine may pause after each. No read is served during these pauses
+(`StateMachine.mid_command`), so no client sees a part of the keys deleted.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from struct import Struct
+from typing import Final
+
+from raftcache.errors import BatchTooLarge, InvalidRequest
+from raftcache.ids import Slot
+from raftcache.statemachine.model.limits import KvLimits, check_namespace, limit_metadata
+from raftcache.statemachine.model.long_keys import stored_key
+from raftcache.statemachine.model.slots import is_pinned, pinned_slot
+from raftcache.statemachine.operations.fields import EXTENDED, STAMPED, FieldReader, FieldWriter
+from raftcache.statemachine.operations.operation import REQUEST_OVERHEAD_BYTES, KeyAccess, Operation
+from raftcache.statemachine.tables.changes import ChangeKind
+from raftcache.statemachine.tables.keys import KeyTable
+
+_LENGTH: Final = Struct(">I")
+_LENGTH_BYTES: Final = 4
+
+
+def pack_key(key: bytes) -> bytes:
+    """Returns `key` as it stands in `DeleteKeys.packed_keys`: its length in four bytes, and then the key itself."""
+    length: bytes = _LENGTH.pack(len(key))
+    return length + key
+
+
+@dataclass(slots=True)
+class DeleteKeys(Operation):
+    """An operation that deletes keys from a pinned namespace, all or none. Each deleted key takes its own revision.
+
+    Result: a `WriteResult` whose `previous.value` has one byte for each key, which is 1 if the key was deleted and 0 if
+    it was absent.
+    """
+
+    packed_keys: bytes
+    """The concatenation of `pack_key` of each key. A key may occur more than once."""
+    namespace: int
+
+    def keys(self) -> Iterator[bytes]:
+        """Yields the keys to delete, in order."""
+        packed, end = self.packed_keys, 0
+        while end + _LENGTH_BYTES <= len(packed):
+            start = end + _LENGTH_BYTES
+            end = start + _LENGTH.unpack_from(packed, end)[0]
+            yield packed[start:end]
+
+    def delete_each(self, table: KeyTable) -> Iterator[bool]:
+        """Deletes the keys from `table` in order, and yields for each whether it has existed.
+
+        Raises: `Corruption`, `UnsupportedVersion`.
+        """
+        for key in self.keys():
+            exists = table.get(key, self.namespace) is not None
+            if exists:
+                table.remove([stored_key(key)], self.namespace, ChangeKind.DELETED)
+            yield exists
+
+    @staticmethod
+    def grows() -> bool:
+        """Returns False: deleting keys adds no data. So a full shard accepts it, and so does a full disk until the
+        log's reserved space runs low.
+        """
+        return False
+
+    def check(self, limits: KvLimits, *, internal: bool = False) -> Slot:
+        """Validates the namespace and the total size of the keys in constant time, and returns the namespace's slot.
+
+        Raises: `InvalidRequest`.
+        """
+        size, bytes_max = self.request_bytes(), limits.transaction_bytes_max
+        if size > bytes_max:
+            raise BatchTooLarge(
+                f"the keys to delete take {size} bytes; limits.transaction_bytes_max allows {bytes_max}: delete fewer at a time",
+                metadata=limit_metadata("transaction_bytes_max", bytes_max, size),
+            )
+        check_namespace(self.namespace, internal=False)
+        if not is_pinned(self.namespace):
+            raise InvalidRequest("only a pinned namespace can delete the keys of several slots together")
+        return pinned_slot(self.namespace)
+
+    def accesses(self) -> Sequence[KeyAccess]:
+        """Returns one written key range for each key to delete."""
+        return [KeyAccess(key, key + b"\0", reads=False, writes=True, namespace=self.namespace) for key in self.keys()]
+
+    def request_bytes(self) -> int:
+        """Returns the approximate memory of this request in bytes: its packed keys and a fixed overhead."""
+        return REQUEST_OVERHEAD_BYTES + len(self.packed_keys)
+
+    def reply_bytes_max(self, value_bytes_max: int) -> int:
+        """Returns an upper bound for the number of keys, each of which takes one byte in the result."""
+        return len(self.packed_keys) // _LENGTH_BYTES
+
+    def encode(self, writer: FieldWriter) -> None:
+        """Writes the keys to delete and their namespace to `writer`, for the Raft log or for another node."""
+        writer.write(body=(_LENGTH.pack(len(self.packed_keys)), self.packed_keys), namespace=self.namespace)
+
+    @staticmethod
+    def decode(reader: FieldReader) -> "DeleteKeys":
+        """Reads an encoded delete of a list of keys from `reader`. Raises: `MalformedBytes`, `struct.error`."""
+        reader.allow(STAMPED | EXTENDED)
+        return DeleteKeys(reader.take(reader.unpack(_LENGTH)[0]), reader.namespace)
