@@ -21,7 +21,7 @@ from benchmarks.measure import prometheus
 from benchmarks.measure.measurement import CpuMeter, Measurement
 from benchmarks.measure.systems import Raftcache, raftcache_cluster
 from benchmarks.measure.valkey import RedisEndpoint
-from benchmarks.overview.redis_port import RedisLoad, children_cpu_seconds
+from benchmarks.overview.redis_port import RedisLoad, metering
 from benchmarks.overview.sampler import Contender, Sampler, show
 from benchmarks.overview.workloads import FEW, FEW_ELEMENTS, MANY, PINNED, RAFTCACHE, SHARDED, Workload
 from benchmarks.suite import lag
@@ -189,16 +189,12 @@ def _sample_hot_key(endpoint: RedisEndpoint, workload: Workload, command: Sequen
     """Runs valkey-benchmark with one command. An error reply, or a key that is gone, makes the sample invalid."""
     measurement = Measurement(workload.name, "valkey-benchmark", "", workload.clients, 0, seconds=workload.seconds)
     options = ["--duration", workload.seconds, "-r", workload.keys, "-d", workload.value_bytes, "-c", workload.clients]
-    meter, before = CpuMeter(endpoint.processes, ""), children_cpu_seconds()
-    meter.begin()
     try:
-        with ValkeyBenchmark(endpoint.port, options, command) as load:
+        with metering(endpoint, measurement), ValkeyBenchmark(endpoint.port, options, command) as load:
             report = load.report(workload.seconds)
     except LoadFailed as error:
         measurement.problems.append(str(error))
         return measurement
-    measurement.generator_cpu_seconds = round(children_cpu_seconds() - before, 3)
-    meter.end(measurement, processors=os.cpu_count() or 1)
     measurement.operations = round(report.per_second * workload.seconds)
     measurement.p50_us, measurement.p99_us = report.p50_us, report.p99_us
     if _run(endpoint, [("EXISTS", command[1])]) != [1]:

@@ -3,7 +3,7 @@
 import contextlib
 import os
 import resource
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from benchmarks.load.valkey_benchmark import LoadFailed, ValkeyBenchmark, ValkeyBenchmarkReport
 from benchmarks.measure.measurement import CpuMeter, Measurement
@@ -54,6 +54,16 @@ def measure(sampler: Sampler, workloads: Sequence[Workload]) -> None:
             )
 
 
+@contextlib.contextmanager
+def metering(endpoint: RedisEndpoint, measurement: Measurement) -> Iterator[None]:
+    """Writes the CPU time that the servers, and the child processes that have ended, took in the block into `measurement`."""
+    meter, before = CpuMeter(endpoint.processes, ""), children_cpu_seconds()
+    meter.begin()
+    yield
+    measurement.generator_cpu_seconds = round(children_cpu_seconds() - before, 3)
+    meter.end(measurement, processors=os.cpu_count() or 1)
+
+
 class RedisLoad:
     """One workload on one system that speaks Redis' protocol."""
 
@@ -94,15 +104,12 @@ class RedisLoad:
         measurement = Measurement(workload.name, "valkey-benchmark", "", workload.clients, 0, seconds=workload.seconds)
         measurement.details["pinned"] = int(self._database_kind == "pinned")
         count = self._scripts_counted()
-        meter, before = CpuMeter(endpoint.processes, ""), children_cpu_seconds()
-        meter.begin()
         try:
-            report, sets_per_second = self._run()
+            with metering(endpoint, measurement):
+                report, sets_per_second = self._run()
         except LoadFailed as error:
             measurement.problems.append(str(error))
             return measurement
-        measurement.generator_cpu_seconds = round(children_cpu_seconds() - before, 3)
-        meter.end(measurement, processors=os.cpu_count() or 1)
         measurement.operations = round(report.per_second * workload.seconds)
         measurement.p50_us, measurement.p99_us = report.p50_us, report.p99_us
         if workload.write_share:
