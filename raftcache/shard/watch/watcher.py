@@ -17,6 +17,7 @@ from raftcache.ids import ShardId
 from raftcache.statemachine.model.layout import DEFAULT_NAMESPACE
 from raftcache.statemachine.model.long_keys import PLAIN_KEY_BYTES_MAX
 from raftcache.statemachine.model.slots import slot_in
+from raftcache.statemachine.model.splices import common_prefix_bytes
 from raftcache.statemachine.model.watch_position import RevisionSpan, WatchPosition
 from raftcache.statemachine.tables.changes import Change, ChangeKind
 
@@ -48,9 +49,7 @@ class WatchFilter:
         `PLAIN_KEY_BYTES_MAX` bytes, because each change of a key is looked up once for every length of prefix.
         """
         lo, hi = self.lo[:PLAIN_KEY_BYTES_MAX], self.hi or b""
-        shared = 0
-        while shared < min(len(lo), len(hi)) and lo[shared] == hi[shared]:
-            shared += 1
+        shared = common_prefix_bytes(lo, hi)
         is_prefix = len(hi) == shared + 1 <= len(lo) and hi[shared] == lo[shared] + 1
         return lo[: shared + 1] if is_prefix else lo[:shared]
 

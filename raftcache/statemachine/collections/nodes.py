@@ -194,7 +194,7 @@ def leaf_bytes(keys: list[bytes], values: list[bytes]) -> int:
     return size
 
 
-def interleave(keys: list[bytes], values: list[bytes]) -> list[bytes]:
+def interleave(keys: list[Any], values: list[Any]) -> list[Any]:
     """Returns one list in which each of `keys` is followed by the element of `values` at the same position."""
     both = keys + values
     both[0::2], both[1::2] = keys, values

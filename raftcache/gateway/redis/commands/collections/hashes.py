@@ -9,7 +9,12 @@ from typing import Final
 from raftcache.gateway.redis.commands.arguments import add_decimals, parse_decimal
 from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, check_elements
 from raftcache.gateway.redis.commands.collections.replies import ARRAY, MAP, ReplyBuilder
-from raftcache.gateway.redis.commands.collections.unordered import parse_random_count, random_chunks, scan_fields
+from raftcache.gateway.redis.commands.collections.unordered import (
+    parse_random_count,
+    random_chunks,
+    remove_named,
+    scan_fields,
+)
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import (
     ONE_KEY,
@@ -64,15 +69,7 @@ def _hdel(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs HDEL, which removes fields, and the key with the last one.
     Returns the number of fields that it has removed.
     """
-    fields = _hash_to_write(view, arguments[1])
-    before = fields.length()
-    for at in range(2, len(arguments)):
-        fields.remove(arguments[at])
-        if not at % ELEMENTS_PER_STEP:
-            yield
-    if fields.length() < before:
-        view.save(arguments[1], fields.collection, b"hdel")
-    return before - fields.length()
+    return remove_named(view, arguments, _hash_to_write(view, arguments[1]), b"hdel")
 
 
 def _hincrby(view: SlotView, arguments: list[bytes]) -> object:

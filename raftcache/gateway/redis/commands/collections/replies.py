@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.replies import EncodedReply, encode, encoded_bytes
+from raftcache.statemachine.collections.nodes import interleave
 
 ARRAY: Final = b"*"
 MAP: Final = b"%"
@@ -44,9 +45,7 @@ class ReplyBuilder:
         if self._view.protocol == 3 and self._kind == ARRAY:
             self.add([[first, seconds[at]] for at, first in enumerate(firsts)])
         else:
-            both = firsts + seconds
-            both[0::2], both[1::2] = firsts, seconds
-            self.add(both)
+            self.add(interleave(firsts, seconds))
 
     def finish(self) -> EncodedReply:
         """Returns the reply with all elements. Nothing may be added afterwards."""

@@ -19,6 +19,7 @@ from raftcache.gateway.redis.commands.collections.unordered import (
     are_integers,
     parse_random_count,
     random_chunks,
+    remove_named,
     scan_fields,
 )
 from raftcache.gateway.redis.dispatch.client import RedisClient
@@ -116,15 +117,7 @@ def _srem(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs SREM, which removes members, and the key with the last one. Returns the number of members that it has
     removed.
     """
-    members = _set_to_write(view, arguments[1])
-    before = members.length()
-    for at in range(2, len(arguments)):
-        members.remove(arguments[at])
-        if not at % ELEMENTS_PER_STEP:
-            yield
-    if members.length() < before:
-        view.save(arguments[1], members.collection, b"srem")
-    return before - members.length()
+    return remove_named(view, arguments, _set_to_write(view, arguments[1]), b"srem")
 
 
 def _spop(view: SlotView, arguments: list[bytes]) -> Steps:

@@ -1,5 +1,5 @@
 """What the commands on hashes, sets and sorted sets share, because all three keep their elements in a `FieldMap`:
-scanning with a cursor, and choosing elements at random.
+removing named elements, scanning with a cursor, and choosing elements at random.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -14,6 +14,7 @@ from raftcache.gateway.redis.execution.slot_view import SlotView
 from raftcache.gateway.redis.protocol.patterns import STEP_BYTES, GlobPattern
 from raftcache.gateway.redis.protocol.replies import SYNTAX_ERROR, CommandError, keyword, refusal
 from raftcache.statemachine.collections.field_map import FieldMap
+from raftcache.statemachine.collections.sorted_set import SortedSet
 from raftcache.statemachine.collections.tree import Chunk
 from raftcache.statemachine.model.limits import INTEGER_MAX
 from raftcache.statemachine.model.results import ValueType
@@ -46,6 +47,20 @@ always fit.
 
 ValueFormat = Callable[[bytes], Any]
 """A function that turns the stored value of a field into its form in a reply, such as a score into its text."""
+
+
+def remove_named(view: SlotView, arguments: list[bytes], elements: FieldMap | SortedSet, event: bytes) -> Steps:
+    """Runs HDEL, SREM or ZREM on `elements`, the collection under the command's key, which is deleted with its last
+    element. `event` is the name of the keyspace event. Returns the number of elements that it has removed.
+    """
+    before = elements.length()
+    for at in range(2, len(arguments)):
+        elements.remove(arguments[at])
+        if not at % ELEMENTS_PER_STEP:
+            yield
+    if elements.length() < before:
+        view.save(arguments[1], elements.collection, event)
+    return before - elements.length()
 
 
 def scan_fields(view: SlotView, arguments: list[bytes], value_type: ValueType, show: ValueFormat | None) -> Steps:

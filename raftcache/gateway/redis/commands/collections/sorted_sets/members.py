@@ -8,7 +8,12 @@ from typing import Final
 from raftcache.gateway.redis.commands.collections.arguments import ELEMENTS_PER_STEP, check_elements
 from raftcache.gateway.redis.commands.collections.replies import ReplyBuilder
 from raftcache.gateway.redis.commands.collections.sorted_sets.scores import parse_score
-from raftcache.gateway.redis.commands.collections.unordered import parse_random_count, random_chunks, scan_fields
+from raftcache.gateway.redis.commands.collections.unordered import (
+    parse_random_count,
+    random_chunks,
+    remove_named,
+    scan_fields,
+)
 from raftcache.gateway.redis.dispatch.client import RedisClient
 from raftcache.gateway.redis.execution.command_table import ONE_KEY, RedisCommand, SteppedReply, Steps, in_steps
 from raftcache.gateway.redis.execution.slot_view import SlotView
@@ -116,15 +121,7 @@ def _zrem(view: SlotView, arguments: list[bytes]) -> Steps:
     """Runs ZREM, which removes members, and the key with the last one. Returns the number of members that it has
     removed.
     """
-    members = sorted_set_to_write(view, arguments[1])
-    before = members.length()
-    for at in range(2, len(arguments)):
-        members.remove(arguments[at])
-        if not at % ELEMENTS_PER_STEP:
-            yield
-    if members.length() < before:
-        view.save(arguments[1], members.collection, b"zrem")
-    return before - members.length()
+    return remove_named(view, arguments, sorted_set_to_write(view, arguments[1]), b"zrem")
 
 
 def _zcard(view: SlotView, arguments: list[bytes]) -> object:
