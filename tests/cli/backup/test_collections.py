@@ -52,8 +52,9 @@ def save(location: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_collections_survive_an_interrupted_restore(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
-    """One collection has expired before the restore, and one expires between two attempts. Clients see nothing until the
-    end. Afterwards the pages of all collections but the two that stay are deleted, and only keys are counted.
+    """One collection has expired before the restore, and one expires between two attempts. Until the end, clients see
+    nothing and no page is deleted. Afterwards the pages of all collections but the two that stay are deleted, and only
+    keys are counted.
     """
     save(tmp_path, kind, monkeypatch)
     assert "6 records" in run("backup", "verify", str(tmp_path)).stdout
@@ -68,12 +69,15 @@ def test_collections_survive_an_interrupted_restore(
     monkeypatch.setattr(restore, "THREADS", 1)
     serve_admin_calls(new, monkeypatch, interrupt)
     assert run("backup", "restore", str(tmp_path)).exit_code
+    states = machines(new, 3)
+    pages = [machine.keys_in(PAGES) for machine in states]
     assert wire.call("HLEN kept").startswith("TRYAGAIN")
+    assert any(machine.keys_in(GARBAGE) for machine in states)
+    assert pages == [machine.keys_in(PAGES) for machine in states]
     clock.advance_ns(100 * 10**9)
     serve_admin_calls(new, monkeypatch)
     result = run("backup", "restore", str(tmp_path))
     assert 0 == result.exit_code, result.output
-    states = machines(new, 3)
     new.until(lambda: not any(machine.keys_in(GARBAGE) for machine in states))
     assert [3, 1, 0] == wire.pipeline("DBSIZE", "HLEN small", "EXISTS brief short deleted")
     assert 8000 < wire.call("TTL kept") <= 9000

@@ -242,8 +242,16 @@ def test_a_namespace_is_converted_in_both_directions(space: Space) -> None:
         space.cli("namespace", "drop", f"{name}.old", "--yes")
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("command", ["HSET h new 1", "SET z 1", "SET a 1", "DEL h", "EXPIRE h 9000", "DEL timed"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param("HSET h new 1", marks=pytest.mark.slow),
+        *(
+            pytest.param(each, marks=pytest.mark.long)
+            for each in ("SET z 1", "SET a 1", "DEL h", "EXPIRE h 9000", "DEL timed")
+        ),
+    ],
+)
 def test_a_write_during_a_conversion_stops_it(space: Space, monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     """The namespace stays as it is, and the copy is dropped."""
     space.redis("SET timed 1 EX 9000")

@@ -2,6 +2,7 @@
 
 import shlex
 from functools import partial
+from itertools import product
 
 import pytest
 
@@ -211,6 +212,34 @@ def test_each_key_of_a_command_is_checked_for_what_is_done_to_it(servers: Secure
     refused.append("MSET " + "m:many 1 " * 500 + "o:a 1")
     assert ["NOPERM"] * len(refused) == [reply.split()[0] for reply in wire.pipeline(*refused)]
     assert 0 == wire.call("EXISTS m:many")
+
+
+SOURCES_AND_TARGETS = [
+    (
+        "rw w",
+        "RENAME S T; SMOVE S T m; LMOVE S T LEFT LEFT; RPOPLPUSH S T; BLMOVE S T LEFT LEFT 0.001; BRPOPLPUSH S T 0.001",
+    ),
+    (
+        "r w",
+        "SINTERSTORE T K S; SUNIONSTORE T K S; SDIFFSTORE T K S; ZUNIONSTORE T 2 K S; ZINTERSTORE T 2 K S;"
+        "ZDIFFSTORE T 2 K S; ZRANGESTORE T S 0 1; SORT S STORE T; BITOP AND T K S",
+    ),
+    ("r rw", "COPY S T; PFMERGE T K S"),
+    ("rw rw", "RENAMENX S T; LMPOP 2 S T LEFT; ZMPOP 2 S T MIN; BLPOP S T 0.001; BZPOPMIN S T 0.001"),
+]
+"""The access that each group of commands needs to its source S and to its target T."""
+
+
+def test_a_source_and_a_target_each_need_their_own_right(servers: SecuredServers) -> None:
+    """A user who may only read one key and only write another can neither change the first nor copy the second."""
+    roles = prefix_role(b"rw:"), prefix_role(b"r:", Access.READ), prefix_role(b"w:", Access.WRITE)
+    wire = servers.signed_in("mover", *roles)
+    for needed, lines in SOURCES_AND_TARGETS:
+        source_needs, target_needs = needed.split()
+        for line, source, target in product(lines.split(";"), ("r", "w", "rw"), ("r", "w", "rw")):
+            keys = {"S": f"{source}:{{t}}s", "T": f"{target}:{{t}}t", "K": "rw:{t}k"}
+            command = [keys.get(word, word).encode() for word in line.split()]
+            assert (source_needs in source and target_needs in target) == (not refusal_of(wire, command)), command
 
 
 @pytest.mark.interpreted

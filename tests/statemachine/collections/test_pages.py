@@ -11,6 +11,7 @@ from raftcache.statemachine.collections.collection import decode_collection, new
 from raftcache.statemachine.collections.field_map import FieldMap
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, id_of_root, page_prefix, page_record_key
 from raftcache.statemachine.model.layout import data_prefix
+from raftcache.statemachine.model.restore_revisions import RESTORED_MIN
 from raftcache.statemachine.model.results import ValueType
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import (
@@ -25,12 +26,14 @@ from raftcache.statemachine.operations import (
     Put,
     PutCollection,
     PutMany,
+    Restore,
     RevokeLease,
     SessionStamp,
     Touch,
     Transaction,
     TtlKind,
 )
+from raftcache.statemachine.operations.internal.restore import SavedKey
 from raftcache.statemachine.operations.optimistic_commit import version_tag_of
 from raftcache.statemachine.scrub import LiveStateCheck
 from raftcache.statemachine.tables.namespaces import UNLIMITED, Eviction, Namespace, QuotaShare
@@ -152,16 +155,30 @@ def test_a_collection_over_a_leased_key_goes_with_the_lease() -> None:
     assert 0 == shard.pages_left()
 
 
+@pytest.mark.parametrize("key", [KEY, KEY.ljust(900, b"x")], ids=["short", "long"])
 @pytest.mark.parametrize("kind", [TtlKind.FIXED, TtlKind.SLIDING])
-def test_a_new_ttl_keeps_the_pages_and_a_write_keeps_the_ttl(kind: TtlKind) -> None:
+def test_a_new_ttl_keeps_the_pages_and_a_write_keeps_the_ttl(kind: TtlKind, key: bytes) -> None:
     """Only the key's record changes with its TTL, and the collection still counts in full for the quota."""
-    shard = filled()
+    shard = filled(key)
     before = shard.machine.keys_in(PAGES), shard.machine.namespaces.usage(OURS).record_bytes
-    shard.one(Touch(KEY, 1000, kind, namespace=OURS))
+    shard.one(Touch(key, 1000, kind, namespace=OURS))
     assert before == (shard.pages_left(), shard.machine.namespaces.usage(OURS).record_bytes)
     shard.pass_time(600)
-    assert shard.one(shard.prepare(KEY, range(40, 50))).succeeded
-    assert (400 if kind is TtlKind.FIXED else 1000) == shard.machine.table.get(KEY, OURS).ttl_ms
+    assert shard.one(shard.prepare(key, range(40, 50))).succeeded
+    assert (400 if kind is TtlKind.FIXED else 1000) == shard.machine.table.get(key, OURS).ttl_ms
+
+
+def test_a_repeated_restore_takes_the_pages_of_its_collection_back_from_the_garbage() -> None:
+    """Between the attempts the key has expired by the shard's time, but not by the wall clock."""
+    shard = filled()
+    pages, root = shard.machine.keys_in(PAGES), shard.machine.table.get(KEY, OURS).root
+    restore = Restore(RESTORED_MIN, [SavedKey(KEY, root, 1, expire_at_ms=1000, is_root=True)], OURS)
+    shard.one(restore)
+    shard.pass_time(1000)
+    shard.sweep()
+    assert 1 == shard.machine.keys_in(GARBAGE)
+    shard.one(restore)
+    assert (root, pages) == (shard.machine.table.get(KEY, OURS).root, shard.pages_left())
 
 
 def test_a_refused_or_repeated_commit_writes_no_page() -> None:

@@ -157,6 +157,16 @@ def test_operator_cannot_make_keys_vanish(cluster: AuthCluster, logins: dict[str
     cluster.call("ChangeNamespace", logins["operator"], name="shop", settings={"keys_max": 9, "default_ttl_ms": 0})
 
 
+def test_replacing_a_namespace_needs_the_right_on_all_three_names(
+    cluster: AuthCluster, logins: dict[str, Login]
+) -> None:
+    """Otherwise the admin of one namespace could give another's keys a name that it may read."""
+    own = {"name": "shop", "replacement": "shop", "old_name": "shop"}
+    for field in own:
+        with pytest.raises(PermissionDenied, match="administer namespace 'other'"):
+            cluster.call("ReplaceNamespace", logins["shop-admin"], **own | {field: "other"})
+
+
 def test_users_see_only_their_namespaces(cluster: AuthCluster, logins: dict[str, Login]) -> None:
     """The list is filtered, and the refusal of a name is the same whether the namespace exists or not."""
     cluster.call("CreateNamespace", logins["admin"], name="shop")

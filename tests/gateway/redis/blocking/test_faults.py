@@ -8,9 +8,11 @@ import pytest
 
 from raftcache.auth.authorizer import TableState
 from raftcache.catalog.metadata import without_node
+from raftcache.catalog.namespaces import NamespaceChange, NamespaceList
 from raftcache.clock import NS_PER_MS
 from raftcache.gateway.redis.connection import READ_AHEAD_BYTES_MAX
 from raftcache.gateway.redis.state.env import RedisSettings
+from raftcache.statemachine.model.slots import pinned_slot
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.blocked_clients import assert_nothing_waits, at_once, block, is_pop, pass_ticks
 from tests.framework.gateway.redis_servers import BOTH_KINDS, RedisServers, SecuredServers, Wire
@@ -130,6 +132,27 @@ def test_a_waiter_follows_its_database_through_a_flush(kind: str) -> None:
     writer.pipeline("FLUSHDB", "RPUSH q a", "XADD s 6 f v")
     assert [[b"q", b"a"], [[b"s", [[b"6-0", [b"f", b"v"]]]]]] == popper.replies(1) + reader.replies(1)
     assert_nothing_waits(servers)
+
+
+def test_a_reader_of_a_stream_follows_its_database_to_another_shard() -> None:
+    """The database is replaced, as by a conversion. The new shard's revision is below the one that the reader has seen."""
+    servers = RedisServers(1, kind="pinned", shards=2)
+    writer, server = servers.connect(servers.nodes[1]), servers.by_node[servers.nodes[1]]
+    writer.pipeline(*[f"SET {number} v" for number in range(5)])
+    reader = block(servers.connect(servers.nodes[1]), "XREAD BLOCK 0 STREAMS s $")
+    routes = server.env.gateway.routes
+    old, owners = routes.namespace("redis-0"), routes.slot_owners()
+    slot = next(slot for slot, shard in enumerate(owners) if shard != owners[pinned_slot(old)])
+
+    def move(listed: NamespaceList) -> NamespaceList:
+        listed = listed.with_new("copy", NamespaceChange(pinned=True), [((slot, slot + 1),)])
+        return listed.with_replaced("redis-0", replacement="copy", old_name="old")
+
+    server.services.databases.catalog.update(move, lambda _: None)
+    servers.until(lambda: routes.namespace("redis-0") != old)
+    pass_ticks(servers, 3)
+    writer.call("XADD s 1 f v")
+    assert [[b"s", [[b"1-0", [b"f", b"v"]]]]] == at_once(reader)
 
 
 def test_a_blocked_client_loses_its_rights() -> None:

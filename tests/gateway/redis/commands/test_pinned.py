@@ -268,6 +268,23 @@ def test_a_script_runs_again_if_a_key_is_created_or_deleted_under_it(count: str,
     assert (2 if creates else 0) == wire.call(script(f"local n = {count} {then} return n"))
 
 
+@pytest.mark.parametrize("creates", [True, False])
+def test_no_replica_applies_a_delete_that_rests_on_a_stale_count(creates: bool) -> None:
+    """The script writes no value. Its listing of other keys, after the count, does not weaken the commit's condition."""
+    servers = RedisServers(kind="pinned")
+    wire = servers.connect()
+    wire.call("MSET kept 1 old 1")
+    sent = interfere(
+        servers, lambda _, at: PutMany([b"new"], [b""], namespace=at) if creates else Delete(b"old", namespace=at), 1
+    )
+    source = (
+        "local n = redis.call('dbsize') redis.call('keys', 'x*') if n == 2 then redis.call('del', 'kept') end return n"
+    )
+    assert (3 if creates else 1) == wire.call(script(source))
+    servers.until(servers.nodes.caught_up)
+    assert all(node.replica().machine.table.get(b"kept", sent[0].operation.namespace) for node in servers.nodes)
+
+
 def test_the_count_of_created_keys_survives_a_restart() -> None:
     """Otherwise a replica that has restarted would refuse the commit that the others apply."""
     servers = RedisServers(kind="pinned")

@@ -31,6 +31,17 @@ def test_a_cancelled_call_lasts_as_long_as_its_commands() -> None:
     assert 1 == servers.connect(servers.nodes[1]).call("LLEN q")
 
 
+def test_each_command_needs_the_rights_on_its_keys() -> None:
+    """A user with a prefix reaches no other key, and one refused command stops all of the call."""
+    servers = SecuredServers()
+    login, server = servers.auth.add_user("ada", prefix_role(b"m:")), servers.by_node[servers.nodes[1]]
+    push = [b"RPUSH", b"m:q", b"a"]
+    for foreign in ([b"HGETALL", b"o:h"], [b"RENAME", b"m:q", b"o:q"]):
+        with pytest.raises(PermissionDenied):
+            administer(servers.nodes, server.run_commands(login, "redis-0", [push, foreign]))
+    assert [b":1\r\n"] == administer(servers.nodes, server.run_commands(login, "redis-0", [push]))
+
+
 def test_a_user_without_a_right_in_a_namespace_is_refused() -> None:
     """A command without keys does not reveal whether a namespace exists, and a name that is too long is not cached."""
     servers = SecuredServers()

@@ -7,11 +7,13 @@ import pytest
 
 from raftcache.catalog.namespaces import NamespaceChange
 from raftcache.errors import WrongType
+from raftcache.node.leader_reader import LeaderReader
 from raftcache.node.status import _replica_status
 from raftcache.statemachine.collections.collection import Collection
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES
 from raftcache.statemachine.model.layout import data_prefix
 from raftcache.statemachine.model.limits import KvLimits
+from raftcache.statemachine.model.slots import slot_in
 from raftcache.statemachine.operations import CollectGarbage, Get
 from raftcache.statemachine.tables.pages import DELETED_AT_ONCE_MAX
 from tests.framework.gateway.redis_comparison import TINY_PAGES, check_pages_of
@@ -71,6 +73,12 @@ def test_a_refused_call_leaves_nothing_for_the_others_of_its_batch(servers: Redi
     check_pages_of(servers)
 
 
+def test_a_call_continues_a_stream_where_the_earlier_calls_of_its_batch_have_left_it(servers: RedisServers) -> None:
+    """The last id is kept beside the entries, and no id is given twice."""
+    replies = servers.together(["XADD s 5-* f a"], ["XADD s 5-* f b"], ["XDEL s 5-1"], ["XADD s 5-* f c"])
+    assert [b"5-0", b"5-1", 1, b"5-2"] == replies
+
+
 def test_a_command_that_changes_nothing_does_not_disturb_a_watch(servers: RedisServers) -> None:
     """Only a real change of a collection aborts a transaction that watches its key."""
     watcher, other = servers.connect(), servers.connect()
@@ -123,6 +131,22 @@ def test_a_long_read_sees_one_version(write: str) -> None:
     else:
         changed = [value for value in reply if value != b"old"]
         assert (200, 2, 1) == (len(reply), len(changed), len(set(changed)))
+
+
+@pytest.mark.parametrize("change", [["HSET h 1 other"], ["RENAME h g", "HSET g 1 other", "RENAME g h"]])
+def test_a_reader_gets_no_page_of_a_later_version(servers: RedisServers, change: list[str]) -> None:
+    """That holds after it has outlasted a write of another key, and if the key is created anew with the same version."""
+    wire, leader = servers.connect(), servers.nodes.lead()
+    fill(wire, b"h", 20)
+    namespace = servers.by_node[leader].services.databases.existing()[0].number
+    reader = LeaderReader(leader.engine, SHARD, leader.clock.monotonic_ns())
+    owner = reader.get(b"h", namespace, slot_in(namespace, b"h"))
+    (page_key,) = leader.replica().machine.first_keys(PAGES, 1)
+    wire.call("SET other 1")
+    assert reader.page(owner, namespace, page_key)
+    for command in change:
+        wire.call(command)
+    assert reader.page(owner, namespace, page_key) is None
 
 
 def test_a_full_quota_refuses_growth_and_allows_removal() -> None:
