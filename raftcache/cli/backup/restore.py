@@ -128,10 +128,10 @@ def restore_requests(
     manifest: BackupManifest, head: BackupShardHeader, columns: Columns
 ) -> Iterator[admin_pb2.RestoreKeysRequest]:
     """Yields the `RestoreKeys` requests that write one block of a backup's records (`columns`: their keys and their
-    contents) into the new cluster, grouped by namespace.
+    contents) into the new cluster, grouped by namespace. `head` describes the shard that saved the block.
 
-    A record that would make a request larger than a block gets a request of its own, because a page may be as large as
-    a node accepts.
+    A record that would make a request larger than `BLOCK_BYTES` gets a request of its own, because a page of a
+    collection may be as large as a node accepts.
     """
     names = {namespace.number: namespace.name for namespace in manifest.namespaces}
     groups: dict[int, list[admin_pb2.SavedKey]] = {}
@@ -152,11 +152,14 @@ def restore_requests(
 def _records_to_restore(
     names: dict[int, str], head: BackupShardHeader, columns: Columns
 ) -> Iterator[tuple[int, admin_pb2.SavedKey]]:
-    """Yields the records of one block of a backup that the new cluster gets, each with the number of its namespace.
-    `names` has the numbers of the backup's namespaces.
+    """Yields the records to restore from one block of a backup (`columns`: their keys and their contents), each as
+    `(namespace number in the backup, record)`. `names` maps those numbers to the namespaces' names, and `head`
+    describes the shard that saved the block.
 
-    It leaves out leased keys, slots that the shard did not own, and records of unknown or internal namespaces, except
-    fencing tokens and the pages of collections. The new cluster drops expired keys by its own clocks.
+    It yields the keys of the namespaces in `names`, and the internal records of fencing tokens and of collections'
+    pages. It skips other namespaces, leased keys, and slots that the shard did not own. For a skipped collection in a
+    slot that the shard owned, it yields a record that marks its pages for deletion. Expired keys are yielded too: the
+    new cluster drops them by its own clocks.
     """
     for record_key, record in zip(*columns, strict=True):
         number, entry = namespace_of(record_key), decode_record(record_key, record)

@@ -165,6 +165,9 @@ def drop(name: str, yes: bool, target: Target, output: str) -> None:
 def convert(name: str, pinned: bool | None, target: Target, output: str) -> None:
     """Make a namespace pinned or sharded.
 
+    A pinned namespace keeps all its keys in one shard, so that any of them can change atomically together. A sharded one spreads
+    them over all shards.
+
     Stop the clients that write to it first. The command copies its keys with their TTLs, checks that none has changed, and gives the
     copy its name and settings in one step. The original stays as NAME.old until you drop it. Here --timeout is the time for each
     request.

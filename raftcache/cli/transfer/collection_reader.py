@@ -46,13 +46,18 @@ class UnreadableKey(Exception):
 
 
 def first_read(key: bytes, type_name: str) -> Command:
-    """Returns the command that reads the first elements of a collection, for `whole_collection`."""
+    """Returns the Redis command that reads about the first `FIRST_COUNT` elements of the collection under `key`.
+    `type_name` is its type as Redis' TYPE names it, such as `hash`. For a small collection, the reply has all elements.
+    """
     return _read_command(key, type_name, _START, FIRST_COUNT)
 
 
 def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionPart] | None:
-    """Returns the parts of the collection under `key` if `reply`, the reply to the command from `first_read`, has all
-    its elements. Returns an empty list if the key is gone, and None if the collection must be read with `read_parts`.
+    """Returns the collection under `key`, split into parts, if `reply` has all its elements. `reply` answers the
+    command from `first_read`, which asks for the first few. `type_name` is the Redis type, such as `hash`.
+
+    Returns an empty list if the key is gone. Returns None if more elements may follow, `reply` is an error, or the type
+    is `stream`: the caller must then use `read_parts`.
     """
     if isinstance(reply, Exception) or type_name == "stream":
         return None
@@ -64,8 +69,10 @@ def whole_collection(key: bytes, type_name: str, reply: Any) -> list[CollectionP
 
 
 def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator[CollectionPart]:
-    """Yields the parts of the collection under `key`, or nothing if it is gone. An element of a hash, a set or a sorted
-    set may be there twice. Raises: `UnreadableKey`, possibly after some parts.
+    """Reads the collection under `key` from `source`, and yields it in parts of bounded size, or nothing if it is gone.
+    `type_name` is its Redis type, such as `hash`. An element of a hash, a set or a sorted set may be yielded twice.
+
+    Raises: `UnreadableKey`, possibly after some parts.
     """
     has_changed = source.watch(key)
     part = CollectionPart(key, type_name)
@@ -83,7 +90,9 @@ def read_parts(source: CollectionSource, key: bytes, type_name: str) -> Iterator
 
 
 def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iterator[list[Element]]:
-    """Yields the elements of a collection, one part at a time. It ends early if the key gets another type."""
+    """Reads the collection of the Redis type `type_name` under `key`, and yields its elements in lists of bounded size.
+    It ends early if the key gets another type. Raises: `UnreadableKey`.
+    """
     position: bytes | None = _START
     count = FIRST_COUNT
     while position is not None:
@@ -101,8 +110,8 @@ def _read_elements(source: CollectionSource, key: bytes, type_name: str) -> Iter
 
 
 def _read_command(key: bytes, type_name: str, position: bytes, count: int) -> Command:
-    """Returns the command that reads about `count` elements from `position` on, which is a cursor, an index or
-    an id.
+    """Returns the Redis command that reads about `count` elements of the collection under `key`, from `position` on.
+    That is an index if `type_name` is `list`, an entry's id if it is `stream`, and otherwise a scan cursor.
     """
     if type_name == "list":
         return [b"LRANGE", key, position, b"%d" % (int(position) + count - 1)]
@@ -112,8 +121,8 @@ def _read_command(key: bytes, type_name: str, position: bytes, count: int) -> Co
 
 
 def _parse(type_name: str, reply: Any, position: bytes, count: int) -> tuple[list[Element], bytes | None]:
-    """Returns the elements in the `reply` to a read of `count` elements from `position` on, and the position of the
-    next read, which is None at the end.
+    """Parses the Redis `reply` to a read of `count` elements from `position` on, in a collection of the type
+    `type_name`. Returns the elements, and the cursor, index or id at which the next read begins, or None at the end.
     """
     if type_name == "list":
         return [[each] for each in reply], None if len(reply) < count else b"%d" % (int(position) + count)
@@ -136,7 +145,8 @@ def _id_after(entry_id: bytes) -> bytes | None:
 
 
 def _read_stream_state(source: CollectionSource, part: CollectionPart) -> None:
-    """Sets the state and the number of consumer groups in the last `part` of a stream, unless the stream is gone.
+    """Runs XINFO STREAM, and stores the stream's last id, counters and number of consumer groups in `part`, the last
+    part of its copy. It does nothing if the stream is gone.
 
     Raises: `UnreadableKey`.
     """

@@ -99,7 +99,9 @@ class CollectionWriter:
             self._on_refused(part.key, error)
 
     def abandon(self) -> None:
-        """Deletes what was written of an unfinished collection, and ignores its further parts."""
+        """Deletes the temporary key under which a large collection is being built, if there is one. `write` then
+        ignores the remaining parts of that collection.
+        """
         temporary, self._temporary = self._temporary, b""
         if temporary and self._is_created:
             self._commands.write([[b"DEL", temporary]])
@@ -173,7 +175,9 @@ class CollectionWriter:
 
 
 def temporary_key(key: bytes) -> bytes:
-    """Returns a new random key that begins like `key` and has the same slot."""
+    """Returns a random key under which an import builds a collection before renaming it to `key`. It begins like `key`
+    and has the same slot.
+    """
     head, slot = key[:TEMPORARY_PREFIX_BYTES] + TEMPORARY_MARK + secrets.token_hex(8).encode(), slot_of(key)
     if b"{" not in head:
         return head + tag_of(slot)
@@ -195,7 +199,9 @@ def _vanished_error() -> PreconditionFailed:
 
 
 def _add_commands(key: bytes, type_name: str, elements: list[Element]) -> list[Command]:
-    """Returns the commands that add `elements` to the collection of this type under `key`."""
+    """Returns the Redis commands that add `elements` to the collection under `key`. `type_name` is its Redis type, such
+    as `hash`.
+    """
     if type_name == "stream":
         return [[b"XADD", key, *entry] for entry in elements]
     step = -1 if type_name == "zset" else 1

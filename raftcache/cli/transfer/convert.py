@@ -38,8 +38,8 @@ _Group = list[tuple[Entry, int | None]]
 
 
 def convert_namespace(name: str, target: Target, *, pinned: bool) -> str:
-    """Replaces the namespace `name` by a copy that is pinned or sharded, and returns a sentence that says what was
-    done.
+    """Replaces the namespace `name` by a copy that keeps all keys in one shard if `pinned`, and otherwise spreads them
+    over all shards. The original stays as `NAME.old`. Returns a sentence that says what was done.
 
     Raises: `CliError`, `RaftCacheError`.
     """
@@ -95,8 +95,8 @@ def _copy_keys(admin: AdminClient, source: Target, copy: Target, versions: IO[by
 
 
 def _listed(groups: Iterable[_Group], versions: IO[bytes]) -> Iterator[_Group]:
-    """Yields `groups` unchanged, and records the key, revision and expiry of each of their entries in the file
-    `versions`, so that later writes can be detected.
+    """Yields `groups`, which are lists of `(entry, expiry time in ms or None)`, unchanged. It records a hash of each
+    entry's key and revision, and its expiry, in the file `versions`, so that later writes can be detected.
     """
     for group in groups:
         versions.writelines(_VERSION.pack(_digest(entry), at_ms or 0) for entry, at_ms in group)
@@ -104,8 +104,8 @@ def _listed(groups: Iterable[_Group], versions: IO[bytes]) -> Iterator[_Group]:
 
 
 def _is_unchanged(admin: AdminClient, source: Target, clock: ClusterClock, versions: IO[bytes]) -> bool:
-    """Returns whether the namespace of `source` has exactly the keys, revisions and expiries in the file `versions`,
-    except for keys that have expired.
+    """Returns whether the namespace of `source` still has exactly the keys, revisions and expiries that were recorded
+    in the file `versions` while it was copied. Keys that have expired by `clock` may be missing.
     """
 
     def has_expired(at_ms: int) -> bool:

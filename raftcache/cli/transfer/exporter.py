@@ -32,7 +32,9 @@ class Exporter:
         self._now_ms = now_ms
 
     def entries(self, prefix: bytes | None = None) -> Iterator[list[tuple[Entry, int | None]]]:
-        """Yields the entries of the keys with `prefix` in groups, each with the time at which it expires, or None."""
+        """Scans the keys that begin with `prefix`, and yields lists of up to `GROUP_KEYS` pairs: a key's entry, and its
+        expiry in milliseconds since 1970, or None if it never expires.
+        """
         for page in self._client._scan_pages(prefix):
             now_ms = self._now_ms()  # TTLs count from here, however long the output blocks.
             timed = [(each, None if each.ttl == math.inf else now_ms + round(each.ttl * 1000)) for each in page]
@@ -40,7 +42,12 @@ class Exporter:
                 yield timed[at : at + GROUP_KEYS]
 
     def lines(self, groups: Iterable[list[tuple[Entry, int | None]]]) -> Iterator[KeyLine]:
-        """Yields the lines of the keys in `groups`, as `entries` yields them. Raises: `RaftCacheError`, `CliError`."""
+        """Yields the lines of an export for `groups`, the lists of `(entry, expiry)` from `entries`: one line for a
+        plain value, and one or more for a collection, whose elements it reads. Keys with a lease are counted and left
+        out.
+
+        Raises: `RaftCacheError`, `CliError`.
+        """
         for group in groups:
             reads = {entry.key: first_read(entry.key, entry.type) for entry, _ in group if entry.type != "string"}
             replies = dict(zip(reads, self.read(list(reads.values())) if reads else [], strict=True))
@@ -58,7 +65,9 @@ class Exporter:
                         yield KeyLine(entry.key, part, at_ms)
 
     def _parts(self, entry: Entry, first_reply: Any) -> Iterator[CollectionPart]:
-        """Yields the parts of the collection of `entry`, given the reply to its `first_read`."""
+        """Yields the collection under the key of `entry` in parts of bounded size. `first_reply` is the reply to the
+        Redis command that has read its first elements; the rest is read here if necessary. Raises: `CliError`.
+        """
         whole = whole_collection(entry.key, entry.type, first_reply)
         try:
             yield from read_parts(self, entry.key, entry.type) if whole is None else whole

@@ -117,8 +117,9 @@ class Importer:
         self._flush()
 
     def _add(self, number: int, line: KeyLine) -> None:
-        """Writes the line with this number, or keeps it for the next batch. Raises: `ValueError` or `InvalidRequest` if
-        it is invalid.
+        """Imports `line`, which is line `number` of the export, now or with the next batch. It skips an expired key.
+
+        Raises: `ValueError` or `InvalidRequest` if the line is invalid.
         """
         content, at_ms = line.content, line.expire_at_ms
         part = content if isinstance(content, CollectionPart) else None

@@ -25,7 +25,9 @@ _STREAM_FIELDS = {"last_id", "entries_added", "max_deleted_id"}
 
 @dataclass(slots=True)
 class KeyLine:
-    """One line: a key with its plain value, or with a part of its collection."""
+    """One line of the output of `raftcache export`: a key with its plain value, or with some elements of its
+    collection.
+    """
 
     key: bytes
     content: bytes | CollectionPart
@@ -35,7 +37,7 @@ class KeyLine:
 
 
 def encode_line(line: KeyLine) -> str:
-    """Returns `line` as JSON, without a newline."""
+    """Returns `line` as the JSON object that `raftcache export` prints, without a newline."""
     content = line.content
     fields = {"value": bytes_document(content)} if isinstance(content, bytes) else _part_fields(content)
     return json.dumps({"key": bytes_document(line.key), **fields, "expire_at_ms": line.expire_at_ms})
@@ -63,7 +65,11 @@ def _short_document(data: bytes) -> str | dict[str, str]:
 
 
 def parse_line(data: bytes) -> KeyLine:
-    """Parses one line. Raises: `ValueError`, `RecursionError`."""
+    """Parses one line of the output of `raftcache export`: a JSON object with a key, its expiry, and its value or some
+    elements of its collection.
+
+    Raises: `ValueError` if it is malformed; `RecursionError` if the JSON is nested too deeply.
+    """
     fields = json.loads(data)
     names = fields.keys() if isinstance(fields, dict) else set()
     if not ({"key", "value"} <= names <= _VALUE_FIELDS or {"key", "type", "elements"} <= names):
@@ -78,7 +84,9 @@ def parse_line(data: bytes) -> KeyLine:
 
 
 def _parse_part(key: bytes, fields: dict[str, Any]) -> CollectionPart:
-    """Returns the part of a collection that a line with these JSON `fields` holds. Raises: `ValueError`."""
+    """Returns the part of the collection under `key` that one line of an export holds. `fields` is that line's JSON
+    object. Raises: `ValueError` if it is malformed.
+    """
     name, elements, number = fields["type"], fields["elements"], fields.get("part", 0)
     if name not in COLLECTION_TYPES:
         raise ValueError(f'"type" is one of {", ".join(COLLECTION_TYPES)}')

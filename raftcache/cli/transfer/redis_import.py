@@ -139,7 +139,12 @@ def _note_differences(copy: "_RedisCopier", source: RedisSource, others: dict[in
 def _report_result(
     counts: ImportCounts, others: dict[int, int] | None, namespace: str, evicted: int, output: str
 ) -> None:
-    """Prints the summary of an import. Raises: `CliError` if keys were evicted or refused."""
+    """Prints the summary of an import from Redis into `namespace`, in the format `output`. `others` has the number of
+    keys in each other Redis database, or is None if unknown. `evicted` is above 0 if the namespace has evicted keys
+    meanwhile, or is about to.
+
+    Raises: `CliError` if keys were evicted or refused.
+    """
     if output == JSON:
         left = None if others is None else {str(number): str(size) for number, size in others.items()}
         write_json("import", {name: str(count) for name, count in asdict(counts).items()} | {"other_databases": left})

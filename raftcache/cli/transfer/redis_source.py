@@ -57,8 +57,8 @@ class RedisSource:
         return dict(line.split(":", 1) for line in lines if ":" in line)
 
     def is_cluster_node(self, info: dict[str, str]) -> bool:
-        """Returns whether the source is part of a Redis Cluster. If `info` is empty it sends HELLO, which no ACL
-        denies.
+        """Returns whether this Redis is part of a Redis Cluster. `info` has the fields of its INFO. If that is empty,
+        the method sends HELLO, which no ACL denies.
         """
         if info:
             return info.get("cluster_enabled") == "1"
@@ -66,7 +66,9 @@ class RedisSource:
         return isinstance(hello, list) and b"cluster" in hello
 
     def other_databases(self, info: dict[str, str]) -> dict[int, int] | None:
-        """Returns the number of keys in each other database that has any; None if the user may not find that out."""
+        """Returns the number of keys in each other database of this Redis that has any, or None if the user may not
+        find that out. `info` has the fields of its INFO; if that is empty, the databases are asked one by one.
+        """
         if info:
             found = [(re.fullmatch(r"db(\d+)", name), re.match(r"keys=(\d+)", value)) for name, value in info.items()]
             sizes: dict[int, int] | None = {int(name[1]): int(keys[1]) for name, keys in found if name and keys}
