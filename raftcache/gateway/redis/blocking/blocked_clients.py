@@ -98,7 +98,9 @@ class _BlockedAttempt(SlotRequest):
 
 
 class _Blocked(BlockingCommand):
-    """One blocking command of a client, from its first attempt to its reply."""
+    """One blocking command of a client, such as BLPOP, from its start to its reply. It runs as a series of attempts:
+    requests that each run the command once at the shard's leader, without waiting.
+    """
 
     def __init__(
         self, owner: "BlockedClients", client: RedisClient, call: CommandCall, wait: Wait, pending: PendingReply
@@ -167,7 +169,12 @@ class _Blocked(BlockingCommand):
                 self.end(refusal)
 
     def on_reply(self, reply: bytes, wait_hint: list[bytes] | None) -> None:
-        """Handles the encoded reply to an attempt, and the `LeaderResult.wait_hint` that came with it."""
+        """Handles the leader's encoded `reply` to one run of the blocking command. Nil lets the client wait, unless the
+        command is due to end; any other reply goes to the client.
+
+        `wait_hint`, if given, is the shard's revision at that run, followed by replacements for the command's last
+        arguments, such as the ids that XREAD's `$` stood for.
+        """
         attempt = self._take_attempt()
         if reply not in _NIL_REPLIES:
             self._finish(EncodedReply(reply))
@@ -180,7 +187,9 @@ class _Blocked(BlockingCommand):
             self.sleep()
 
     def on_error(self, error: RaftCacheError) -> None:
-        """Handles the failure of an attempt. The client keeps waiting if a later one may succeed."""
+        """Handles the failure of the request that ran the blocking command at the leader. The client keeps waiting if a
+        retry is safe and may succeed.
+        """
         attempt = self._take_attempt()
         if isinstance(error, OutcomeUnknown):
             is_transient = not attempt.writes
@@ -194,8 +203,8 @@ class _Blocked(BlockingCommand):
             self._owner.back_off(self)
 
     def _take_attempt(self) -> _BlockedAttempt:
-        """Returns the attempt that was in flight, forgets it, and subtracts it from its feed's count of attempts in
-        flight.
+        """Returns and forgets the command's request that was in flight to the leader, and stops counting it against
+        `WOKEN_ATTEMPTS_MAX`.
         """
         attempt, feed = self.attempt, self.counted_in
         assert attempt is not None, "no attempt is in flight"
@@ -205,8 +214,9 @@ class _Blocked(BlockingCommand):
         return attempt
 
     def _keeps_waiting(self) -> bool:
-        """Decides what follows an attempt that has found nothing or failed. If the command has timed out or was told to
-        end, it replies and returns False. Otherwise it counts the client as blocked, and returns True.
+        """Decides what follows a run of the blocking command that has found nothing or failed. If the command has timed
+        out or was told to end, it replies and returns False. Otherwise it counts the client as blocked, and returns
+        True.
         """
         now_ns = self._owner.env.gateway.clock.monotonic_ns()
         if self.ending is not None or (self._answered and 0 < self.deadline_ns <= now_ns):
@@ -257,8 +267,8 @@ class _Blocked(BlockingCommand):
         feed.add(waiter, self._since_ns)
 
     def on_timeout(self) -> None:
-        """Ends the blocking command with nil at its timeout. If no leader has answered an attempt yet, that may be
-        postponed: see `FIRST_ANSWER_NS`.
+        """Ends the blocking command with nil at its timeout. If no leader has answered it yet, the end is postponed
+        until `FIRST_ANSWER_NS` after its start, because its key may have an element.
         """
         env = self._owner.env
         left_ns = self.started_ns + FIRST_ANSWER_NS - env.gateway.clock.monotonic_ns()
@@ -268,8 +278,9 @@ class _Blocked(BlockingCommand):
             env.loop.call_later(left_ns / NS_PER_SECOND, partial(self.end, NULL_ARRAY))
 
     def end(self, reply: object) -> None:
-        """Ends the command with `reply`, unless it has ended. An attempt that may remove an element is awaited first,
-        and its element is the reply if it finds one.
+        """Ends the blocking command with `reply`, unless it has ended. If a request that may pop an element for it is
+        in flight to the shard's leader, that request is awaited first, and an element that it pops is the reply
+        instead.
         """
         if self.client.blocking is not self:
             return
@@ -291,7 +302,7 @@ class _Blocked(BlockingCommand):
         self.client.complete(self._pending, encode(reply, self.client.protocol))
 
     def _stop_idling(self) -> None:
-        """Subtracts the time that the client has waited since its last attempt from the latency recorded for the
+        """Subtracts the time for which the client has just waited for a wake-up from the latency recorded for the
         command.
         """
         if self._idle_since_ns:
@@ -299,7 +310,7 @@ class _Blocked(BlockingCommand):
             self._idle_since_ns = 0
 
     def _leave_feed(self) -> None:
-        """Removes the client from its feed, if it is in one."""
+        """Cancels the client's registration for a wake-up at the shard's leader, if it has one."""
         if self.feed is not None:
             self.feed.remove(self.id)
             self.feed = None
@@ -346,8 +357,8 @@ class BlockedClients:
         blocked.try_once()
 
     def turn(self) -> None:
-        """Starts the attempts of woken clients, and tells the leaders which clients have begun or ceased to wait. It is
-        called once per event-loop iteration.
+        """Resends the commands of the blocked clients that were woken, and tells the shards' leaders which clients have
+        begun or ceased to wait. It is called once per event-loop iteration.
         """
         if not self._feeds:
             return
@@ -380,15 +391,15 @@ class BlockedClients:
                 del self._timeouts[tick]
 
     def feed_of(self, shard: ShardId) -> WaiterFeed:
-        """Returns the feed through which this node's clients wait for keys of `shard`, and creates it if necessary."""
+        """Returns the `WaiterFeed` that reports this node's blocked clients to the leader of `shard`, and creates it if
+        necessary.
+        """
         if shard not in self._feeds:
             self._feeds[shard] = WaiterFeed(self.env, shard)
         return self._feeds[shard]
 
     def back_off(self, blocked: _Blocked) -> None:
-        """Schedules a blocking command whose attempt has failed to wait for a wake-up again after
-        `RETRY_DELAY_SECONDS`.
-        """
+        """Registers a blocking command that could not run for a wake-up again, after `RETRY_DELAY_SECONDS`."""
         if not self._backing_off:
             self.env.loop.call_later(RETRY_DELAY_SECONDS, self._end_backoff)
         self._backing_off.append(blocked)
@@ -450,7 +461,9 @@ class BlockedClients:
 
 
 def _count_attempt(blocked: _Blocked, feed: WaiterFeed) -> None:
-    """Adds the attempt in flight of the woken command `blocked`, if it has one, to the counter `attempts` of `feed`."""
+    """Counts the request that the woken command `blocked` has in flight, if any, against the limit `WOKEN_ATTEMPTS_MAX`
+    of the shard that `feed` serves.
+    """
     if blocked.attempt is not None:
         blocked.counted_in = feed
         feed.attempts += 1

@@ -65,8 +65,8 @@ class WaiterFeed:
         self._begin_series(env.gateway.clock.monotonic_ns())
 
     def add(self, waiter: KeyWaiter, since_ns: int) -> None:
-        """Asks the leader to wake `waiter`, which has waited since the monotonic time `since_ns`. It may have been
-        added and woken before.
+        """Asks the shard's leader to wake the blocked client `waiter` when one of its keys has something for it. The
+        client has waited since the monotonic time `since_ns`, and may have been added and woken before.
         """
         self._waiters[waiter.id] = (waiter, since_ns)
         self._asleep.add(waiter.id)
@@ -74,7 +74,7 @@ class WaiterFeed:
         self._env.schedule()
 
     def remove(self, waiter_id: int) -> None:
-        """Tells the leader that a waiter which was added no longer waits."""
+        """Tells the shard's leader that the blocked client `waiter_id`, which must have been added, no longer waits."""
         waiter = self._waiters.pop(waiter_id)[0]
         self._asleep.discard(waiter_id)
         if waiter_id in self._known:
@@ -84,12 +84,12 @@ class WaiterFeed:
             self._changed.pop(waiter_id, None)
 
     def is_asleep(self, waiter_id: int) -> bool:
-        """Returns whether a waiter was added, and has been neither woken nor removed since."""
+        """Returns whether the blocked client `waiter_id` was added, and has been neither woken nor removed since."""
         return waiter_id in self._asleep
 
     def flush(self) -> None:
-        """Sends the added and removed waiters to the shard's leader. If no update is in flight, it sends one even
-        without changes, because the leader can report wake-ups only in a response.
+        """Sends the shard's leader an update that says which clients have begun or ceased to wait. If no update is in
+        flight, it sends one even without changes, because the leader can report wake-ups only in a response.
         """
         # The first update finds out whether there is a leader, so that no waiters are sent in vain.
         if self._series and (not self._in_flight or (self._changed and self._in_flight == 1 and self._sequence > 1)):
@@ -111,8 +111,10 @@ class WaiterFeed:
                 self._env.schedule()
 
     def tick(self, now_ns: int) -> bool:
-        """Begins a new series if the last one has failed or the shard has a new leader. Returns False if the feed has
-        had no waiters for a while, and is to be discarded. Raises: `Unavailable` if this node belongs to no cluster.
+        """Starts reporting this node's blocked clients anew if an update to the shard's leader has failed or the leader
+        has changed. Returns False if no client has waited for `SILENCE_NS`, so that this feed is to be discarded.
+
+        Raises: `Unavailable` if this node belongs to no cluster.
         """
         if self._waiters:
             self._used_ns = now_ns
@@ -126,14 +128,16 @@ class WaiterFeed:
         return True
 
     def _begin_series(self, now_ns: int) -> None:
-        """Makes the next update the first of a new series."""
+        """Restarts the numbered series of updates to the shard's leader. The next update makes the leader forget the
+        blocked clients that this node has reported before.
+        """
         self._series = self._last_series = max(now_ns, self._last_series + 1)
         self._sequence, self._in_flight, self._leader, self._used_ns = 0, 0, None, self._used_ns or now_ns
         self._env.schedule()
 
     def _end_series(self) -> None:
-        """Ends the current series of updates to the leader. The next series adds all waiters that are not woken again,
-        oldest first.
+        """Stops sending updates to the shard's leader until a new series of them begins. That series reports all
+        blocked clients that are not woken, oldest first.
         """
         self._series = 0
         if self._known:
@@ -141,7 +145,9 @@ class WaiterFeed:
             self._changed = {each: command_memory(self._waiters[each][0].keys) for each in sorted(self._asleep)}
 
     def _take_changes(self, update: WaiterUpdate, now_ns: int) -> None:
-        """Moves the oldest unsent additions and removals of waiters into `update`, up to `UPDATE_BYTES`."""
+        """Moves the oldest unsent additions and removals of blocked clients into `update`, until it has
+        `UPDATE_WAITERS_MAX` clients or `UPDATE_BYTES` of keys.
+        """
         size = 0
         for waiter_id in list(islice(self._changed, UPDATE_WAITERS_MAX)):
             size += self._changed.pop(waiter_id)
@@ -157,7 +163,9 @@ class WaiterFeed:
                 break
 
     def _on_response(self, series: int, response: bytes | RaftCacheError) -> None:
-        """Handles the leader's response to an update of `series`: queues the woken waiters, or ends the series."""
+        """Handles the leader's response to an update: it queues the ids of the woken clients in `woken`, or after an
+        error ends the series of updates. The response is ignored unless `series` is the number of the current series.
+        """
         if series != self._series:
             return
         if not isinstance(response, bytes):

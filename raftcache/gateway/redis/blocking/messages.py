@@ -75,15 +75,17 @@ def encode_update(update: WaiterUpdate) -> bytes:
 
 
 def decode_update(data: bytes) -> WaiterUpdate:
-    """Parses what `encode_update` has made. Raises: `ValueError` if it is malformed."""
+    """Parses the serialized changes to a node's blocked clients. Raises: `ValueError` if `data` is malformed."""
     return _UPDATE.decode(data)
 
 
 def encode_woken(ids: list[int]) -> bytes:
-    """Serializes the ids of the waiters that a leader wakes, as its response to a `WaiterUpdate`."""
+    """Serializes the ids of the blocked clients that a leader wakes, as its response to a `WaiterUpdate`."""
     return _encode(ids)
 
 
 def decode_woken(data: bytes) -> list[int]:
-    """Parses what `encode_woken` has made. Raises: `ValueError` if it is malformed."""
+    """Returns the ids of the woken clients in a leader's response to a `WaiterUpdate`. Raises: `ValueError` if `data`
+    is malformed.
+    """
     return _IDS.decode(data)

@@ -59,7 +59,9 @@ class _NodeWaiters:
         """The time at which the waiter with `newest_id`, the highest id so far, began to wait."""
 
     def answer(self, now_ns: int) -> None:
-        """Sends the ids of the woken waiters, if the node waits for a response."""
+        """Responds to the node's latest update with the ids of its blocked clients that were woken, which may be none.
+        It does nothing if that update has its response already.
+        """
         respond = self.respond
         if respond is not None:
             woken, self.woken, self.respond, self.active_ns = self.woken, [], None, now_ns
@@ -67,7 +69,9 @@ class _NodeWaiters:
 
 
 class _Registration:
-    """One blocked client in the queues of its keys."""
+    """A leader's record of one client that is blocked in a command such as BLPOP. It is in the queue of each key for
+    which the client waits.
+    """
 
     def __init__(self, node: _NodeWaiters, waiter: KeyWaiter, since_ns: int, arrival: int) -> None:
         self.node = node
@@ -118,7 +122,9 @@ class _ShardWaiters:
         self._arrivals = 0
 
     def apply(self, node: _NodeWaiters, update: WaiterUpdate, now_ns: int) -> None:
-        """Removes and adds the waiters of an update from `node`, and wakes those whose turn it is."""
+        """Removes and adds the blocked clients that `update` from `node` lists, and marks as woken those for which a
+        key has something.
+        """
         affected: dict[_KeyQueue, None] = {}
         for waiter_id in update.removed:
             self.remove(node, waiter_id, affected)
@@ -137,7 +143,9 @@ class _ShardWaiters:
             self.wake(queue)
 
     def _add(self, node: _NodeWaiters, waiter: KeyWaiter, now_ns: int) -> _Registration:
-        """Inserts a new waiter of `node` into the queues of its keys, by the time for which it has waited."""
+        """Inserts the newly blocked client `waiter` of `node` into the queue of each of its keys, behind the clients
+        that have waited longer. Returns its registration.
+        """
         since_ns: int = now_ns - waiter.waited_ns
         if waiter.id > node.newest_id:
             # Updates take different times to arrive, which must not reorder the waiters of one node.
@@ -155,8 +163,8 @@ class _ShardWaiters:
         return registration
 
     def remove(self, node: _NodeWaiters, waiter_id: int, affected: dict[_KeyQueue, None]) -> None:
-        """Removes a waiter of `node`, if it is known. If it was woken to take elements of a key, that key's queue is
-        added to `affected`, so that the caller can wake another waiter.
+        """Removes the blocked client `waiter_id` of `node`, if it is known. If it was woken to take elements of a key,
+        that key's queue is added to `affected`, so that the caller can wake another client.
         """
         registration = node.waiters.pop(waiter_id, None)
         if registration is None:
@@ -168,8 +176,9 @@ class _ShardWaiters:
                 del self.queues[queue.namespace, queue.key]
 
     def wake(self, queue: _KeyQueue) -> None:
-        """Reads the key of `queue`, and wakes its oldest waiters until they will take all its elements. It also wakes
-        those that only read and have not seen the key's latest write.
+        """Reads the key of `queue`, and marks its longest-blocked clients as woken until they will take all its
+        elements. It also marks those that only read, as XREAD does, and have not seen the key's latest write.
+        `send_wake_ups` tells their nodes.
         """
         entry = self.reader.peek(queue.key, queue.namespace) if queue.waiters else None
         if entry is None or not entry.root:
@@ -189,15 +198,17 @@ class _ShardWaiters:
             each.node.woken.append(each.id)
 
     def sweep(self) -> None:
-        """Checks the next `SWEPT_KEYS_MAX` keys that have waiters, and wakes the waiters for which they
-        have something.
+        """Checks the next `SWEPT_KEYS_MAX` keys on which clients are blocked, in round-robin order, and marks as woken
+        the clients for which they have something.
         """
         self._unswept = self._unswept or list(self.queues.values())
         for _ in range(min(SWEPT_KEYS_MAX, len(self._unswept))):
             self.wake(self._unswept.pop())
 
     def send_wake_ups(self, now_ns: int) -> None:
-        """Tells each node which of its waiters were woken."""
+        """Tells each node which of its clients that are blocked in a command such as BLPOP were woken, so that it runs
+        their commands again. A node with no request awaiting a response is told after its next one.
+        """
         for node in self.nodes.values():
             if node.woken:
                 node.answer(now_ns)
@@ -225,8 +236,8 @@ class WaiterRegistry:
         self._ticking = False
 
     def on_update(self, message: bytes, done: RelayCallback) -> None:
-        """Accepts an encoded `WaiterUpdate` from some node. `done` later gets the ids of that node's woken waiters, or
-        an error, after which the node must begin a new series.
+        """Accepts an encoded `WaiterUpdate`, in which a node reports changes to its blocked clients. `done` later gets
+        the encoded ids of those that were woken, or an error, after which the node must report all of them anew.
         """
         update, now_ns = decode_update(message), self._env.gateway.clock.monotonic_ns()
         try:
@@ -267,7 +278,9 @@ class WaiterRegistry:
         shard.send_wake_ups(self._env.gateway.clock.monotonic_ns())
 
     def _leading(self, shard_id: ShardId, now_ns: int) -> _ShardWaiters:
-        """Returns the waiters of a shard in the current term. Raises: `Unavailable` unless this node leads it."""
+        """Returns the clients that are blocked on keys of a shard, as registered in this node's current term as its
+        leader. Raises: `Unavailable` unless this node leads it.
+        """
         shard = self._shards.get(shard_id)
         if shard is not None:
             try:
@@ -288,8 +301,9 @@ class WaiterRegistry:
             self._env.loop.call_later(TICK_NS / NS_PER_SECOND, self._tick)
 
     def _tick(self) -> None:
-        """Answers the updates that were held for `HOLD_NS`, and drops the waiters of silent nodes and of
-        ended terms.
+        """Runs every `TICK_NS`. It checks some keys for missed writes, responds to the nodes that have woken clients or
+        have awaited a response for `HOLD_NS`, and forgets the blocked clients of silent nodes and of shards that this
+        node no longer leads.
         """
         self._ticking = False
         self._keep_ticking()
@@ -309,7 +323,7 @@ class WaiterRegistry:
                 self._drop(shard_id)
 
     def _drop(self, shard_id: ShardId) -> None:
-        """Forgets all waiters of a shard, and tells their nodes."""
+        """Forgets all clients that are blocked on keys of a shard, and tells their nodes."""
         shard = self._shards.pop(shard_id, None)
         if shard is not None:
             for node in shard.nodes.values():
@@ -318,7 +332,9 @@ class WaiterRegistry:
                 self._end_series(shard, node_id)
 
     def _end_series(self, shard: _ShardWaiters, node_id: NodeId) -> None:
-        """Forgets the waiters that a node has in `shard`, if any, and answers its held update with an error."""
+        """Forgets the clients of one node that are blocked on keys of `shard`, if any. If that node awaits a response,
+        it gets an error, which makes it report them anew.
+        """
         node = shard.nodes.pop(node_id, None)
         if node is not None:
             respond, node.respond, node.ended = node.respond, None, True
@@ -327,8 +343,8 @@ class WaiterRegistry:
             self._env.pacer.start(self._remove_all(shard, node))
 
     def _remove_all(self, shard: _ShardWaiters, node: _NodeWaiters) -> Steps:
-        """Removes all waiters of a node whose series of updates has ended, and wakes other waiters for the elements
-        that these were expected to take. It yields after each waiter and each key.
+        """Removes all blocked clients of `node` from `shard`, and wakes other clients for the elements that these were
+        expected to take. It yields after each client and each key.
         """
         affected: dict[_KeyQueue, None] = {}
         for waiter_id in list(node.waiters):

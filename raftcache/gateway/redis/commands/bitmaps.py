@@ -51,7 +51,10 @@ def _write_bits(value: bytearray, offset: int, width: int, number: int) -> None:
 
 
 def _parse_offset(argument: bytes, unit_bits: int = 1) -> int:
-    """Parses an offset in units of `unit_bits`, and returns it in bits. Raises: `CommandError` if it is invalid."""
+    """Parses an offset into a bitmap that counts units of `unit_bits` bits each, and returns it in bits.
+
+    Raises: `CommandError` if it is no integer, or the result is outside `[0, OFFSET_MAX]`.
+    """
     offset = parse_integer(argument, _BAD_OFFSET) * unit_bits
     if not 0 <= offset <= OFFSET_MAX:
         raise CommandError(_BAD_OFFSET)
@@ -59,7 +62,7 @@ def _parse_offset(argument: bytes, unit_bits: int = 1) -> int:
 
 
 def _check_size(bits: int, limits: KvLimits) -> None:
-    """Raises `InvalidRequest` if a value with this many bits exceeds the limit."""
+    """Raises `InvalidRequest` if a bitmap of `bits` bits exceeds `limits.value_bytes_max`."""
     if bits > 8 * limits.value_bytes_max:
         raise refusal(
             f"ERR bit offset is out of range: limits.value_bytes_max allows offsets below {8 * limits.value_bytes_max}"
@@ -112,8 +115,11 @@ def _parse_unit(words: list[bytes]) -> int:
 
 
 def _bit_range(value: bytes, first: int, last: int, unit_bits: int) -> tuple[int, int]:
-    """Converts two inclusive positions in `value`, of which negative ones count from the end, to the bits
-    `[lo, hi)`.
+    """Converts the inclusive range from `first` to `last` of a BITCOUNT or BITPOS to the bit offsets `[lo, hi)` in
+    `value`. The two positions count bytes if `unit_bits` is 8, and bits if it is 1; negative ones count from the end.
+
+    A position before the start counts as 0, and the range is cut off at the end of `value`. An empty range has
+    `lo == hi`.
     """
     size = 8 * len(value) // unit_bits
     first, last = (max(0, size + at) if at < 0 else at for at in (first, last))
@@ -263,8 +269,9 @@ def _written_bits(fields: list[_Field]) -> int:
 
 
 def _run_fields(view: SlotView, key: bytes, fields: list[_Field]) -> list[int | None]:
-    """Runs `fields` in order on the value of `key`, and returns their results. As in Redis, the value grows to hold
-    every field that is written, even if an overflow prevents the change.
+    """Runs `fields`, the GETs, SETs and INCRBYs of a BITFIELD, in order on the value of `key`. Returns the result of
+    each, which is None if an overflow has prevented its change. As in Redis, the value grows to hold every field that
+    is to be written, even then.
     """
     size = (_written_bits(fields) + 7) // 8
     old = view.value(key, counted=not size) or b""

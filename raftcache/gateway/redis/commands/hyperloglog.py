@@ -75,8 +75,9 @@ def _is_sparse(value: bytes) -> bool:
 
 
 def _decode_sparse(codes: bytes) -> int:
-    """Returns the registers of a sparse encoding as an integer. Each code is a run of equal registers: `00xxxxxx`
-    and `01xxxxxx xxxxxxxx` of zeros, and `1vvvvvxx` of the value v + 1. The length of a run is x + 1.
+    """Decodes `codes`, the body of a HyperLogLog in Redis' sparse encoding, into one integer with 6 bits per register.
+    Each code is a run of equal registers: `00xxxxxx` and `01xxxxxx xxxxxxxx` of zeros, and `1vvvvvxx` of the value v +
+    1. The length of a run is x + 1.
 
     Raises: `CommandError` if the runs do not cover exactly all registers.
     """
@@ -99,7 +100,9 @@ def _decode_sparse(codes: bytes) -> int:
 
 
 def _raise_register(dense: bytearray, index: int, rank: int) -> None:
-    """Sets register `index` of the dense encoding to `rank`, unless it is already higher."""
+    """Sets register `index` of a HyperLogLog to the value `rank`, unless it is already higher. `dense` is the
+    registers, packed in 6 bits each.
+    """
     at, shift = divmod(6 * index, 8)
     pair = dense[at] | (dense[at + 1] << 8 if shift > 2 else 0)
     if (rise := rank - (pair >> shift & 63)) > 0:
@@ -110,10 +113,11 @@ def _raise_register(dense: bytearray, index: int, rank: int) -> None:
 
 
 def _union(view: SlotView, keys: list[bytes], *, counted: bool) -> bytes:
-    """Returns the highest value of each register among the HyperLogLogs in `keys`, in the dense encoding. Absent keys
-    are empty. `counted` says whether the lookups count as hits or misses in INFO.
+    """Returns the union of the HyperLogLogs under `keys`: the highest value of each register, packed in 6 bits each,
+    without the header. Absent keys are empty. `counted` says whether the lookups count as hits or misses in INFO.
 
-    Raises: `CommandError` if a value is no HyperLogLog; `InvalidRequest` beyond `SPARSE_BYTES_MAX`.
+    Raises: `CommandError` if a value is no HyperLogLog; `InvalidRequest` if those in Redis' sparse encoding exceed
+    `SPARSE_BYTES_MAX` together.
     """
     values = {key: value for key in keys if (value := view.value(key, counted=counted)) is not None}.values()
     sparse_bytes = sum([len(value) for value in values if _is_sparse(value)])
@@ -138,7 +142,9 @@ def _maxima(first: int, second: int) -> int:
 
 
 def _estimate(dense: bytes) -> int:
-    """Returns the estimated number of distinct elements for registers in the dense encoding."""
+    """Returns the estimated number of distinct elements that were added to a HyperLogLog, by Ertl's estimator (2017).
+    `dense` is its 16,384 registers, packed in 6 bits each, without the header.
+    """
     registers = int.from_bytes(dense, "little")
     # Every three bytes hold four registers. Each shift moves one of the four to the start of those bytes.
     groups = [(registers >> shift).to_bytes(_DENSE_BYTES, "little")[::3] for shift in (0, 6, 12, 18)]

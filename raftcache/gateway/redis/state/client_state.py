@@ -62,7 +62,10 @@ class BlockingCommand:
         """Whether the client counts as blocked: its first attempt has found nothing, and it has no reply yet."""
 
     def end(self, reply: object) -> None:
-        """Ends the command with `reply`, unless an attempt that is in flight finds an element."""
+        """Ends the blocking command with `reply`, unless it has ended. If a request that may pop an element for it is
+        in flight to the shard's leader, that request is awaited first, and an element that it pops is the reply
+        instead.
+        """
         raise NotImplementedError
 
     def check_rights(self) -> None:

@@ -23,7 +23,8 @@ _INVALID_ID: Final = "ERR Invalid stream ID specified as stream command argument
 
 
 def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
-    """Parses an id such as `5-1` into its 16 bytes. One without a sequence number gets `missing_sequence`.
+    """Parses the id of a stream entry, such as `5-1` (milliseconds and sequence number), into 16 bytes. An id without a
+    sequence number gets `missing_sequence`.
 
     Raises: `CommandError` if it is no id.
     """
@@ -36,7 +37,7 @@ def parse_id(argument: bytes, missing_sequence: int = 0) -> bytes:
 
 
 def format_id(entry_id: bytes) -> bytes:
-    """Returns the text of a 16-byte id, such as `5-1`."""
+    """Returns the 16-byte id of a stream entry as text, such as `5-1`."""
     return b"%d-%d" % ID_PARTS.unpack(entry_id)
 
 
@@ -107,8 +108,8 @@ class AddOptions:
         return self.length_max >= 0 or bool(self.id_min)
 
     def _parse_options(self, arguments: list[bytes], adds: bool) -> int:
-        """Reads the options that follow the key, and returns the position of the first argument that is not
-        an option.
+        """Stores the options that follow the key in the `arguments` of XADD if `adds`, and otherwise of XTRIM. Returns
+        the position of the first argument that is not an option.
         """
         at = 2
         while at < len(arguments):

@@ -108,7 +108,9 @@ def _next_id(last_id: bytes, options: AddOptions, now_ms: int) -> bytes:
 
 
 def _trimmed_count(stream: EntryStream, options: AddOptions) -> int:
-    """Returns how many of the oldest entries of `stream` the option MAXLEN or MINID removes."""
+    """Returns how many of the oldest entries of `stream` the option MAXLEN or MINID of an XADD or XTRIM removes, within
+    its LIMIT. With `~`, the number is rounded down to whole blocks of entries, unless it covers all entries.
+    """
     length = stream.length()
     if options.id_min:
         count = stream.count_below(options.id_min)
@@ -192,7 +194,9 @@ def _shown(entry: StreamEntry) -> list[object]:
 def _entries(
     view: SlotView, stream: EntryStream, lo: int, hi: int, *, reverse: bool = False
 ) -> Generator[None, None, EncodedReply]:
-    """Returns the array of the entries at the positions `[lo, hi)` of `stream`, and yields after each page."""
+    """Returns the encoded Redis array of the entries at the positions `[lo, hi)` of `stream`, newest first if
+    `reverse`. It yields after each page that it reads, so that the caller can pause.
+    """
     reply = ReplyBuilder(view)
     for entries in stream.chunks(lo, hi, reverse=reverse):
         reply.add([_shown(entry) for entry in entries])
@@ -239,8 +243,8 @@ def _with_last_ids(view: SlotView, arguments: list[bytes]) -> list[bytes]:
 
 
 def _xread(view: SlotView, arguments: list[bytes]) -> Steps:
-    """Runs one attempt of XREAD. Returns each stream that has entries above the given id with these entries, or nil if
-    none has any.
+    """Runs XREAD once, without waiting even if BLOCK is given. Returns each stream that has entries above the given id
+    with these entries, or nil if none has any.
     """
     options, resolved = ReadOptions(arguments), _with_last_ids(view, arguments)
     reply = ReplyBuilder(view, MAP if view.protocol == 3 else ARRAY)
