@@ -132,8 +132,8 @@ class Branch(TreeNode):
         return branch
 
     def cut(self, at: int) -> "Branch":
-        """Removes the children from position `at` on, and returns them as a new branch without a page. Its first bound
-        is not emptied, because the parent needs it.
+        """Removes the children from position `at` on, and returns them as a new branch without a page. That branch
+        keeps the lower bound of its first child's keys, normally b"", because the parent needs it as the separator.
         """
         columns = [self.keys[at:], self.pages[at:], self.counts[at:], self.footprints[at:]]
         rest = Branch(self.level, columns, self.children[at:], self.owner)

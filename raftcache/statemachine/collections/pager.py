@@ -46,8 +46,8 @@ class Pager:
         """
 
     def fork(self, source: PageSource) -> "Pager":
-        """Returns a pager that continues from this one's state, reads from `source`, and may change no
-        existing node.
+        """Returns the pager for a copy-on-write copy of the collection. It starts with this one's used and freed page
+        numbers, and reads pages from `source`. Its trees must copy every existing node before they modify it.
         """
         return Pager(source, self.page_bytes, self.last_number, self.freed.copy())
 

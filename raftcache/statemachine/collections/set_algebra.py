@@ -48,20 +48,25 @@ class BlockMemory:
 
 
 def intersection(sets: list[FieldMap], memory: BlockMemory, wanted: int = 0) -> Iterator[list[bytes]]:
-    """Yields the members that all `sets` have. A caller that will stop after some members passes their number as
-    `wanted`, so that the first ones are found early.
+    """Yields the members that all `sets` have, in short lists. Some lists are empty, so that the caller can pause.
+    `memory` limits the members that are held meanwhile. A caller that will stop after some members passes their number
+    as `wanted`, so that the first ones are found early.
     """
     ordered = sorted(sets, key=_length_of)
     return _filtered(ordered[0], ordered[1:], memory, wanted, common=True)
 
 
 def difference(sets: list[FieldMap], memory: BlockMemory) -> Iterator[list[bytes]]:
-    """Yields the members of the first of `sets` that none of the others has."""
+    """Yields the members of the first of `sets` that none of the others has, in short lists. Some lists are empty, so
+    that the caller can pause. `memory` limits the members that are held meanwhile.
+    """
     return _filtered(sets[0], [each for each in sets[1:] if each.length()], memory, 0, common=False)
 
 
 def union(sets: list[FieldMap], memory: BlockMemory) -> Iterator[list[bytes]]:
-    """Yields each member of any of `sets` once. The members of all sets but the largest must fit into `memory`."""
+    """Yields each member of any of `sets` once, in short lists. Some lists are empty, so that the caller can pause. The
+    members of all sets but the largest must fit into `memory`.
+    """
     ordered = sorted(sets, key=_length_of)
     block: dict[bytes, None] = {}
     for each in ordered[:-1]:
@@ -123,7 +128,7 @@ def _move_common(block: dict[bytes, None], other: FieldMap, found: dict[bytes, N
 
 
 def _drained(block: dict[bytes, None], memory: BlockMemory) -> Iterator[list[bytes]]:
-    """Empties `block` a few members at a time, and yields them."""
+    """Removes the set members in `block` a few at a time, releases their bytes from `memory`, and yields them."""
     while block:
         members: list[bytes] = []
         size = 0
@@ -153,7 +158,7 @@ def _take(block: dict[bytes, None], members: list[bytes]) -> list[bytes]:
 
 
 def _bytes_of(members: list[bytes]) -> int:
-    """Returns the memory that `members` take in a block."""
+    """Returns the bytes of memory that `members` of a set take as the keys of a dictionary."""
     size = MEMBER_OVERHEAD_BYTES * len(members)
     for member in members:
         size += len(member)

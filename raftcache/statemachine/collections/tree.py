@@ -221,8 +221,9 @@ class CountedTree:
         return _Place(path, node, bisect_left(node.keys, key))
 
     def _child_by_first_keys(self, branch: Branch, last: int, key: bytes) -> int:
-        """Returns the position of the child of `branch` to which `key` belongs, if the bounds cannot tell because they
-        were cut off. `last` is the last child whose bound is the beginning of `key`.
+        """Returns the position of the child of `branch` to which `key` belongs, by reading the children's first keys.
+        That is needed if their separator keys were cut off at `BOUND_BYTES_MAX`. `last` is the last child whose
+        separator is a prefix of `key`.
         """
         first: int = bisect_left(branch.keys, branch.keys[last]) - 1
         while first < last:
@@ -333,7 +334,9 @@ class CountedTree:
         return branches, node
 
     def _owned(self, node: TreeNode) -> TreeNode:
-        """Returns `node` if this tree may change it in place, and otherwise a copy that it may change."""
+        """Returns `node` if it is private to this tree, and otherwise a private copy (copy-on-write). Only private
+        nodes may be modified, because the others may be shared with a fork.
+        """
         pager = self._pager
         if node.owner is pager.owner:
             return node
@@ -343,12 +346,16 @@ class CountedTree:
         return node.copy(pager.owner)
 
     def _owned_child(self, branch: Branch, at: int) -> TreeNode:
-        """Returns the child at position `at` of the changeable `branch`, after making it changeable too."""
+        """Returns the child of `branch` at position `at`, after replacing it by a private copy unless it is one
+        (copy-on-write). `branch` must already be private to this tree, not shared with a fork.
+        """
         child = branch.children[at] = self._owned(self._child(branch, at))
         return child
 
     def _remove_below(self, node: TreeNode, lo: int, hi: int) -> None:
-        """Removes the items at the positions `[lo, hi)` from the changeable `node` or from the nodes below it."""
+        """Removes the items at the positions `[lo, hi)` of the subtree under `node`, counted from its first item. It
+        modifies `node`, which must be this tree's private copy and not shared with a fork.
+        """
         if isinstance(node, Leaf):
             node.remove(lo, hi)
             return
@@ -387,8 +394,9 @@ class CountedTree:
     # --- Splitting and merging ----------------------------------------------------------------------------------------
 
     def _rebalance(self, branches: list[Branch], path: list[int], edge: int) -> None:
-        """Splits, merges or drops the nodes on a changeable path as their sizes require, from the leaf up. `edge` is -1
-        after an insertion at the tree's beginning, 1 after one at its end, and otherwise 0.
+        """Splits, merges or drops nodes as their sizes require, from a changed leaf up. `branches` are the leaf's
+        ancestors from the top down, all private copies of this tree, and `path` has the position of the child to follow
+        in each. `edge` is -1 after an insertion at the tree's beginning, 1 after one at its end, and otherwise 0.
         """
         for depth in range(len(branches) - 1, -1, -1):
             branch, at = branches[depth], path[depth]
@@ -403,7 +411,9 @@ class CountedTree:
         self._rebalance_top(edge)
 
     def _rebalance_top(self, edge: int) -> None:
-        """Adds a level above a top node that is too large, and removes those levels that have only one small child."""
+        """Adds a level above a top node that is too large, and removes those levels that have only one small child.
+        `edge` is -1 after an insertion at the tree's beginning, 1 after one at its end, and otherwise 0.
+        """
         pager = self._pager
         while self._top.size > pager.page_bytes and (
             isinstance(self._top, Leaf) or len(self._top.keys) >= _SPLIT_CHILDREN_MIN
@@ -427,11 +437,12 @@ class CountedTree:
         self._maybe_split(above, 0, edge)
 
     def _maybe_split(self, branch: Branch, at: int, edge: int) -> bool:
-        """Splits the changeable child of `branch` at position `at` until no part is too large, and returns whether it
-        did.
+        """Splits the child of `branch` at position `at` until each part fits into a page or has too few items or
+        children to split, and returns whether it did. Both nodes must be this tree's private copies, not shared with a
+        fork.
 
-        After an insertion at an `edge` of the tree, it splits off only the outermost item or child. So the pages of a
-        queue are full.
+        `edge` is -1 after an insertion at the tree's beginning, 1 after one at its end, and otherwise 0. Unless it is
+        0, only the outermost item or child is split off, so that the pages of a queue are full.
         """
         left = branch.children[at]
         assert left is not None, "a changed child is in memory"
@@ -455,8 +466,9 @@ class CountedTree:
         return True
 
     def _maybe_merge(self, branch: Branch, at: int) -> None:
-        """Merges the child of `branch` at position `at` with a neighbour, if the child is small and both fit into one
-        page. The child must be changeable in place.
+        """Merges the child of `branch` at position `at` with a neighbour, if the child fills less than a quarter of a
+        page and both fit into one. It modifies `branch`, which must be this tree's private copy and not shared with a
+        fork.
         """
         page_bytes, child = self._pager.page_bytes, self._child(branch, at)
         if 4 * child.size >= page_bytes:
@@ -493,7 +505,8 @@ class CountedTree:
     # --- Encoding -----------------------------------------------------------------------------------------------------
 
     def encode(self, spliced: list[tuple[int, bytes]]) -> tuple[list[Any], int]:
-        """Numbers and encodes the changed pages, and appends the number and the splices of each to `spliced`.
+        """Numbers and encodes the changed pages. For each it appends to `spliced` the page's number and the byte edits
+        that turn its old content into the new.
 
         Returns the top node as an array that `decode_tree` reads, and the bytes that the tree counts for in a quota.
         Neither this tree nor a fork of it may be used afterwards.
@@ -504,8 +517,9 @@ class CountedTree:
         return [0, top.fields()], node_footprint(top.size)
 
     def encode_leaves(self, spliced: list[tuple[int, bytes]]) -> Iterator[None]:
-        """Does the part of `encode` that concerns the leaves, which is most of its work, and frees their memory. It
-        yields after the leaves of each branch. Only `encode` may be called afterwards.
+        """Encodes the changed leaves and frees their memory, so that `encode` has little left to do. For each it
+        appends to `spliced` the page's number and the byte edits that turn its old content into the new. It yields
+        after the leaves of each branch. Only `encode` may be called afterwards.
         """
         branches = [self._top]
         while branches:
@@ -520,8 +534,9 @@ class CountedTree:
             yield
 
     def _encode_children(self, branch: Branch, spliced: list[tuple[int, bytes]]) -> int:
-        """Encodes the changed nodes below `branch`, and appends the number and the splices of each page to `spliced`.
-        Returns the bytes that all nodes below `branch` count for in a quota.
+        """Encodes the changed nodes below `branch`. For each it appends to `spliced` the page's number and the byte
+        edits that turn its old content into the new. Returns the bytes that all nodes below `branch` count for in a
+        quota.
         """
         for at, child in enumerate(branch.children):
             if child is not None and child.owner is not None:

@@ -53,23 +53,27 @@ def page_prefix(slot: int, collection_id: bytes) -> bytes:
 
 
 def page_record_key(prefix: bytes, number: int) -> bytes:
-    """Returns the key of the page with this number, given the `page_prefix` of its collection."""
+    """Returns the key under which page `number` of a collection is stored. A page is one node of its B+trees. `prefix`
+    is the collection's slot tag and id, from `page_prefix`.
+    """
     return prefix + number.to_bytes(_NUMBER_BYTES, "big")
 
 
 def split_page_key(key: bytes) -> tuple[bytes, int]:
-    """Splits the key of a page or of a garbage record into its collection's `page_prefix` and its page number."""
+    """Splits the key of a collection's page, or of a record that lists pages to delete, into its prefix (slot tag and
+    collection id) and its page number.
+    """
     return key[:-_NUMBER_BYTES], int.from_bytes(key[-_NUMBER_BYTES:], "big")
 
 
 def id_of_root(root: bytes) -> bytes:
-    """Returns the id of the collection with this encoded root."""
+    """Returns the id of a collection, given `root`, the encoded value that is stored with its key."""
     return root[_ID_AT : _ID_AT + ID_BYTES]
 
 
 def root_head_of(record: bytes | None) -> bytes:
-    """Returns the `ROOT_HEAD` of the collection in a key's stored record, or b"" if the record holds none or
-    is None.
+    """Returns the fixed-size head (`ROOT_HEAD`: type, quota bytes, id, highest page number) of the collection in a
+    key's stored `record`, or b"" if the record holds no collection or is None.
     """
     if record is None or not record[1] & COLLECTION:
         return b""
@@ -78,33 +82,39 @@ def root_head_of(record: bytes | None) -> bytes:
 
 
 def pages_ever_of(root: bytes) -> int:
-    """Returns the highest page number that the collection with this encoded root has used, or 0 if it never had
-    a page.
+    """Returns the highest page number that a collection has ever used, or 0 if it never had a page. `root` is the
+    encoded value that is stored with its key, or the head of that value.
     """
     number: int = ROOT_HEAD.unpack_from(root)[3]
     return number
 
 
 def check_root(root: bytes) -> None:
-    """Raises `InvalidRequest` unless `root` begins with the head of a collection of a known type."""
+    """Raises `InvalidRequest` unless `root`, the value to store with a collection's key, begins with a whole
+    `ROOT_HEAD` that names a known type of collection.
+    """
     if len(root) < ROOT_HEAD.size or not 0 < root[0] < len(VALUE_TYPES):
         raise InvalidRequest("the root of the collection is malformed")
 
 
 def garbage_of_root(slot: int, root: bytes) -> tuple[bytes, bytes]:
-    """Returns the key and the value of the garbage record that lists all pages of the collection in `slot` with this
-    encoded root.
+    """Returns the key and the value of a garbage record, which marks pages for deletion, that covers all pages of a
+    collection in `slot`. `root` is the encoded value that is stored with the collection's key.
     """
     return page_record_key(page_prefix(slot, id_of_root(root)), 0), encode_ranges([(0, pages_ever_of(root) + 1)])
 
 
 def encode_ranges(ranges: list[PageRange]) -> bytes:
-    """Encodes ranges of page numbers as the value of a garbage record."""
+    """Encodes ranges `[lo, hi)` of page numbers as the value of a garbage record, which lists the pages of a collection
+    that are to be deleted.
+    """
     return b"".join([_RANGE.pack(lo, hi) for lo, hi in ranges])
 
 
 def decode_ranges(value: bytes) -> list[PageRange]:
-    """Returns the ranges of page numbers in the value of a garbage record."""
+    """Returns the ranges `[lo, hi)` of page numbers in the `value` of a garbage record, which lists the pages of a
+    collection that are to be deleted.
+    """
     return list(_RANGE.iter_unpack(value))
 
 

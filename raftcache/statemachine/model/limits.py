@@ -174,7 +174,8 @@ def check_key(key: bytes, limits: KvLimits) -> None:
 
 
 def check_asked_key(key: bytes) -> None:
-    """Checks a key that is only read, deleted or given a TTL. One that cannot exist is valid, and counts as absent.
+    """Checks the length of a key that is only read, deleted or given a TTL. Unlike a key that is created, it may be
+    empty or too long to be stored: the operation then finds it absent.
 
     Raises: `KeyTooLong` beyond `ASKED_KEY_BYTES_MAX`.
     """
