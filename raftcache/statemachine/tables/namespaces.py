@@ -329,7 +329,8 @@ class NamespaceTable:
         if added_bytes > share.namespace.bytes_max:
             return Failure(
                 QuotaExceeded.reason,
-                f"the write counts for {added_bytes} bytes, and namespace {name} is limited to {share.namespace.bytes_max} "
+                f"after this write, its keys alone would take {added_bytes} bytes or more (a collection counts with all its "
+                f"elements, old and new), and namespace {name} is limited to {share.namespace.bytes_max} "
                 f"bytes: `raftcache namespace set {name} --max-bytes SIZE` raises the limit",
             )
         stats.record_demand(size=added_bytes, keys=added_keys, now_ms=now_ms)

@@ -20,7 +20,7 @@ from raftcache.errors import (
 OK: Final = b"+OK\r\n"
 SYNTAX_ERROR: Final = "ERR syntax error"
 SHARDED_HINT: Final = (
-    "This database is sharded. A pinned one has no such limit: `raftcache namespace create redis-N --pinned` makes "
+    "This database is sharded. A pinned one has no such limit: `raftcache namespace convert redis-N --pinned` makes "
     "database N one"
 )
 """The end of the errors that only a sharded database has."""
