@@ -84,7 +84,7 @@ COMMANDS: CommandIndex = {
     },
     "Node": {
         "serve": ("raftcache.cli.server.serve:serve", "Run one node, or one for each core, until SIGTERM."),
-        "config": ("raftcache.cli.server.config:config", "Check, show and explain a node's settings."),
+        "config": ("raftcache.cli.server.config:config", "Check and show a node's settings."),
         "recover": (
             "raftcache.cli.backup.recover:recover",
             "Rescue the data of a cluster that has lost a majority for good.",

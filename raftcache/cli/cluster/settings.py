@@ -1,7 +1,10 @@
 """`raftcache cluster`: settings of the whole cluster, changed while it runs."""
 
+import shlex
+
 import click
 
+from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, target_options
 from raftcache.cli.toolkit.output import JSON, output_option, write_json
@@ -45,6 +48,7 @@ def set_(name: str, value: str, target: Target, output: str) -> None:
     from raftcache.admin.v1 import admin_pb2
     from raftcache.cli.toolkit.admin_client import AdminClient
 
+    _refuse_node_setting(name, value)
     with translate_errors(writes=True), AdminClient(target) as admin:
         admin.cluster()
         description = admin.change_setting(admin_pb2.ChangeSettingRequest(name=name, value=value)).description
@@ -52,3 +56,17 @@ def set_(name: str, value: str, target: Target, output: str) -> None:
         write_json("cluster-set", {"name": name, "value": value, "description": description})
     else:
         click.echo(description)
+
+
+def _refuse_node_setting(name: str, value: str) -> None:
+    """Raises a `CliError` that says where the setting goes, if `name` is one of those that a node reads at its start."""
+    from raftcache.config.load import section_fields, section_names
+
+    section, _, key = name.replace("-", "_").partition(".")
+    if section in section_names() and key in section_fields(section):
+        raise CliError(
+            f"{section}.{key} is a setting of each node, not of the cluster",
+            code=ExitCode.USAGE,
+            hint=f"set {key} under [{section}] in every node's settings file, and restart the nodes one by one\n"
+            f"`raftcache dev` and `raftcache serve` also take --set {shlex.quote(f'{section}.{key}={value}')}",
+        )

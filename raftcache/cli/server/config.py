@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 @click.group()
 def config() -> None:
-    """Check, show and explain a node's settings.
+    """Check and show a node's settings.
 
     Settings come from flags of `raftcache serve`, then RAFTCACHE_SECTION__KEY in the environment, then the TOML file, then
     the defaults.
@@ -105,6 +105,8 @@ def check_auth(settings: "Config") -> None:
 def show(path: Path | None, assignments: tuple[str, ...], what: str, output: str) -> None:
     """Print settings as TOML.
 
+    It reads --config, --set and the environment, as a node would. It does not ask a running node.
+
     \b
     raftcache config show --diff --config raftcache.toml
     raftcache config show --set limits.value_bytes_max=2MiB
@@ -122,7 +124,9 @@ def show(path: Path | None, assignments: tuple[str, ...], what: str, output: str
         write_json("config", {"settings": tomllib.loads(text)})
         return
     if not text:
-        note("every setting has its default")
+        note(
+            "every setting has its default" + ("" if path else "; no file was read: --config FILE names a node's file")
+        )
     click.echo(text, nl=False)
 
 

@@ -99,3 +99,10 @@ def test_certificates_are_made_and_not_overwritten(run: Run, tmp_path: Path) -> 
     assert f"{directory}/client-backup.crt" in result.stdout
     assert ExitCode.USAGE == run("certs", "ca", "--dir", directory).exit_code
     assert ExitCode.OK == run("certs", "ca", "--dir", directory, "--force").exit_code
+
+
+def test_cluster_set_says_where_a_setting_of_a_node_goes(run: Run) -> None:
+    """The error names the file's section and the flag."""
+    said = run("cluster", "set", "redis.database_kind", "sharded").stderr
+    assert "redis.database_kind is a setting of each node" in said
+    assert ("under [redis]" in said, "--set redis.database_kind=sharded" in said) == (True, True)
