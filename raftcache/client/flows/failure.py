@@ -41,6 +41,9 @@ from raftcache.v1 import types_pb2
 DOMAIN = "raftcache"
 """The `domain` of the `google.rpc.ErrorInfo` that raftcache's nodes attach to their errors."""
 
+REDIS_PORT = "this is a Redis port; use the node's gRPC port (listen.client, by default 7400)"
+"""The reason why a connection has ended whose other end replied in the Redis protocol."""
+
 _CERTIFICATE_REFUSED = "'s certificate: "
 """The text by which a connection error is recognized as a refused certificate, on either side. `raftcache.net` writes
 it.

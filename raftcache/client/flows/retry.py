@@ -18,7 +18,7 @@ from random import Random
 
 from raftcache.client.flows.authorization import AuthorizationHeader
 from raftcache.client.flows.circuit_breaker import CircuitBreaker
-from raftcache.client.flows.failure import CallFailure
+from raftcache.client.flows.failure import REDIS_PORT, CallFailure
 from raftcache.client.flows.routes import ClientRoutes
 from raftcache.client.flows.sessions import WriteSessions
 from raftcache.client.model.errors import AmbiguousResult, ClientClosed, DeadlineExceeded
@@ -209,11 +209,11 @@ class RetryState:
 
     def backoff(self, failure: CallFailure, *, at_once: bool) -> float | None:
         """Returns the seconds to wait before the next attempt, or None if the deadline is too near or every endpoint
-        has failed authentication.
+        has failed authentication, or is a Redis port.
 
         `at_once` says that the next attempt goes to another endpoint; the first such retry needs no pause.
         """
-        if self._unauthenticated_endpoints().issuperset(self._core.options.endpoints):
+        if self._unauthenticated_endpoints().issuperset(self._core.options.endpoints) or self._has_only_redis_ports():
             return None
         pauses = self._retries
         self._retries = pauses + 1
@@ -235,6 +235,8 @@ class RetryState:
             return self.annotate(failure.error)
         if self._unauthenticated_endpoints():
             return self.annotate(Unauthenticated(self._describe_causes(self._cause_of(failure))))
+        if self._has_only_redis_ports():
+            return self.annotate(Unavailable(self._describe_causes(failure.error)))
         if self._causes and all(cause.reason == IdentityMismatch.reason for cause in self._causes.values()):
             advice = (
                 "none of the endpoints leads to this client's cluster any more; for another cluster make another client"
@@ -280,6 +282,11 @@ class RetryState:
         if self._core.routes.table is not None:
             return set()
         return {endpoint for endpoint, cause in self._causes.items() if cause.reason == Unauthenticated.reason}
+
+    def _has_only_redis_ports(self) -> bool:
+        """Returns whether every endpoint of the client has replied in the Redis protocol, so that no retry can help."""
+        causes = self._causes
+        return all(each in causes and REDIS_PORT in causes[each].message for each in self._core.options.endpoints)
 
     def _cause_of(self, failure: CallFailure) -> RaftCacheError:
         """Returns the error to report for `failure`. If the attempt had too little time to connect, that is the

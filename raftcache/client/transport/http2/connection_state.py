@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Final, assert_never
 
-from raftcache.client.flows.failure import never_sent, response_lost, stream_refused
+from raftcache.client.flows.failure import REDIS_PORT, never_sent, response_lost, stream_refused
 from raftcache.client.model.options import PING_AFTER_SECONDS, PING_TIMEOUT_SECONDS
 from raftcache.client.transport.http2.exchange import STREAM_WINDOW, Exchange, request_shape
 from raftcache.clock import NS_PER_SECOND, Clock
@@ -147,6 +147,9 @@ class ConnectionState:
         """Processes bytes from the node, and completes the calls whose responses they contain."""
         if not self.http2.settings_received and data.startswith(b"HTTP/"):
             self.end("it speaks HTTP/1")
+            return
+        if not self.http2.settings_received and data.startswith((b"-ERR ", b"-NOAUTH ", b"-DENIED ")):
+            self.end(REDIS_PORT)
             return
         self.last_received_ns = now_ns = self._clock.monotonic_ns()
         self.ping_deadline_ns, self._unconfirmed_bytes = None, 0
