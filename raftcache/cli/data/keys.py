@@ -12,13 +12,12 @@ import functools
 import math
 import sys
 from collections.abc import Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from raftcache.cli.toolkit.connect import complete_key, open_client
+from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
 from raftcache.cli.toolkit.exits import CliError, ExitCode
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.integers import parse_int64, parse_uint64
@@ -45,7 +44,6 @@ from raftcache.cli.toolkit.output import (
     write_value,
 )
 from raftcache.cli.toolkit.ttl_options import parse_ttl, ttl_options
-from raftcache.errors import RaftCacheError
 
 if TYPE_CHECKING:
     from raftcache.client import CasResult, Client, Entry, PutResult
@@ -57,10 +55,6 @@ Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
 SHOWN_BYTES_MAX = 200
 """The most bytes of a value that an error message shows."""
-HINT_SECONDS = 1.0
-"""The timeout of the extra request that `raftcache get` sends after a miss, to learn whether the cluster has Redis
-database 0.
-"""
 
 
 def consistency_option(function: Decorated) -> Decorated:
@@ -209,21 +203,7 @@ def get(
             elif entry is not None:
                 write_value(entry.value)
     if missing:
-        error = keys_not_found(missing)
-        if target.namespace in ("", "default") and _has_redis_database(target):
-            error.hint = "the keys of Redis clients are in other namespaces: --namespace redis-0 reads database 0"
-        raise error
-
-
-def _has_redis_database(target: Target) -> bool:
-    """Returns whether the cluster has Redis database 0 and the user has some right in it. It returns False if the
-    request fails.
-    """
-    try:
-        with open_client(replace(target, namespace="redis-0")) as client:
-            return client.shard_map(timeout=HINT_SECONDS).namespace_found
-    except (CliError, RaftCacheError):
-        return False
+        raise keys_not_found(missing, redis_hint(target))
 
 
 def _print_entry_json(key: bytes, entry: "Entry | None", consistency: "Consistency") -> None:
@@ -236,9 +216,9 @@ def _print_entry_json(key: bytes, entry: "Entry | None", consistency: "Consisten
     write_json("entry", document)
 
 
-def keys_not_found(keys: list[bytes]) -> CliError:
+def keys_not_found(keys: list[bytes], hint: str = "") -> CliError:
     """Returns the error (exit code 3) that says that these keys do not exist."""
-    return CliError(f"there is no key {', '.join(printable(key) for key in keys)}", code=ExitCode.NOT_FOUND)
+    return CliError(f"there is no key {', '.join(printable(key) for key in keys)}", code=ExitCode.NOT_FOUND, hint=hint)
 
 
 # --- Writing ------------------------------------------------------------------------------------------------------
@@ -389,7 +369,7 @@ def delete(
             elif result.deleted:
                 click.echo(f"deleted (shard {result.shard}, revision {result.revision})")
     if missing and not ignore_missing:
-        raise keys_not_found(missing)
+        raise keys_not_found(missing, redis_hint(target))
     if missing and output != JSON:
         note(keys_not_found(missing).message)
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcache.cli.data.keys import consistency_option, entry_document, printable_value
-from raftcache.cli.toolkit.connect import complete_key, open_client
+from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
 from raftcache.cli.toolkit.output import JSON, note, output_option, printable, write_json
@@ -63,13 +63,16 @@ def scan(
         raise click.UsageError("give either a prefix, or --from and --to")
     with translate_errors(writes=False), open_client(target, consistency) as client:
         if only_count:
-            _print_count(client.count(prefix=prefix, start=start, end=end), output)
-            return
-        # One more than wanted tells whether there are more.
-        entries = client.scan(
-            prefix=prefix, start=start, end=end, limit=limit + 1 if limit else None, keys_only=keys_only
-        )
-        _print_entries(entries, limit, keys_only, output)
+            found = client.count(prefix=prefix, start=start, end=end)
+            _print_count(found, output)
+        else:
+            # One more than wanted tells whether there are more.
+            entries = client.scan(
+                prefix=prefix, start=start, end=end, limit=limit + 1 if limit else None, keys_only=keys_only
+            )
+            found = _print_entries(entries, limit, keys_only, output)
+    if not found and (hint := redis_hint(target)):
+        note(hint)
 
 
 def _one_prefix(words: tuple[str, ...], prefix: bytes | None) -> bytes | None:
@@ -89,9 +92,9 @@ def _print_count(count: int, output: str) -> None:
         click.echo(str(count))
 
 
-def _print_entries(entries: "Iterable[Entry]", limit: int, keys_only: bool, output: str) -> None:
+def _print_entries(entries: "Iterable[Entry]", limit: int, keys_only: bool, output: str) -> int:
     """Prints up to `limit` entries (all if it is 0) as they arrive, because they may not fit into memory. It also says
-    whether there are more.
+    whether there are more. Returns how many it has printed.
     """
     shown, more = 0, False
     if output == JSON:
@@ -116,3 +119,4 @@ def _print_entries(entries: "Iterable[Entry]", limit: int, keys_only: bool, outp
         note(f"there are more than {limit}; --limit 0 shows all")
     elif not shown:
         note("no keys")
+    return shown

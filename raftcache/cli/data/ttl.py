@@ -6,7 +6,7 @@ from datetime import datetime
 import click
 
 from raftcache.cli.data.keys import keys_not_found
-from raftcache.cli.toolkit.connect import complete_key, open_client
+from raftcache.cli.toolkit.connect import complete_key, open_client, redis_hint
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import (
     Target,
@@ -44,7 +44,7 @@ def ttl(words: tuple[str, ...], key_b64: bytes | None, target: Target, output: s
     elif seconds is not None:
         click.echo("never" if seconds == math.inf else f"{seconds:.3f}")
     if seconds is None:
-        raise keys_not_found([key])
+        raise keys_not_found([key], redis_hint(target))
 
 
 @click.command(cls=TextCommand)
@@ -101,4 +101,4 @@ def _touch(key: bytes, new: float | datetime, target: Target, output: str, *, sl
     elif found:
         click.echo("ok")
     if not found:
-        raise keys_not_found([key])
+        raise keys_not_found([key], redis_hint(target))

@@ -23,6 +23,8 @@ CONNECT_SECONDS = 1.0
 COMPLETION_SECONDS = 1.0
 """Timeout of the scan that completes a key when the user presses TAB."""
 COMPLETIONS_MAX = 50
+HINT_SECONDS = 1.0
+"""Timeout of the extra request by which a command that has found no key learns whether Redis database 0 exists."""
 
 shell_clients: "dict[tuple[Target, Consistency], Client] | None" = None
 """The open clients that `raftcache shell` reuses between commands, to save connecting and opening a session each time.
@@ -69,6 +71,20 @@ def open_client(target: Target, consistency: "Consistency" = "linearizable") -> 
         return client
     shell_clients[target, consistency] = client
     return nullcontext(client)
+
+
+def redis_hint(target: Target) -> str:
+    """Returns the hint for a command that has found no key in the default namespace of a cluster with Redis database 0.
+    It is empty in other namespaces, if the user has no right in that database, and if the request fails.
+    """
+    if target.namespace not in ("", "default"):
+        return ""
+    try:
+        with open_client(replace(target, namespace="redis-0")) as client:
+            found = client.shard_map(timeout=HINT_SECONDS).namespace_found
+    except (CliError, RaftCacheError):
+        return ""
+    return "the keys of Redis clients are in other namespaces: --namespace redis-0 reads database 0" if found else ""
 
 
 def close_shell_clients() -> None:
