@@ -268,7 +268,8 @@ class Gateway:
         otherwise that of a batch.
         """
         error: type[InvalidRequest] = BatchTooLarge
-        setting, bytes_max, advice = "batch_bytes_max", self.settings.batch_bytes_max, "split it"
+        setting, bytes_max = "batch_bytes_max", self.settings.batch_bytes_max
+        advice = "split it. If a single value is this large, raise limits.value_bytes_max on every node"
         takes = _request_field_names(method)
         if "value" in takes:
             error = ValueTooLarge

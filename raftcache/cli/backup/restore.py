@@ -3,6 +3,7 @@
 Rules of this file:
 - The whole backup is verified before anything is sent to the cluster.
 - The users go first, with the call that begins the restore. `raftcache.auth.restore` has the rules.
+- The largest record goes before all others, so that a cluster whose limits are too low refuses the restore at once.
 - Namespaces get their limits last. A shard's share of a quota follows its usage, so the shard would evict keys while it
   is filled.
 - A namespace keeps its kind, and a pinned one its slot, under which its fencing tokens and pages are stored.
@@ -12,7 +13,8 @@ Rules of this file:
   refused.
 """
 
-from collections.abc import Iterator
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
@@ -20,10 +22,13 @@ from raftcache.admin.v1 import admin_pb2
 from raftcache.auth.table import AuthTable
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import TOO_LARGE, larger_values_hint
 from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import note
 from raftcache.cli.toolkit.progress import TransferProgress
-from raftcache.errors import PermissionDenied, Unauthenticated
+from raftcache.config.quantities import MIB
+from raftcache.config.settings import VALUE_BYTES_CEILING
+from raftcache.errors import PermissionDenied, Unauthenticated, ValueTooLarge
 from raftcache.statemachine.model.collection_records import GARBAGE, PAGES, garbage_of_root, pages_ever_of
 from raftcache.statemachine.model.layout import decode_record, namespace_of
 from raftcache.statemachine.model.lease_records import FENCES
@@ -42,8 +47,11 @@ RENAMED_SETTINGS = {"ops.moves-max": "jobs.moves-max", "ops.bytes-per-second": "
 """The current name of each cluster setting that a backup of release 0.3.0 holds under another one."""
 
 
-def verify_backup(archive: BackupArchive) -> BackupManifest:
-    """Reads a whole backup, checks its checksums and hashes, and returns its manifest.
+def verify_backup(
+    archive: BackupArchive, on_block: Callable[[BackupManifest, BackupShardHeader, Columns], None] | None = None
+) -> BackupManifest:
+    """Reads a whole backup, checks its checksums and hashes, and returns its manifest. Several threads pass each block
+    of records to `on_block`.
 
     Raises: `Corruption`, `UnsupportedVersion`, `ArchiveError`; `CliError` if the backup is unfinished.
     """
@@ -55,7 +63,9 @@ def verify_backup(archive: BackupArchive) -> BackupManifest:
     progress = TransferProgress(f"verifying {archive.name}", manifest.records)
 
     def verify(shard: SavedShard) -> None:
-        for keys, _ in archive.read_shard(shard):
+        for keys, records in archive.read_shard(shard):
+            if on_block is not None:
+                on_block(manifest, shard.head, (keys, records))
             progress.advance(records=len(keys))
 
     progress.run([partial(verify, shard) for shard in manifest.shards.values()], threads=THREADS)
@@ -75,7 +85,8 @@ def restore_backup(
     """
     with AdminClient(target) as admin, _explain_refusals():
         cluster = admin.cluster().cluster
-        manifest = verify_backup(archive)
+        largest = _LargestRecord()
+        manifest = verify_backup(archive, largest.consider)
         revision = max([shard.head.revision for shard in manifest.shards.values()], default=0)
         saved = archive.read_auth(manifest)
         auth = saved if with_users else AuthTable(enabled=saved.enabled)
@@ -102,12 +113,53 @@ def restore_backup(
             note("an earlier run has written all keys; none is written again")
         else:
             _create_namespaces(admin, manifest)
-            progress.run([partial(load, shard) for shard in manifest.shards.values()], threads=THREADS)
+            with largest.explaining_limits():
+                if largest.request is not None:
+                    admin.call_with_retries("RestoreKeys", largest.request, admin_pb2.RestoreKeysResponse)
+                progress.run([partial(load, shard) for shard in manifest.shards.values()], threads=THREADS)
             _restore_settings(admin, manifest)
         admin.call_with_retries(
             "FinishRestore", admin_pb2.FinishRestoreRequest(backup=manifest.id), admin_pb2.FinishRestoreResponse
         )
     return cluster, begun
+
+
+class _LargestRecord:
+    """Finds the largest record among those of a backup that a restore writes."""
+
+    def __init__(self) -> None:
+        self.request: admin_pb2.RestoreKeysRequest | None = None
+        """The request that writes only the largest record so far."""
+        self._record_bytes = 0
+        self._lock = threading.Lock()
+
+    def consider(self, manifest: BackupManifest, head: BackupShardHeader, columns: Columns) -> None:
+        """Looks for a larger record in one block of a backup. It may be called from several threads."""
+        with self._lock:
+            for key, record in zip(*columns, strict=True):
+                if len(record) > self._record_bytes:
+                    for request in restore_requests(manifest, head, ([key], [record])):
+                        self.request, self._record_bytes = request, len(record)
+
+    @contextmanager
+    def explaining_limits(self) -> Iterator[None]:
+        """Turns the refusal of a value that is too large into a `CliError` with the limit that the backup needs."""
+        try:
+            yield
+        except TOO_LARGE as error:
+            assert self.request is not None, "a record was sent"
+            # A smaller record may have a slightly larger value, which the node then reports.
+            refused = int(error.metadata.get("actual", 0)) if isinstance(error, ValueTooLarge) else 0
+            size = max(len(self.request.keys[0].value), refused)
+            hint = larger_values_hint(min(size, VALUE_BYTES_CEILING))
+            if size > VALUE_BYTES_CEILING:
+                # Only a page of a collection, which holds several values, can be this large.
+                hint += f"\nalso set limits.batch_bytes_max to {size // MIB + 2}MiB"
+            raise CliError(
+                f"the backup has a value of {size} bytes, more than this cluster's limits.value_bytes_max allows",
+                code=ExitCode.USAGE,
+                hint=f"{hint}\nthe cluster refuses clients until the restore is complete",
+            ) from error
 
 
 @contextmanager

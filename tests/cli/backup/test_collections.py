@@ -89,3 +89,24 @@ def test_collections_survive_an_interrupted_restore(
     assert 3 == sum(machine.key_count for machine in states)
     wire.call([b"DEL", b"kept", b"long" * 200])
     new.until(lambda: not any(machine.keys_in(PAGES) for machine in states))
+
+
+@pytest.mark.interpreted
+def test_a_value_beyond_the_limit_stops_a_restore_before_any_key(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error names the size of the largest value, and the setting that admits it."""
+    old = RedisServers(1, shards=1)
+    old.connect(old.nodes[1]).pipeline("SET a 1", [b"SET", b"m", bytes(3000)], [b"SET", b"z", bytes(5000)])
+    (machine,) = machines(old, 1)
+    machine.flush()
+    archive = BackupArchive(str(tmp_path), "one")
+    archive.save_states([machine.table.records.stored], cluster=1, settings={}, auth=AuthTable(), now_ms=0)
+    new = RedisServers(1, shards=1)
+    node = new.nodes[1].administration.backups._node
+    monkeypatch.setattr(node, "env", replace(node.env, limits=SMALL[0]))
+    requests: list[Any] = []
+    serve_admin_calls(new, monkeypatch, requests.append)
+    said = run("backup", "restore", str(tmp_path)).stderr
+    assert ("a value of 5000 bytes" in said, "--set limits.value_bytes_max=1MiB" in said) == (True, True), said
+    assert [b"z"] == [key.key for each in requests if each.DESCRIPTOR.name == "RestoreKeysRequest" for key in each.keys]
