@@ -9,6 +9,7 @@
 - `lines`: the format of the lines.
 - `collection_writer`: writes collections so that no client sees a part of one.
 - `collection_reader`: reads collections in parts, from the cluster or from Redis.
+- `databases`: finds and creates the namespaces of Redis databases.
 - `namespace_commands`: runs Redis commands in a namespace, through the admin service.
 - `parts`: a part of a collection, which is what readers and writers exchange.
 

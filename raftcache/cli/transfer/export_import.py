@@ -1,11 +1,13 @@
 """`raftcache export` and `raftcache import`: the keys of one namespace as JSON lines, in the format of `lines`."""
 
+import re
 from functools import partial
+from itertools import chain
 from typing import IO
 
 import click
 
-from raftcache.cli.toolkit.connect import open_client
+from raftcache.cli.toolkit.connect import open_client, redis_hint
 from raftcache.cli.toolkit.exits import CliError
 from raftcache.cli.toolkit.failures import translate_errors
 from raftcache.cli.toolkit.options import Target, keys_options, text_bytes
@@ -17,6 +19,8 @@ from raftcache.clock import SystemClock
 LINE_BYTES_MAX = 256 << 20
 """The longest line that is read. It fits the largest element with every byte escaped as six."""
 CHANGED_SHOWN = 20
+_REDIS_FILE = re.compile(rb"REDIS\d{4}|VALKEY\d{3}|\*\d+\r\n")
+"""The beginning of an RDB file, or of an append-only file, of Redis or Valkey."""
 
 
 @click.command()
@@ -44,6 +48,8 @@ def export(prefix: bytes | None, target: Target) -> None:
             click.echo(encode_line(changed.check(line)))
     leased = exporter.leased
     note(f"exported {plural(exporter.exported, 'key')}" + (f"; left out {leased:,} with a lease" if leased else ""))
+    if not exporter.exported and (hint := redis_hint(target)):
+        note(hint)
     changed.raise_if_any()
 
 
@@ -56,13 +62,15 @@ def import_keys(source: str, resume: str, target: Target, output: str) -> None:
     """Read keys from JSON lines or Redis.
 
     Takes what `raftcache export` writes, from FILE or standard input, and overwrites keys that exist. Lines that have expired are
-    skipped. It is not atomic, and may be repeated. Here --timeout is the time for each request.
+    skipped. It is not atomic, and may be repeated. Here --timeout is the time for each request. The file names no namespace:
+    for Redis clients, give --namespace redis-N, which is created if it is missing.
 
     From redis[s]://[USER@]HOST[:PORT][/N] it copies the keys of database N with their TTLs, by default to the namespace
     redis-N, where Redis clients find them. It asks for the password of USER, unless that is in REDISCLI_AUTH. This needs the extra `redis`.
 
     \b
     raftcache import keys.jsonl
+    raftcache import keys.jsonl --namespace redis-0
     raftcache import redis://localhost:6379/0
     zcat users.jsonl.gz | raftcache import --namespace sessions
     echo '{"key": "greeting", "value": "hello"}' | raftcache import --namespace staging
@@ -86,21 +94,32 @@ def _import_lines(file: IO[bytes], target: Target, output: str) -> None:
     Raises: `CliError` that names the first line or key that fails.
     """
     from raftcache.cli.toolkit.admin_client import AdminClient
+    from raftcache.cli.transfer.databases import create_missing_database, has_databases, is_database
     from raftcache.cli.transfer.importer import ClusterClock, Importer
     from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 
     changed = _ChangedCollections()
-    lines = iter(partial(file.readline, LINE_BYTES_MAX), b"")
+    first = file.readline(LINE_BYTES_MAX)
+    if _REDIS_FILE.match(first):
+        raise CliError(
+            "this is an RDB or append-only file of Redis, which raftcache cannot read; nothing is imported",
+            hint="load it into a Redis, as with `redis-server --port 6390 --dir . --dbfilename dump.rdb`\n"
+            "then run `raftcache import redis://localhost:6390/0`",
+        )
+    lines = chain([first], iter(partial(file.readline, LINE_BYTES_MAX), b"")) if first else ()
+    namespace = target.namespace or "default"
     with translate_errors(writes=True), open_client(target) as client, AdminClient(target) as admin:
+        create_missing_database(admin, namespace)
         importer = Importer(client, NamespaceCommands(admin, target.namespace), ClusterClock(client))
         importer.run(None if line.isspace() else changed.check(parse_line(line)) for line in lines)
+        if not is_database(namespace) and (importer.collections or (not target.namespace and has_databases(admin))):
+            note("Redis clients see only the namespaces redis-N: for database 0, import with --namespace redis-0")
     imported, expired = importer.imported, importer.expired
     if output == JSON:
-        write_json("import", {"imported": str(imported), "expired": str(expired)})
+        write_json("import", {"imported": str(imported), "expired": str(expired), "namespace": namespace})
     else:
-        click.echo(
-            f"imported {plural(imported, 'key')}" + (f"; skipped {plural(expired, 'expired key')}" if expired else "")
-        )
+        skipped = f"; skipped {plural(expired, 'expired key')}" if expired else ""
+        click.echo(f"imported {plural(imported, 'key')} into namespace {namespace}{skipped}")
     changed.raise_if_any()
 
 

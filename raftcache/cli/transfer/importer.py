@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from functools import cache
 from typing import NoReturn
 
-from raftcache.cli.toolkit.exits import CliError
-from raftcache.cli.toolkit.failures import to_cli_error
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.failures import TOO_LARGE, larger_values_hint, to_cli_error
 from raftcache.cli.toolkit.output import printable
 from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
 from raftcache.cli.transfer.lines import KeyLine
@@ -74,6 +74,8 @@ class Importer:
         self._puts: dict[int, Operation[PutResult]] = {}
         """The plain values that are not sent yet, by line number."""
         self._put_count = self._batch_bytes = 0
+        self._value_bytes: dict[int, int] = {}
+        """The size of each plain value that is not sent yet, by line number."""
         self._batch_keys: set[bytes] = set()
         """The keys that were seen since everything was last sent.
         Lines of the same key must not overtake each other.
@@ -89,6 +91,11 @@ class Importer:
     def imported(self) -> int:
         """The number of keys that are written."""
         return self._put_count + self._collections.written
+
+    @property
+    def collections(self) -> int:
+        """The number of collections among the keys that are written."""
+        return self._collections.written
 
     def run(self, lines: Iterable[KeyLine | None]) -> None:
         """Imports `lines`, among which None stands for a blank line. Iterating may raise `ValueError` for a bad line.
@@ -141,6 +148,7 @@ class Importer:
         forever = None if line.has_default_ttl else math.inf
         ttl = forever if at_ms is None else datetime.fromtimestamp(at_ms / 1000, UTC)
         self._puts[number] = put(line.key, content, ttl=ttl)
+        self._value_bytes[number] = len(content)
         self._batch_bytes += len(line.key) + len(content)
 
     def _check_order(self, part: CollectionPart | None) -> None:
@@ -162,9 +170,16 @@ class Importer:
     def _flush(self) -> None:
         """Sends the buffered plain values and small collections. Raises: `CliError` for the first that fails."""
         puts, self._puts, self._batch_keys, self._batch_bytes = self._puts, {}, set(), 0
+        sizes, self._value_bytes = self._value_bytes, {}
         outcomes = self._client.batch(list(puts.values()))
         self._collections.flush()
         for number, outcome in zip(puts, outcomes, strict=True):
+            if isinstance(outcome, TOO_LARGE):
+                raise CliError(
+                    f"line {number}: the value has {sizes[number]} bytes, more than limits.value_bytes_max allows",
+                    code=ExitCode.USAGE,
+                    hint=f"{larger_values_hint(sizes[number])}\n{_PARTLY_IMPORTED}",
+                )
             if isinstance(outcome, RaftCacheError):
                 code = to_cli_error(outcome, writes=True).code
                 raise CliError(f"line {number}: {outcome.message}", code=code, hint=_PARTLY_IMPORTED)

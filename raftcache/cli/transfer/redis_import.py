@@ -16,7 +16,6 @@ from dataclasses import asdict, dataclass, replace
 
 import click
 
-from raftcache.admin.v1 import admin_pb2
 from raftcache.cli.toolkit.admin_client import AdminClient
 from raftcache.cli.toolkit.connect import open_client
 from raftcache.cli.toolkit.exits import CliError, ExitCode
@@ -25,6 +24,7 @@ from raftcache.cli.toolkit.options import Target
 from raftcache.cli.toolkit.output import JSON, note, plural, write_json
 from raftcache.cli.transfer.collection_reader import UnreadableKey, first_read, read_parts, whole_collection
 from raftcache.cli.transfer.collection_writer import CollectionTtl, CollectionWriter
+from raftcache.cli.transfer.databases import create_missing_database
 from raftcache.cli.transfer.namespace_commands import NamespaceCommands
 from raftcache.cli.transfer.parts import COLLECTION_TYPES, CollectionPart
 from raftcache.cli.transfer.redis_source import NO_TTL, RedisSource, open_source
@@ -32,7 +32,7 @@ from raftcache.client.model.ops import Operation, put
 from raftcache.client.model.results import PutResult
 from raftcache.client.sync_client import Client
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND, SystemClock
-from raftcache.errors import InvalidRequest, NamespaceNotFound, PermissionDenied, RaftCacheError
+from raftcache.errors import InvalidRequest, PermissionDenied, RaftCacheError
 from raftcache.statemachine.model.ttl import TTL_MS_MAX
 
 PAGE_KEYS = 250
@@ -61,7 +61,7 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
     Raises: `CliError`, also if some keys were refused or evicted, or if a collection changed while it was read.
     """
     with translate_errors(writes=True), open_source(url, target.timeout) as source:
-        info, named = source.info(), bool(target.namespace)
+        info = source.info()
         target = replace(target, namespace=target.namespace or f"redis-{source.database}")
         checksum = zlib.crc32(f"{info.get('run_id')} {source.database} {target.namespace}".encode())
         token_prefix = f"{checksum:08x}-"
@@ -77,42 +77,26 @@ def import_redis(url: str, resume: str, target: Target, output: str) -> None:
         if source.is_cluster_node(info):
             others = {}
             note("this is one node of a Redis Cluster: import from each of its masters")
-        evicted_before = _eviction_count(target, create=not named)
         with open_client(target) as client, AdminClient(target) as admin:
+            create_missing_database(admin, target.namespace)
+            evicted_before = _eviction_count(target)
             copy = _RedisCopier(source, client, NamespaceCommands(admin, target.namespace))
             counts = copy.run(token_prefix, resume.removeprefix(token_prefix) or "0")
         _note_differences(copy, source, others)
-        _report_result(counts, others, target.namespace, _eviction_count(target, create=False) - evicted_before, output)
+        _report_result(counts, others, target.namespace, _eviction_count(target) - evicted_before, output)
         if copy.changed:
             message = f"{plural(copy.changed, 'collection')} may lack or repeat elements"
             raise CliError(message, hint="all other keys are right; stop the writers, and import again")
 
 
-def _eviction_count(target: Target, *, create: bool) -> int:
+def _eviction_count(target: Target) -> int:
     """Returns how many keys the target's namespace has evicted so far, plus one if it is over its quota and about to
-    evict. With `create`, a missing namespace is created. It returns 0 to a user who may not see the statistics.
+    evict. It returns 0 to a user who may not see the statistics.
     """
-    name = target.namespace
     with AdminClient(target) as admin:
-        try:
-            (found,) = admin.namespaces(name)
-            keys_max, bytes_max = found.settings.keys_max, found.settings.bytes_max
-            return found.evictions + (0 < keys_max < found.keys or 0 < bytes_max < found.used_bytes)
-        except NamespaceNotFound:
-            if not create:
-                raise
-        try:
-            admin.create_namespace(name, admin_pb2.NamespaceSettings())
-        except PermissionDenied as error:
-            raise CliError(
-                f"namespace {name} does not exist yet, and {error.message}",
-                code=ExitCode.PERMISSION,
-                hint=f"have an operator run `raftcache namespace create {name}`, or write a first key to it with a Redis client",
-            ) from error
-    note(
-        f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --max-bytes SIZE --evict s3fifo"
-    )
-    return 0
+        (found,) = admin.namespaces(target.namespace)
+    keys_max, bytes_max = found.settings.keys_max, found.settings.bytes_max
+    return found.evictions + (0 < keys_max < found.keys or 0 < bytes_max < found.used_bytes)
 
 
 def _note_differences(copy: "_RedisCopier", source: RedisSource, others: dict[int, int] | None) -> None:

@@ -293,3 +293,35 @@ def test_replacing_a_namespace_may_be_repeated_and_overwrites_none() -> None:
         listed.with_replaced("a", replacement="b", old_name="c")
     with pytest.raises(InvalidRequest):
         listed.with_replaced("default", replacement="b", old_name="old")
+
+
+def output_of(endpoints: str, *words: str, stdin: str | bytes = "") -> str:
+    """Returns the standard output and standard error of a command."""
+    return CliRunner().invoke(main, [*words, "--endpoints", endpoints, "--timeout", "60s"], stdin).output
+
+
+def test_commands_in_the_default_namespace_point_to_the_redis_databases(endpoints: str) -> None:
+    """An import creates a Redis database, names its namespace, and warns if Redis clients will not see its keys."""
+    plain, hash_ = '{"key": "k", "value": "v"}', '{"key": "h", "type": "hash", "elements": [["f", "v"]]}'
+    assert "imported 1 key into namespace default\n" == output_of(endpoints, "import", stdin=plain)
+    assert "Redis clients see only" in output_of(endpoints, "import", stdin=hash_)
+    assert "redis-0" not in output_of(endpoints, "scan", "absent")
+    said = output_of(endpoints, "import", "--namespace", "redis-0", stdin=hash_)
+    assert ("imported 1 key into namespace redis-0" in said, "see only" in said) == (True, False)
+    assert "Redis clients see only" in output_of(endpoints, "import", stdin=plain)
+    assert "there is no namespace" in output_of(endpoints, "import", "--namespace", "redis-16", stdin=plain)
+    for command in ("get", "ttl", "scan", "scan --count", "export --prefix"):
+        assert "--namespace redis-0" in output_of(endpoints, *command.split(), "absent"), command
+    assert "redis-0" not in output_of(endpoints, "scan") + output_of(endpoints, "export")
+
+
+@pytest.mark.parametrize("mebibytes", [2, 5])
+def test_an_import_names_the_limit_that_a_large_value_needs(space: Space, mebibytes: int) -> None:
+    """That holds also for a value that exceeds the limit on a whole request."""
+    line = json.dumps({"key": "large", "value": "v" * (mebibytes << 20)})
+    assert f"--set limits.value_bytes_max={mebibytes}MiB" in space.cli("import", code=ExitCode.USAGE, stdin=line)
+
+
+def test_an_rdb_file_is_recognised() -> None:
+    """The error says how to import its keys, and needs no cluster."""
+    assert "raftcache import redis://" in output_of("127.0.0.1:1", "import", stdin=b"REDIS0010\xfa\tredis-ver")

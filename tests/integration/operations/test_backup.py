@@ -190,7 +190,9 @@ def test_export_and_import_keep_bytes_and_ttls(old: Cluster) -> None:
         )
         lines = command(old, "export", "--prefix", "x:") + '\n{"key": "y", "value": "1"}\n'
         lines += json.dumps({"key": "z", "value": "", "expire_at_ms": 10**12})
-        assert "imported 3 keys; skipped 1" in command(old, "import", "--namespace", "copy", stdin=lines)
+        assert "imported 3 keys into namespace copy; skipped 1" in command(
+            old, "import", "--namespace", "copy", stdin=lines
+        )
         found = [(entry.key, entry.value, round(entry.ttl / 3600, 0)) for entry in copy.scan()]
     assert [("x:é".encode(), b"", 3), (b"x:\xff", b"\xfe\n", math.inf), (b"y", b"1", 1)] == found
 
@@ -205,7 +207,9 @@ def test_the_cluster_decides_which_imported_lines_have_expired(old: Cluster, mon
     lines = "\n".join(json.dumps({"key": key, "value": "new", "expire_at_ms": at}) for key, at in times_ms.items())
     with client(old, "ahead") as rc:
         rc.put("expired", b"kept")
-        assert "imported 1 key; skipped 1" in command(old, "import", "--namespace", "ahead", stdin=lines)
+        assert "imported 1 key into namespace ahead; skipped 1" in command(
+            old, "import", "--namespace", "ahead", stdin=lines
+        )
         assert [(b"alive", b"new"), (b"expired", b"kept")] == [(entry.key, entry.value) for entry in rc.scan()]
 
 

@@ -1,0 +1,46 @@
+"""Finds and creates the namespaces that Redis clients know as their databases."""
+
+import re
+
+from raftcache.admin.v1 import admin_pb2
+from raftcache.cli.toolkit.admin_client import AdminClient
+from raftcache.cli.toolkit.exits import CliError, ExitCode
+from raftcache.cli.toolkit.output import note
+from raftcache.errors import NamespaceNotFound, PermissionDenied, RaftCacheError
+
+
+def is_database(namespace: str) -> bool:
+    """Returns whether `namespace` is the name of one of the 16 Redis databases."""
+    return re.fullmatch(r"redis-([0-9]|1[0-5])", namespace) is not None
+
+
+def has_databases(admin: AdminClient) -> bool:
+    """Returns whether the cluster has a Redis database that the user may see. It returns False if the request fails."""
+    try:
+        listed = admin.read("ListNamespaces", admin_pb2.ListNamespacesRequest(), admin_pb2.ListNamespacesResponse)
+    except (CliError, RaftCacheError):
+        return False
+    return any(is_database(each.name) for each in listed.namespaces)
+
+
+def create_missing_database(admin: AdminClient, name: str) -> None:
+    """Creates the namespace `name` without a limit, if it is a Redis database that does not exist yet.
+
+    Raises: `CliError` if the user may not create it; `RaftCacheError`.
+    """
+    if not is_database(name):
+        return
+    try:
+        admin.namespaces(name)
+    except NamespaceNotFound:
+        try:
+            admin.create_namespace(name, admin_pb2.NamespaceSettings())
+        except PermissionDenied as error:
+            raise CliError(
+                f"namespace {name} does not exist yet, and {error.message}",
+                code=ExitCode.PERMISSION,
+                hint=f"have an operator run `raftcache namespace create {name}`, or write a first key to it with a Redis client",
+            ) from error
+        note(
+            f"created namespace {name} without a limit; for a cache: raftcache namespace set {name} --max-bytes SIZE --evict s3fifo"
+        )
