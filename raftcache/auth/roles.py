@@ -14,7 +14,8 @@ NAME_LENGTH_MAX: Final = 128
 """The most characters in the name of a user or role. It is enough for an email address."""
 PREFIX_BYTES_MAX: Final = 448
 """The maximum length of the key prefix or channel prefix of a grant. Scans order keys only by this many leading bytes,
-so the keys with a longer prefix would not be contiguous in a scan.
+so the keys with a longer prefix would not be contiguous in a scan. It equals `PLAIN_KEY_BYTES_MAX` of the state
+machine, which this package may not import.
 """
 GRANTS_MAX: Final = 256
 """The most grants on keys that one role may have, and also the most grants on channels."""
@@ -108,13 +109,16 @@ class Role:
             tuple(privilege for privilege in self.privileges if privilege not in other.privileges),
         )
 
-    def check(self) -> None:
-        """Raises `InvalidRequest`, with advice, unless an administrator may define a role with these rights."""
+    def check(self, *, existing: "Role | None" = None) -> None:
+        """Raises `InvalidRequest`, with advice, unless an administrator may define a role with these rights. Grants
+        that `existing` has too may exceed `PREFIX_BYTES_MAX`, as those from an older backup can.
+        """
         if max(len(self.keys), len(self.channels)) > GRANTS_MAX:
             raise InvalidRequest(f"a role has at most {GRANTS_MAX} grants on keys, and as many on channels: split it")
         if Privilege.ADMIN in self.privileges:
             raise InvalidRequest("only the built-in role admin has the privilege admin: give the user that role")
-        if any(len(grant.prefix) > PREFIX_BYTES_MAX for grant in self.keys + self.channels):
+        new = self if existing is None else self.minus(existing)
+        if any(len(grant.prefix) > PREFIX_BYTES_MAX for grant in new.keys + new.channels):
             raise InvalidRequest(f"a prefix has at most {PREFIX_BYTES_MAX} bytes", metadata={"field": "prefix"})
         if any(grant.access is Access.ADMIN for grant in self.channels):
             raise InvalidRequest("a channel can be subscribed to or published to, but not administered")

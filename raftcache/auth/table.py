@@ -189,7 +189,7 @@ class AuthTable:
         """
         check_name("role", name)
         _refuse_builtin(name)
-        role.check()
+        role.check(existing=self.roles.get(name))
         return self._changed(replace(self, roles=self.roles | {name: role}))
 
     def without_role(self, name: str) -> "AuthTable":

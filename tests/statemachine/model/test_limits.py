@@ -2,6 +2,7 @@
 
 import pytest
 
+from raftcache import config
 from raftcache.errors import BatchTooLarge, ConfigError, CrossSlot, InvalidRequest, KeyTooLong, ValueTooLarge
 from raftcache.ids import Slot
 from raftcache.statemachine.model.layout import DEFAULT_PREFIX, RECORD_KEY_BYTES_MAX
@@ -218,4 +219,4 @@ def test_limits_above_their_ceiling_are_refused() -> None:
 def test_the_longest_key_fits_the_records() -> None:
     """The record prefix plus the longest stored key is below LMDB's maximum key length."""
     assert len(DEFAULT_PREFIX) + len(stored_key(bytes(KEY_BYTES_CEILING))) < RECORD_KEY_BYTES_MAX
-    assert CEILINGS.key_bytes_max == KEY_BYTES_CEILING
+    assert CEILINGS.key_bytes_max == KEY_BYTES_CEILING == config.KEY_BYTES_CEILING

@@ -58,7 +58,7 @@ def test_a_stored_key_lies_in_the_slot_of_its_key() -> None:
 
 def test_no_grant_divides_keys_that_are_scanned_out_of_order() -> None:
     """The position of a scan would otherwise reveal the hash of a key that its user may not read."""
-    assert PREFIX_BYTES_MAX <= PLAIN_KEY_BYTES_MAX
+    assert PREFIX_BYTES_MAX == PLAIN_KEY_BYTES_MAX
 
 
 def test_no_key_is_mistaken_for_another() -> None:

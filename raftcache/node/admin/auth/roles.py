@@ -43,7 +43,7 @@ class RoleAdmin:
         Raises: `PreconditionFailed` if a wider grant of the role would still include a revoked right.
         """
         grant.check()
-        revoke.check()
+        revoke.check(existing=revoke)
 
         def change(table: AuthTable) -> AuthTable:
             rest = table.role(name).minus(revoke)
