@@ -6,6 +6,7 @@ what does not fit to the next turn.
 """
 
 from raftcache.auth.login import Login
+from raftcache.errors import Overloaded
 from raftcache.gateway.gateway import Gateway
 from raftcache.gateway.listener import ClientLimiter, ClientListener
 from raftcache.gateway.redis.blocking.blocked_clients import BlockedClients
@@ -130,8 +131,15 @@ class RedisServer:
 
     async def run_commands(self, login: Login, namespace: str, commands: list[list[bytes]]) -> list[bytes]:
         """Runs Redis commands on the keys of any namespace with the rights of `login`, atomically within each slot.
-        Returns their replies in RESP2. Raises: `RaftCacheError`, as `run_detached` says.
+        Returns their replies in RESP2.
+
+        Raises: `Overloaded` if the node would refuse these commands at a Redis port; the errors of `run_detached`.
         """
+        gateway, limiter = self.env.gateway, self.env.limiter
+        if limiter.in_flight > limiter.limits.in_flight_max:
+            raise limiter.overloaded_error()
+        if gateway.in_flight.bytes > gateway.settings.in_flight_bytes_max:
+            raise Overloaded("requests in flight have reached limits.in_flight_bytes_max")
         client = RedisClient(self.services, self.dispatcher, self.table, NoSocket(login), 0, self._blocked.start)
         client.namespace = namespace
         return await run_detached(client, commands)

@@ -11,7 +11,9 @@ import asyncio
 import inspect
 import re
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Final
+from weakref import WeakValueDictionary
 
 from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
@@ -50,6 +52,8 @@ METHODS: Final[tuple[MethodDescriptor, ...]] = tuple(
 CALLS_AT_ONCE_MAX = 8
 """The maximum number of concurrent calls of one admin method. All may continue in the same event loop iteration, and
 each takes milliseconds."""
+USER_CALLS_AT_ONCE_MAX = CALLS_AT_ONCE_MAX // 2
+"""The maximum number of one user's concurrent calls of an admin method that users without a privilege may call."""
 REQUEST_BYTES_MAX = 64 << 10
 """The maximum size of every admin request except those of `_LARGE_METHODS`. Requests hold names, addresses and
 reasons, some of which are stored in the cluster metadata."""
@@ -60,7 +64,7 @@ class _AdminMethod:
     """The async callable that serves one gRPC admin method: it checks the caller's right, parses the request, runs the
     method's handler and serializes the response.
 
-    Calls beyond `CALLS_AT_ONCE_MAX` wait in the order of their arrival.
+    Calls beyond `CALLS_AT_ONCE_MAX` or `USER_CALLS_AT_ONCE_MAX` wait in the order of their arrival.
     """
 
     def __init__(self, gateway: Gateway, method: MethodDescriptor, run: Callable[..., Awaitable[Message]]) -> None:
@@ -72,6 +76,8 @@ class _AdminMethod:
         self._takes_caller = "caller" in inspect.signature(run).parameters
         self._auditor = CallAuditor(self._rule.audit, gateway.clock)
         self._call_slots = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
+        self._user_slots: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        """The semaphore of each user who has a call running or waiting, by name."""
 
     async def __call__(self, call: GrpcCall) -> bytes | ErrorStatus:
         """Serves one admin call, after checking that it is meant for this cluster, authorized and not too large.
@@ -85,9 +91,18 @@ class _AdminMethod:
                 raise InvalidRequest(
                     f"the request has {len(call.message)} bytes; at most {REQUEST_BYTES_MAX} are allowed"
                 )
-            return await self._respond(caller, call.message)
+            async with self._user_slot(caller):
+                return await self._respond(caller, call.message)
         except RaftCacheError as error:
             return error_status_of(error)
+
+    def _user_slot(self, caller: AdminCaller) -> AbstractAsyncContextManager[None]:
+        """Returns a context manager that waits until the caller's user has fewer than `USER_CALLS_AT_ONCE_MAX` calls of
+        this method. It never waits if the method needs a privilege, or while access control is off.
+        """
+        if isinstance(self._rule.right, Privilege) or not (user := caller.verified_user):
+            return nullcontext()
+        return self._user_slots.setdefault(user, asyncio.Semaphore(USER_CALLS_AT_ONCE_MAX))
 
     async def _admit(self, caller: AdminCaller) -> None:
         """Makes the checks that are possible before the request is parsed: the caller must be signed in and, if the

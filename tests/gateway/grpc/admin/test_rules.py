@@ -7,13 +7,22 @@ import pytest
 
 from raftcache.auth.hashing import new_token, token_id_of
 from raftcache.auth.login import Login
+from raftcache.auth.restore import decode_saved_table, merge_saved_table
 from raftcache.auth.roles import Access, Privilege, Role
+from raftcache.auth.table import AuthTable
 from raftcache.catalog.changes.job_submit import submit_job
 from raftcache.catalog.jobs import OPERATOR
 from raftcache.catalog.restore import RESTORE_AWAITED
-from raftcache.errors import OutcomeUnknown, PermissionDenied, PreconditionFailed, RaftCacheError, Unauthenticated
+from raftcache.errors import (
+    InvalidRequest,
+    OutcomeUnknown,
+    PermissionDenied,
+    PreconditionFailed,
+    RaftCacheError,
+    Unauthenticated,
+)
 from raftcache.gateway.grpc.admin.rules import RULES
-from raftcache.gateway.grpc.admin.service import CALLS_AT_ONCE_MAX, admin_methods
+from raftcache.gateway.grpc.admin.service import CALLS_AT_ONCE_MAX, USER_CALLS_AT_ONCE_MAX, admin_methods
 from raftcache.ids import CATALOG_SHARD
 from raftcache.node.admin.peer_client import PeerClient
 from tests.framework.auth import AuthBench, password_of, prefix_role
@@ -144,6 +153,46 @@ async def test_right_is_checked_again_after_waiting_in_the_queue() -> None:
     await asyncio.wait(calls)
     results = [line.partition('"result":"')[2].partition('"')[0] for line in bench.audit_lines if '"change"' in line]
     assert [OutcomeUnknown.reason] + ["ok"] * (CALLS_AT_ONCE_MAX - 1) == results, "the cancelled call is audited too"
+
+
+async def test_one_user_cannot_take_all_places_for_redis_commands() -> None:
+    """Another user's call starts while the first user's surplus calls wait, and these run afterwards."""
+    bench, release, started = AuthBench(), asyncio.Event(), []
+
+    async def run(login: Login, namespace: str, commands: list[list[bytes]]) -> list[bytes]:
+        started.append(namespace)
+        await release.wait()
+        return []
+
+    methods = admin_methods(MemoryAdministration(), MemoryNode().gateway(auth=bench), run)
+    logins = {name: bench.add_user(name, "readwrite") for name in ("greedy", "other")}
+    commands = [{"arguments": [b"GET", b"k"]}]
+    calls = [
+        asyncio.ensure_future(call_method(methods, "RunRedisCommands", logins[name], namespace=name, commands=commands))
+        for name in ["greedy"] * CALLS_AT_ONCE_MAX + ["other"]
+    ]
+    for _ in range(100):
+        await asyncio.sleep(0)
+    at_once = sorted(started)
+    release.set()
+    await asyncio.wait(calls)
+    assert ["greedy"] * USER_CALLS_AT_ONCE_MAX + ["other"] == at_once
+    assert len(calls) == len(started)
+
+
+def test_a_restored_role_with_a_long_prefix_stays_editable(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Older backups have prefixes of up to 506 bytes. Such a grant is kept and can be revoked, but not given anew."""
+    cluster, old = AuthCluster(monkeypatch, 1), prefix_role(b"p" * 500, Access.READ)
+    saved = decode_saved_table(AuthTable(roles={"old": old}).encode())
+    cluster.set_table(merge_saved_table(cluster.table, saved, always_enabled=False)[0])
+    cluster.add_user("ada", "old")
+    long = {"keys": [{"access": "read", "namespace": old.keys[0].namespace, "prefix": b"p" * 500}]}
+    cluster.call("ChangeRole", name="old", grant={"privileges": ["scripts"]})
+    assert old.keys == cluster.table.roles["old"].keys
+    cluster.call("ChangeRole", name="old", revoke=long)
+    assert Role((), old.channels, (Privilege.SCRIPTS,)) == cluster.table.roles["old"]
+    with pytest.raises(InvalidRequest, match="a prefix has at most"):
+        cluster.call("ChangeRole", name="old", grant=long)
 
 
 def test_operator_cannot_make_keys_vanish(cluster: AuthCluster, logins: dict[str, Login]) -> None:

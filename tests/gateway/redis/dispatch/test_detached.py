@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from raftcache.auth.login import Login
-from raftcache.errors import InvalidRequest, PermissionDenied
+from raftcache.errors import InvalidRequest, Overloaded, PermissionDenied
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers
 from tests.framework.nodes.cluster import administer
@@ -52,3 +52,15 @@ def test_a_user_without_a_right_in_a_namespace_is_refused() -> None:
             administer(servers.nodes, server.run_commands(login, namespace, [[b"LMPOP", b"0", b"q", b"LEFT"]]))
     with pytest.raises(InvalidRequest):
         administer(servers.nodes, server.run_commands(login, "n" * 100_000, [[b"GET", b"k"]]))
+
+
+def test_an_overloaded_node_refuses_the_commands() -> None:
+    """The limit on the bytes in flight holds as at a Redis port, and a refused command has no effect."""
+    servers = RedisServers(1)
+    server = servers.by_node[servers.nodes[1]]
+    gateway, push = server.env.gateway, [[b"RPUSH", b"q", b"a"]]
+    gateway.in_flight.bytes += gateway.settings.in_flight_bytes_max + 1
+    with pytest.raises(Overloaded):
+        administer(servers.nodes, server.run_commands(Login("nowhere"), "redis-0", [[b"GET", b"k"], *push]))
+    gateway.in_flight.bytes -= gateway.settings.in_flight_bytes_max + 1
+    assert [b":1\r\n"] == administer(servers.nodes, server.run_commands(Login("nowhere"), "redis-0", push))
