@@ -1,4 +1,4 @@
-"""A Celery application with stock settings. Its broker and its result backend are one Redis address."""
+"""A Celery application with stock settings, whose jobs are harmless to repeat. Broker and backend are one address."""
 
 import os
 
