@@ -67,6 +67,11 @@ each key that it finds.
 """
 
 
+def _has_emptied_range(machine: StateMachine) -> bool:
+    """Returns whether the memtable of `machine` has so many adjacent removed keys that it should be written early."""
+    return machine.unstored_removals >= REMOVED_KEYS_MAX and machine.removed_together >= REMOVED_TOGETHER_MAX
+
+
 class Flusher:
     """Writes the memtables of this node's replicas to LMDB, in slices that are short enough for the event loop. It
     keeps their total memory bounded, and marks a replica as full when its LMDB map nearly is.
@@ -135,8 +140,7 @@ class Flusher:
             self._owed_bytes += max(0, 2 * grown)
         elif self._unstored_bytes >= self._env.settings.memtable_bytes:
             self._store(self._with_largest_memtable())
-        emptied = machine.unstored_removals >= REMOVED_KEYS_MAX and machine.removed_together >= REMOVED_TOGETHER_MAX
-        if unstored_bytes * FREE_SPACE_DIVISOR >= replica.space.free_bytes or emptied:
+        if unstored_bytes * FREE_SPACE_DIVISOR >= replica.space.free_bytes or _has_emptied_range(machine):
             self._store(replica)
 
     def flush(self, replica: Replica, then: Callable[[], None]) -> None:
@@ -228,15 +232,20 @@ class Flusher:
         """Begins to flush the replica's memtable to LMDB, unless the replica has applied only a part of a log entry: a
         flushed state must be that of one log index.
 
-        In that case the replica goes to the end of the queue. If the memtables are over their limit, the largest one
-        starts to be stored meanwhile.
+        In that case the replica goes to the end of the queue. Meanwhile its memtable starts to be stored if it has an
+        emptied range, or else the largest one if the memtables are over their limit.
         """
         replica.pause_between_entries(machine.mid_entry)
         if not machine.mid_entry:
             machine.begin_flush()
             return
         self._storing[replica.replica_id] = self._storing.pop(replica.replica_id)
-        if self._unstored_bytes >= self._env.settings.memtable_bytes:
+        if not any(each.machine is not None and each.machine.storing for each in self._storing.values()):
+            # Nothing is being written, so nothing is behind. The debt of a long entry would be paid in one turn.
+            self._owed_bytes = 0
+        if _has_emptied_range(machine):
+            machine.begin_storing()
+        elif self._unstored_bytes >= self._env.settings.memtable_bytes:
             # While the queue is not empty, `on_applied` leaves it to the slices to bound the memory.
             largest = self._with_largest_memtable()
             if largest is replica:
