@@ -5,8 +5,8 @@ nothing can refuse it any more. A refused command changes nothing, and its resul
 clock, owned slots, sessions and state hash all depend only on the log.
 
 A small entry may cause much work, such as a thousand appends to a large value. So `apply` can pause between two
-commands, or while it removes the keys of a lease, and `resume` continues. Pauses change no result. During a pause,
-reads see the commands so far, and the state cannot be flushed.
+commands, while it removes the keys of a lease, or within a `DeleteKeys`, and `resume` continues. Pauses change no
+result. During a pause, reads see the commands so far or wait (`mid_command`), and the state cannot be flushed.
 
 Rules of this file:
 - It is deterministic: it uses no clock, no randomness, and no order but that of the log and of keys. Failure messages
@@ -23,7 +23,7 @@ leader encodes entries from checked operations. It means a bug, or a release tha
 Stopping keeps the data intact until a release can read the entry.
 
 Invariants: the record counts and hashes per slot match the records (`verify` checks this); `applied_index` rises by 1
-with each entry; `revision` rises by 1 with each command that changes a key; `clock_ms` never decreases.
+with each entry; `revision` rises with each command that changes a key; `clock_ms` never decreases.
 """
 
 from collections.abc import Iterator, Sequence
@@ -569,12 +569,14 @@ class StateMachine:
         result = self._execute(command, index, position)
         if not isinstance(result, Failure):
             existed: list[bool] = []
-            self.mid_command = True
+            self.mid_command, pauses = True, self.pauses
             for exists in deletes.delete_each(table):
                 existed.append(exists)
                 if table.work_bytes >= self._pause_at:
                     yield
             self.mid_command = False
+            if self.pauses > pauses:
+                self._pause_at = 0  # The reads that have waited get their turn before the next command.
             result = WriteResult(table.revision, True, KeyEntry(b"", bytes(existed), 0, Revision(0), Revision(0)))
         if stamp is not None and session is not None and _is_final(result):
             self._sessions.cache_reply(session, stamp.sequence, result)

@@ -381,7 +381,10 @@ class Replica:
         results: list[Result] = []
         span = self.traces.start_apply(entry.index) if self.traces is not None else None
         if machine.mid_entry:
+            held_reads = machine.mid_command and self.reads.can_serve()
             results = machine.resume(self._step_bytes)
+            if held_reads and not machine.mid_command:
+                budget.exhaust()  # The next command might hold them up again.
         elif entry.kind is EntryKind.COMMANDS:
             results = machine.apply(entry.index, entry.term, entry.data, self._step_bytes)
         elif entry.kind is EntryKind.CONFIGURATION:
