@@ -21,6 +21,7 @@ from typing import Final
 
 from raftcache.clock import NS_PER_MS, NS_PER_SECOND
 from raftcache.errors import (
+    BatchTooLarge,
     DeadlineExpired,
     InvalidRequest,
     NamespaceNotFound,
@@ -46,6 +47,7 @@ from raftcache.gateway.redis.execution.leader_call import (
     encode_leader_call,
 )
 from raftcache.gateway.redis.execution.limits import check_call_size, commands_memory
+from raftcache.gateway.redis.protocol.parser import ARGUMENTS_MAX
 from raftcache.gateway.redis.protocol.replies import OK, CommandError, encode, refusal
 from raftcache.gateway.redis.state.services import RedisServices
 from raftcache.ids import REDIS_SERVER, ShardId
@@ -220,6 +222,8 @@ class Dispatcher:
         Raises: `CommandError` or `RaftCacheError` if the command is invalid or too large.
         """
         if slot_request.packed_keys:
+            if len(slot_request.commands[0]) > ARGUMENTS_MAX:
+                raise BatchTooLarge(f"a transaction may delete at most {ARGUMENTS_MAX - 1} keys: split it")
             deletes = DeleteKeys(slot_request.packed_keys, slot_request.namespace)
             deletes.check(self._gateway.kv_limits)
             slot_request.operation = deletes

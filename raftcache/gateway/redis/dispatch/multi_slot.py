@@ -12,7 +12,7 @@ from raftcache.gateway.redis.dispatch.slot_queues import SlotQueues
 from raftcache.gateway.redis.dispatch.slot_request import SlotRequest
 from raftcache.gateway.redis.execution.command_table import WHOLE_DATABASE, CommandCall, CommandTable, RedisCommand
 from raftcache.gateway.redis.execution.limits import RedisReplyLimit
-from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, run_at_once
+from raftcache.gateway.redis.execution.pacing import AT_ONCE_MAX, Steps, clear_in_steps, run_at_once
 from raftcache.gateway.redis.protocol.replies import encode, is_error
 from raftcache.gateway.redis.state.client_state import ClientState
 from raftcache.ids import Slot
@@ -52,6 +52,7 @@ class _SlotPart(SlotRequest):
             packed.extend(pack_key(arguments[1]))
             joined.append(arguments[1])
             yield
+        yield from clear_in_steps(self.commands)
         self.commands, self.packed_keys, self.unmergeable = [joined], bytes(packed), True
         return None
 
@@ -63,8 +64,7 @@ class _SlotPart(SlotRequest):
         """Reports to the request over several slots that this slot has failed, with `error` as the reply of each of its
         commands.
         """
-        self.parent.failure = error
-        self.parent.on_part_done(self, [encode(error, self.client.protocol)] * len(self.positions))
+        self.parent.on_part_failed(self, error)
 
 
 class MultiSlotRequest:
@@ -161,6 +161,22 @@ class MultiSlotRequest:
                 piece = self._pieces[place] = self._reply_limit.fit(reply, wrote=part.writes)
                 size += len(piece)
             self._charge(size)
+        self._count_part()
+
+    def on_part_failed(self, part: _SlotPart, error: RaftCacheError) -> None:
+        """Stores `error` as the reply of each command of one slot, and finishes the whole request after the last slot.
+        The commands share one encoded error, so its memory is counted once.
+        """
+        self.failure = error
+        if not self._client.connection.lost:
+            reply = self._reply_limit.fit(encode(error, self._client.protocol), wrote=part.writes)
+            for place in part.positions:
+                self._pieces[place] = reply
+            self._charge(len(reply))
+        self._count_part()
+
+    def _count_part(self) -> None:
+        """Notes that one more slot has replied or failed, and begins to build the replies if it was the last."""
         self._awaited -= 1
         if self._awaited:
             return

@@ -1,20 +1,27 @@
 """A pinned database deletes any list of keys that fits into one request, and does so atomically."""
 
 from collections.abc import Callable
+from itertools import accumulate
 from unittest.mock import patch
 
+import pytest
+
 from raftcache.gateway.gateway import GatewaySettings
+from raftcache.gateway.redis.dispatch import dispatcher
+from raftcache.gateway.redis.dispatch.multi_slot import PIECE_OVERHEAD_BYTES
 from raftcache.gateway.redis.execution.limits import CALL_KEYS_MAX
 from raftcache.ids import Slot
 from raftcache.node.leader_reader import LeaderReader
-from raftcache.shard.request import Consistency
+from raftcache.shard.request import Consistency, Request
+from raftcache.shard.state.flusher import REMOVED_KEYS_MAX
 from raftcache.statemachine.machine import StateMachine
 from raftcache.statemachine.model.limits import KvLimits
 from raftcache.statemachine.model.slots import pinned_slot
-from raftcache.statemachine.operations import Scan, ScanResult
+from raftcache.statemachine.operations import DeleteKeys, Scan, ScanResult
+from raftcache.statemachine.operations.ranges.delete_keys import pack_key
 from tests.framework.auth import prefix_role
 from tests.framework.gateway.redis_servers import RedisServers, SecuredServers, Wire
-from tests.framework.nodes.cluster import SHARD, InProcessNode
+from tests.framework.nodes.cluster import SHARD, InProcessNode, PendingRequest
 
 KEYS = [b"page:%02d" % number for number in range(40)]
 
@@ -81,7 +88,7 @@ def test_the_size_of_the_values_is_no_limit() -> None:
     assert len(KEYS) == wire.call([b"DEL", *KEYS])
 
 
-def test_the_number_of_keys_is_no_limit() -> None:
+def test_more_keys_than_a_transaction_may_use_are_deleted() -> None:
     """Django's `delete_pattern` sends one MULTI for all matching keys, and Spring's `clear` one DEL."""
     servers = RedisServers(1, kind="pinned")
     wire = servers.connect(servers.nodes.lead())
@@ -137,3 +144,72 @@ def test_a_leader_that_dies_in_the_middle_loses_nothing() -> None:
     killed[0].start()
     assert 0 == wire.call("DBSIZE")
     servers.until(lambda: len({machine_of(node).state_hash for node in servers.nodes}) == 1)
+
+
+@pytest.mark.interpreted
+def test_a_transaction_deletes_no_more_keys_than_one_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The rights and the replies of all keys are handled in one step, so short names must not allow any number."""
+    monkeypatch.setattr(dispatcher, "ARGUMENTS_MAX", 1 + len(KEYS))
+    servers = RedisServers(1, kind="pinned")
+    wire = servers.connect(servers.nodes.lead())
+    fill(wire)
+    assert f"at most {len(KEYS)} keys" in str(wire.pipeline("MULTI", [b"DEL", *KEYS], "DEL more", "EXEC")[-1])
+    assert [len(KEYS)] == wire.pipeline("MULTI", [b"DEL", *KEYS], "EXEC")[-1]
+
+
+@pytest.mark.interpreted
+def test_a_refusal_is_counted_once_for_all_keys() -> None:
+    """Counted for each key, its text would get the client disconnected for holding too much memory."""
+    limits = KvLimits(value_bytes_max=1000, transaction_bytes_max=100_000), GatewaySettings()
+    servers = RedisServers(1, kind="pinned", limits=limits)
+    node = servers.nodes.lead()
+    wire = servers.connect(node)
+    client = list(servers.by_node[node].services.connected.values())[-1]
+    with patch.object(client, "charge", wraps=client.charge) as charge:
+        assert "limits.transaction_bytes_max" in wire.call([b"DEL", *[bytes(100)] * 1000])
+    assert max(accumulate(call.args[0] for call in charge.call_args_list)) < 1000 * (PIECE_OVERHEAD_BYTES + 50)
+
+
+def test_reads_are_served_between_two_long_deletes() -> None:
+    """Otherwise a client that keeps deleting would hold up all reads of the shard."""
+    servers = RedisServers(1, kind="pinned", apply_bytes_per_turn=32 << 10)
+    leader = servers.nodes.lead()
+    fill(servers.connect(leader))
+    machine, (namespace, slot) = machine_of(leader), place_of_keys(leader)
+    absent = pack_key(b"absent") * 100
+    for key in KEYS[:3]:
+        request = Request(None, DeleteKeys(absent + pack_key(key) + absent, namespace), slot, 1 << 62, SHARD)
+        leader.server.submit([request], PendingRequest(request))
+    while not machine.mid_command:
+        assert leader.scheduler.step()
+    scan = Scan(b"", None, namespace=namespace)
+    result = servers.nodes.ask(leader, scan, consistency=Consistency.STALE, shard=SHARD).result
+    assert isinstance(result, ScanResult)
+    assert KEYS[1:] == [entry.key for entry in result.entries]
+
+
+def test_a_waiting_checkpoint_does_not_hold_back_the_removals() -> None:
+    """If they piled up until the command ends, one turn of the event loop would store them all."""
+    servers = RedisServers(1, kind="pinned", apply_bytes_per_turn=256 << 10)
+    leader = servers.nodes.lead()
+    wire, machine = servers.connect(leader), machine_of(leader)
+    keys = [b"%04d" % number for number in range(3 * REMOVED_KEYS_MAX)]
+    wire.call([b"MSET", *[part for key in keys for part in (key, b"")]])
+    leader.engine.flusher.flush(leader.replica(), lambda: None)
+    servers.nodes.run()
+    stored_bytes, flushed, step = [0], [], leader.scheduler.step
+
+    def measured_step() -> bool:
+        if machine.mid_command and len(stored_bytes) == 1:
+            leader.engine.flusher.flush(leader.replica(), lambda: flushed.append(machine.flushed))
+        before, is_measured = machine.unstored_bytes, machine.mid_command or len(stored_bytes) > 1
+        more = step()
+        if is_measured:
+            stored_bytes.append(before - machine.unstored_bytes)
+            assert machine.unstored_removals < 2 * REMOVED_KEYS_MAX
+        return more
+
+    with patch.object(leader.scheduler, "step", measured_step):
+        assert len(keys) == wire.call([b"DEL", *keys])
+    assert [True] == [each is not None for each in flushed]
+    assert max(stored_bytes) < 150 * REMOVED_KEYS_MAX // 2
