@@ -24,6 +24,7 @@ from tests.framework.costs.redis_commands import (
     Load,
     Sizes,
     combined_loads,
+    delete_loads,
     encoded,
     encoded_for_listener,
     loads_of,
@@ -118,6 +119,8 @@ def _loads(sizes: Sizes, is_wanted: Callable[[str], bool]) -> Iterator[Load]:
     for name in TEMPLATES:
         if is_wanted(f"redis {name}:"):
             yield from loads_of(name, sizes)
+    if is_wanted("redis del:"):
+        yield from delete_loads(sizes)
     if is_wanted("redis combined:"):
         yield from combined_loads(sizes)
 

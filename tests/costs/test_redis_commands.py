@@ -38,6 +38,7 @@ from tests.framework.costs.redis_commands import (
     Sizes,
     combined_loads,
     command_of,
+    delete_loads,
     encoded,
     encoded_for_listener,
     in_script,
@@ -145,8 +146,10 @@ def scaled() -> Iterator[None]:
         yield
 
 
-def one_node(turn_ns: int, kind: str = DEFAULT_KIND) -> RedisServers:
-    servers = RedisServers(1, kind=kind, settings=replace(LONG_DEADLINE, turn_ns=turn_ns), limits=LIMITS)
+def one_node(turn_ns: int, kind: str = DEFAULT_KIND, **engine_settings: int) -> RedisServers:
+    servers = RedisServers(
+        1, kind=kind, settings=replace(LONG_DEADLINE, turn_ns=turn_ns), limits=LIMITS, **engine_settings
+    )
     servers.by_node[servers.nodes[1]].services.topology.advertise("127.0.0.1:7404")
     return servers
 
@@ -334,6 +337,15 @@ def test_every_line_is_a_valid_command_on_its_collections() -> None:
 def test_commands_together_are_done_in_short_steps_and_little_memory(servers: RedisServers) -> None:
     """Commands whose costs multiply, such as patterns and events, stay within the bounds together."""
     assert {} == too_costly(servers, combined_loads(SIZES))
+
+
+@pytest.mark.long
+@pytest.mark.interpreted
+@pytest.mark.usefixtures("scaled")
+def test_the_longest_deletes_are_done_in_short_steps() -> None:
+    """A pinned database applies such a request as one command, which must pause between its keys."""
+    servers = one_node(TURN_NS, kind="pinned", apply_bytes_per_turn=(8 << 20) // SCALE)
+    assert {} == too_costly(servers, delete_loads(SIZES))
 
 
 @pytest.mark.interpreted

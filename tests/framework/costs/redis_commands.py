@@ -327,6 +327,7 @@ def all_loads(sizes: Sizes) -> Iterator[Load]:
     for name in TEMPLATES:
         yield from loads_of(name, sizes)
     yield from combined_loads(sizes)
+    yield from delete_loads(sizes)
 
 
 def loads_of(name: str, sizes: Sizes) -> Iterator[Load]:
@@ -405,6 +406,22 @@ def combined_loads(sizes: Sizes) -> Iterator[Load]:
     users = [[b"PSUBSCRIBE", b"__key*", *[b"__keyspace@0__:user:%d:*" % number for number in many[::5]]]]
     events = [command_of("mset", sizes, "one slot", sizes.call_keys)]
     yield Load("keyspace events: many patterns and keys", events, listeners=[users])
+
+
+def delete_loads(sizes: Sizes) -> Iterator[Load]:
+    """Yields the loads that delete the most stored keys with one request, which in a pinned database is one operation."""
+    count = sizes.arguments - 1
+    keys = [_named(b"a", number, sizes.call_bytes // count - 4) for number in range(count)]
+    step = sizes.call_keys // 2
+    stored = [[b"MSET", *[part for key in keys[at : at + step] for part in (key, b"")]] for at in range(0, count, step)]
+    events = [[[b"CONFIG", b"SET", b"NOTIFY-KEYSPACE-EVENTS", b"AKE"], [b"PSUBSCRIBE", b"__key*"]]]
+    yield Load("del: the most stored keys", [[b"DEL", *keys]], stored, events)
+    yield Load("del: the most stored keys in MULTI", in_multi([[b"DEL", key] for key in keys]), stored, events)
+    yield Load("del: more keys in MULTI than are allowed", in_multi([[b"DEL", *[b""] * count]] * 5))
+    large = keys[: sizes.repeats]
+    yield Load(
+        "del: the largest values", [[b"DEL", *large]], [[b"SET", key, bytes(sizes.value_bytes)] for key in large]
+    )
 
 
 def _long_key_loads(sizes: Sizes) -> Iterator[Load]:
