@@ -30,7 +30,7 @@ FORMS = [
 CHOICES = {
     "K": ["list", "list", "set", "zset", "none", "w1", "h1"],
     "Q": ["list", "zset"],
-    "E": [*"123456", "10", "-2.5", "1e1", "", "0x3", "inf", "\t7", *["1", "2", "3"] * 9, "text", "1e999"],
+    "E": [*"123456", "10", "-2.5", "1e1", "", "0x3", "inf", "\t7", *["1", "2", "3"] * 9, "text"],
     "W": ["w1", "w2", "w3", "w10"],
     "H": ["h1", "h2", "h4"],
     "V": ["1", "5", "-3", "2.5", "", "9", "8", "x"],
@@ -54,6 +54,13 @@ def test_weights_as_text_and_sets_in_scripts_are_sorted_as_in_redis(redis: socke
     comparison.check("SADD s d b c a", [b"MSET", b"wa", b"z", b"wb", b"", b"wd", b"y"], "SORT s BY w* ALPHA")
     comparison.check([b"EVAL", b"return redis.call('sort', 's', 'by', 'nosort')", b"0"])
     comparison.check("SET out 1 EX 100", "SORT s ALPHA STORE out", "TTL out", "COMMAND GETKEYS SORT s STORE a STORE b")
+
+
+def test_a_number_that_overflows_is_refused_as_in_redis(redis: socket.socket) -> None:
+    """The random commands leave such numbers out. After one, Redis 7.0 refuses valid numbers too, until something else
+    changes `errno`.
+    """
+    Comparison(redis, RedisServers(1, kind="pinned")).check("RPUSH list 1 1e999", "SORT list")
 
 
 def test_a_sharded_database_refuses_patterns() -> None:
