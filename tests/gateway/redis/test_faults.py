@@ -400,9 +400,9 @@ def test_any_arguments_to_any_command_get_a_reply(rounds: int) -> None:
         name = command.name.encode().split(b"|")
         count = abs(command.arity) - len(name) + (rng.randrange(4) if command.arity < 0 else 0)
         arguments, wire = name + rng.choices(words, k=count), servers.connect()
-        wire.pipeline(
-            *rng.choice([[arguments], [arguments], ["MULTI", arguments, "EXEC"]])[: 1 if b"quit" in name else 3]
-        )
+        # Outside a transaction, a blocking command might wait for ever.
+        in_multi = command.waits is not None or (b"quit" not in name and rng.randrange(3) == 0)
+        wire.pipeline(*(["MULTI", arguments, "EXEC"] if in_multi else [arguments]))
         wire.close()
     servers.nodes.run()
     assert_nothing_is_held(servers)
