@@ -1119,7 +1119,7 @@ def pages_of_two_versions(patch: Patches) -> None:
 
 @_bug("the pages of a deleted collection are never deleted", "each page has a key or is garbage", "hash")
 def pages_orphaned(patch: Patches) -> None:
-    patch.set(KeyTable, "add_garbage", lambda self, prefix, ranges: None)
+    patch.set(KeyTable, "release_pages", lambda self, slot, root: None)
 
 
 # --- Healing and balance ----------------------------------------------------------------------------------------------
