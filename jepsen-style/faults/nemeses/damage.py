@@ -60,7 +60,8 @@ async def damage_witness(context: NemesisContext) -> AsyncIterator[str]:
     await incident.repaired()
 
 
-@damaging("damage-state-witness")
+# The damaged node must still have the entries that the third one has missed, as it has with the default setting.
+@damaging("damage-state-witness", settings=SCRUBBING | {"storage.trailing_log_bytes": "16MiB"})
 async def damage_state_witness(context: NemesisContext) -> AsyncIterator[str]:
     """The leader stays dead while the only other node with its newest writes has damaged states."""
     incident = _incident(context)
