@@ -6,6 +6,7 @@ in `test_clients.py`, starts that are refused in `test_refused_starts.py`.
 
 import json
 import shutil
+import time
 from collections.abc import Iterator
 
 import grpc
@@ -79,14 +80,17 @@ def test_follower_that_was_down_for_long_catches_up_by_snapshot(cluster: Cluster
     leader = cluster.leader_of(1)
     follower, third = (node for node in cluster.nodes if node is not leader)
     acknowledged: dict[bytes, bytes] = {}
-    count = 500
+    down_seconds = 2
     while not follower.events("snapshot_installed"):
-        # For some time after the follower's death its leader keeps the log for it. Then a snapshot is not needed: write for longer.
-        assert count <= 8_000, "the follower never needs a snapshot"
+        # The leader keeps the log for a silent follower for up to two election timeouts, however much is written in that time.
+        assert down_seconds <= 16, "the follower never needs a snapshot"
         follower.kill()
+        until = time.monotonic() + down_seconds
+        down_seconds *= 2
+        while time.monotonic() < until:
+            acknowledged |= fill(cluster, leader, count=100, value_bytes=4096)
         taken = checkpoints_taken(leader)
-        acknowledged |= fill(cluster, leader, count=count, value_bytes=4096)
-        count *= 2
+        acknowledged |= fill(cluster, leader, count=500, value_bytes=4096)
         wait_until(lambda taken=taken: checkpoints_taken(leader) > taken, "a checkpoint")  # type: ignore[misc]
         follower.start()
         wait_until(cluster.caught_up, "the follower to be level")
