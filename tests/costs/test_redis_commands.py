@@ -146,10 +146,9 @@ def scaled() -> Iterator[None]:
         yield
 
 
-def one_node(turn_ns: int, kind: str = DEFAULT_KIND, **engine_settings: int) -> RedisServers:
-    servers = RedisServers(
-        1, kind=kind, settings=replace(LONG_DEADLINE, turn_ns=turn_ns), limits=LIMITS, **engine_settings
-    )
+def one_node(turn_ns: int, kind: str = DEFAULT_KIND) -> RedisServers:
+    settings = replace(LONG_DEADLINE, turn_ns=turn_ns)
+    servers = RedisServers(1, kind=kind, settings=settings, limits=LIMITS, apply_bytes_per_turn=(8 << 20) // SCALE)
     servers.by_node[servers.nodes[1]].services.topology.advertise("127.0.0.1:7404")
     return servers
 
@@ -344,7 +343,7 @@ def test_commands_together_are_done_in_short_steps_and_little_memory(servers: Re
 @pytest.mark.usefixtures("scaled")
 def test_the_longest_deletes_are_done_in_short_steps() -> None:
     """A pinned database applies such a request as one command, which must pause between its keys."""
-    servers = one_node(TURN_NS, kind="pinned", apply_bytes_per_turn=(8 << 20) // SCALE)
+    servers = one_node(TURN_NS, kind="pinned")
     assert {} == too_costly(servers, delete_loads(SIZES))
 
 
