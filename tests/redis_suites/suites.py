@@ -130,6 +130,7 @@ SUITES = {
             "celery.contrib.pytest",
             "-o",
             "python_classes=test_*",
+            "--timeout=300",  # Some tests wait seven times for ten seconds, to see that a task does not run.
             *(f"t/integration/test_{name}.py" for name in ("tasks", "inspect", "redis_backend", "canvas")),
         ),
         ("t",),
