@@ -167,7 +167,7 @@ class Branch(TreeNode):
         self.measure()
 
     def measure(self) -> None:
-        """Computes `size` from the children that the branch has now."""
+        """Recomputes `size`, the approximate bytes of this encoded branch, after its children have changed."""
         self.size = CHILD_OVERHEAD_BYTES * len(self.keys) + len(b"".join(self.keys))
 
     def fields(self) -> list[Any]:

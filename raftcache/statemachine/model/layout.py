@@ -210,7 +210,9 @@ def value_offset(record: bytes) -> int:
 
 
 def _lifetime_end(flags: int) -> int:
-    """Returns the offset at which the head and the lifetime end in a key's record with these flags."""
+    """Returns the offset in a key's record with these flags that follows the fixed header and the optional lease,
+    expiry and sliding TTL.
+    """
     return _HEAD_BYTES + (16 if flags & HAS_LIFETIME else 0) + (8 if flags & SLIDING else 0)
 
 

@@ -461,8 +461,8 @@ class BlockedClients:
 
 
 def _count_attempt(blocked: _Blocked, feed: WaiterFeed) -> None:
-    """Counts the request that the woken command `blocked` has in flight, if any, against the limit `WOKEN_ATTEMPTS_MAX`
-    of the shard that `feed` serves.
+    """Adds the request that the woken command `blocked` has in flight, if any, to `feed.attempts`. While that count is
+    at `WOKEN_ATTEMPTS_MAX`, further woken commands of the feed's shard wait for their turn.
     """
     if blocked.attempt is not None:
         blocked.counted_in = feed
