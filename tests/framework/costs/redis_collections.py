@@ -117,7 +117,9 @@ class Stored:
 
     def element(self, number: int) -> bytes:
         """Returns the element with this number. A list has only two different ones, in turn."""
-        width = {"small": 0, "prefixed": _PREFIXED_BYTES, "large": self.sizes.value_bytes}[self.shape]
+        # A stream's entry also has a field name of one byte, which counts against the limit on values.
+        width_max = self.sizes.value_bytes - (self.key == "{t}stream")
+        width = {"small": 0, "prefixed": _PREFIXED_BYTES, "large": width_max}[self.shape]
         return (b"%d" % (number % 2 if self.key == "{t}list" else number)).rjust(width, b"a")
 
     def numbers(self) -> range:
