@@ -105,12 +105,12 @@ def test_table_shows_what_went_wrong(tmp_path: Path) -> None:
     assert "| flipped bit | 5 | 3 | 2 | 2 | 1 | 4 | 7 | 2.0 / inf |" in table
 
 
-async def played(folder: Path, *scripts: RoundScript, bug: str = "", volume: str = "") -> Results:
+async def played(folder: Path, *scripts: RoundScript, bug: str = "", volume: str = "", seed: int = 1) -> Results:
     """Runs the rounds as a campaign, with a request timeout that outlasts a busy machine."""
     campaign = Campaign("flips", lambda *_: iter(scripts), volume, request_seconds=30)
     if volume:
         campaign = replace(campaign, settings=FREQUENT_CHECKPOINTS)
-    return await run_campaign(campaign, len(scripts), seed=1, folder=folder, bug=bug)
+    return await run_campaign(campaign, len(scripts), seed=seed, folder=folder, bug=bug)
 
 
 @pytest.mark.long
@@ -131,9 +131,19 @@ async def test_damaged_states_are_repaired_while_the_leader_stays_dead(tmp_path:
 
 @pytest.mark.long
 async def test_flips_find_a_node_that_serves_damaged_records(tmp_path: Path) -> None:
-    """With checksums disabled, a flipped bit reaches a client and the campaign counts it."""
-    results = await played(tmp_path, *[partial(rounds.running, [FLIP] * 10)] * 20, bug="records_without_checksums")
-    assert WRONG_VALUE in results.rounds[-1].counts, results.problems
+    """With checksums disabled, a flipped bit reaches a client and the campaign counts it.
+
+    A campaign on a broken build ends at its first problem. That may also be a flipped bit that nobody reads and that
+    is therefore never repaired, so the test tries several seeds.
+    """
+    scripts, problems = [partial(rounds.running, [FLIP] * 10)] * 20, []
+    for seed in range(1, 4):
+        results = await played(tmp_path / str(seed), *scripts, bug="records_without_checksums", seed=seed)
+        assert results.problems, "the campaign has passed a broken build"
+        if WRONG_VALUE in results.rounds[-1].counts:
+            return
+        problems += results.problems
+    pytest.fail(f"no campaign has counted a wrong value: {problems}")
 
 
 @pytest.mark.long
