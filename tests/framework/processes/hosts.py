@@ -16,9 +16,11 @@ class Hosts(Cluster):
     than it starts with.
     """
 
-    def __init__(self, root: Path, *, processes: int, hosts: int = 3, shards: int = 4) -> None:
+    def __init__(
+        self, root: Path, *, processes: int, hosts: int = 3, shards: int = 4, settings: dict[str, object] | None = None
+    ) -> None:
         self._processes = processes
-        settings: dict[str, object] = {"node.processes": processes, "listen.port_step": PORT_STEP}
+        settings = {"node.processes": processes, "listen.port_step": PORT_STEP} | (settings or {})
         super().__init__(root, nodes=hosts, shards=shards, settings=settings)
 
     def add_node(self) -> Node:
