@@ -111,6 +111,16 @@ class Both(NamedTuple):
     async def ask(self, **options: Any) -> Any:
         return await self.transport.call(call(self.node.endpoint, **options))
 
+    async def connect(self) -> None:
+        """Makes one call and waits until its connection is idle, so that the next calls all use that connection.
+
+        A blocking transport that finds no idle connection opens a spare one, and may spread its calls over both.
+        """
+        assert OK_BODY == await self.ask()
+        if isinstance(self.transport, InThreads):
+            pool = self.transport.blocking._pools[self.node.endpoint]
+            await until(lambda: pool._idle)
+
     async def ask_many(self, count: int, **options: Any) -> list[Any]:
         return await self.transport.call_all([call(self.node.endpoint, **options) for _ in range(count)])
 
@@ -503,14 +513,14 @@ async def test_goaway_refuses_later_streams_and_lets_the_others_finish(kind: Any
     """The calls above the last id had no effect; the next call goes over a new connection."""
 
     def on_complete(peer: Peer, stream: Http2Stream) -> None:
-        if len(pair.node.peers) > 1:
+        if stream.id == 1:
             peer.answer(stream)
-        elif stream.id == 5:
-            peer.raw(frames.goaway(1, 0))
-            first = peer.http2.streams[1]
-            peer.answer(first)
+        elif stream.id == 7:
+            peer.raw(frames.goaway(3, 0))
+            peer.answer(peer.http2.streams[3])
 
     async with both(when_complete(on_complete), kind=kind) as pair:
+        await pair.connect()
         response, *refused = await pair.ask_many(3)
         assert (OK_BODY, [NO_EFFECT, NO_EFFECT]) == (response, [outcome(failure) for failure in refused])
         assert OK_BODY == await pair.ask()
