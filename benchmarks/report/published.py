@@ -200,7 +200,7 @@ def _comparison_table(found: Results, part: str, head: Sequence[str]) -> str:
         (
             BY_NAME[name].title,
             *(_rate_and_cpu(result, each) for each in BY_NAME[name].systems),
-            _ratio(result, *BY_NAME[name].systems),
+            _ratio(result, BY_NAME[name].systems[0], BY_NAME[name].systems[1]),
         )
         for name, result in _valid(found, *(each.name for each in COLLECTIONS if each.part == part))
     ]
