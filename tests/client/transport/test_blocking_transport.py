@@ -29,7 +29,15 @@ from raftcache.client.transport.http2.blocking_transport import BlockingTranspor
 from raftcache.errors import Unavailable
 from raftcache.net.http2.connection import Http2Limits
 from raftcache.net.http2.stream import DataReceived, HeadersReceived, Http2Stream
-from tests.framework.client.transport_calls import NO_EFFECT, OPTIONS, TIMEOUT_SECONDS, WHO_KNOWS, call, outcome
+from tests.framework.client.transport_calls import (
+    NO_EFFECT,
+    OPTIONS,
+    TIMEOUT_SECONDS,
+    WHO_KNOWS,
+    call,
+    outcome,
+    pool_with_idle_connection,
+)
 from tests.framework.network.raw_http2_node import (
     OK_BODY,
     On,
@@ -110,9 +118,7 @@ async def test_each_thread_gets_its_own_responses_when_the_node_allows_few_calls
 async def test_an_idle_connection_that_the_node_has_closed_is_not_used() -> None:
     """The pool discards a connection that the node has closed, where a write would have an unknown outcome."""
     async with both() as (node, transport):
-        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
-        pool = transport._pools[node.endpoint]
-        await until(lambda: pool._idle)
+        pool = await pool_with_idle_connection(transport, node.endpoint)
         node.peers[0].hang_up()
         await until(lambda: blocking_connection.poll_sockets([pool._idle[0].socket], (), 0))
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
@@ -123,9 +129,7 @@ async def test_an_idle_connection_that_the_node_has_closed_is_not_used() -> None
 async def test_only_a_read_trusts_a_connection_that_was_used_a_moment_ago(read_only: bool) -> None:
     """A read may meet the closed connection, and can be retried. A write gets a new one, however recent the old is."""
     async with both() as (node, transport):
-        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
-        pool = transport._pools[node.endpoint]
-        await until(lambda: pool._idle)
+        pool = await pool_with_idle_connection(transport, node.endpoint)
         node.peers[0].hang_up()
         await until(lambda: blocking_connection.poll_sockets([pool._idle[0].socket], (), 0))
         # However slowly this test runs, the last response has just arrived.
@@ -137,9 +141,7 @@ async def test_only_a_read_trusts_a_connection_that_was_used_a_moment_ago(read_o
 async def test_a_connection_that_was_idle_for_long_is_not_used() -> None:
     """The node is about to close it, so a write that was sent to it could have an unknown outcome."""
     async with both() as (node, transport):
-        assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))
-        pool = transport._pools[node.endpoint]
-        await until(lambda: pool._idle)
+        pool = await pool_with_idle_connection(transport, node.endpoint)
         pool._idle[0].last_received_ns -= int(IDLE_SECONDS_MAX * 1e9)
         pool._context.silence_ns = pool._idle[0].last_received_ns
         assert OK_BODY == await asyncio.to_thread(transport.call, call(node.endpoint))

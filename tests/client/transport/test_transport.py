@@ -54,6 +54,7 @@ from tests.framework.client.transport_calls import (
     WHO_KNOWS,
     call,
     outcome,
+    pool_with_idle_connection,
 )
 from tests.framework.network.raw_http2_node import (
     OK_BODY,
@@ -116,10 +117,10 @@ class Both(NamedTuple):
 
         A blocking transport that finds no idle connection opens a spare one, and may spread its calls over both.
         """
-        assert OK_BODY == await self.ask()
         if isinstance(self.transport, InThreads):
-            pool = self.transport.blocking._pools[self.node.endpoint]
-            await until(lambda: pool._idle)
+            await pool_with_idle_connection(self.transport.blocking, self.node.endpoint)
+        else:
+            assert OK_BODY == await self.ask()
 
     async def ask_many(self, count: int, **options: Any) -> list[Any]:
         return await self.transport.call_all([call(self.node.endpoint, **options) for _ in range(count)])
