@@ -49,9 +49,11 @@ CATALOG_SHARD = ShardId(0)
 """The shard that holds the cluster metadata instead of users' keys."""
 NO_REPLICA = ReplicaId(0)
 
-SHARDS_MAX = 1024
-"""The maximum number of data shards in a cluster. Each replica on a node has its own files, and each shard needs at
-least 16 slots.
+SHARDS_MAX = 4096
+"""The maximum number of data shards that the cluster metadata lists at once. Shard ids may be higher.
+
+With seven replicas each, so many shards take under 3 MB of the metadata. Together with the largest table of users, that
+still fits into one frame between nodes.
 """
 
 

@@ -83,10 +83,10 @@ def test_slots_are_shared_out_completely_and_evenly(shards: int) -> None:
     assert 1 >= max(hi - lo for lo, hi in ranges) - min(hi - lo for lo, hi in ranges)
 
 
-@pytest.mark.parametrize("shards", [0, -1, 1025])
+@pytest.mark.parametrize("shards", [0, -1, 4097])
 def test_impossible_numbers_of_shards_are_refused(shards: int) -> None:
     """A number of shards out of range is refused with the allowed range."""
-    with pytest.raises(InvalidRequest, match="1 to 1024"):
+    with pytest.raises(InvalidRequest, match="1 to 4096"):
         initial_metadata(ClusterId(9), [node(1)], shards)
 
 

@@ -26,7 +26,7 @@ def entries(hosts: int, processes: int) -> list[NodeMetadata]:
 
 @pytest.mark.parametrize(
     ("hosts", "processes", "cores", "shards"),
-    [(1, 1, 1, 8), (3, 1, 2, 8), (3, 1, 4, 16), (3, 1, 64, 32), (3, 8, 8, 64), (3, 64, 64, 512), (20, 64, 64, 1024)],
+    [(1, 1, 1, 8), (3, 1, 2, 8), (3, 1, 4, 16), (3, 1, 64, 32), (3, 8, 8, 64), (3, 64, 64, 512), (20, 64, 64, 4096)],
 )
 def test_shards_follow_nodes_and_cores(hosts: int, processes: int, cores: int, shards: int) -> None:
     """The number of shards follows from the nodes and cores, and the cores of one host count once."""

@@ -22,7 +22,7 @@ from raftcache.catalog.changes.steps import ChangeStep, UpdateMetadataStep
 from raftcache.catalog.metadata import VOTERS_MAX, ClusterMetadata, ReplicaMetadata, ShardMetadata, with_change
 from raftcache.catalog.shard_change import NewShard
 from raftcache.errors import InvalidRequest, PreconditionFailed
-from raftcache.ids import SHARDS_MAX, NodeId, ReplicaId, ShardId
+from raftcache.ids import CATALOG_SHARD, SHARDS_MAX, NodeId, ReplicaId, ShardId
 
 
 def with_new_shard(metadata: ClusterMetadata, shard: ShardId, nodes: list[NodeId]) -> ClusterMetadata:
@@ -39,7 +39,7 @@ def with_new_shard(metadata: ClusterMetadata, shard: ShardId, nodes: list[NodeId
         return metadata
     if shard != (following := max(metadata.shards) + 1):
         raise PreconditionFailed(f"the next shard is {following}, not {shard}")
-    if shard > SHARDS_MAX:
+    if len(metadata.shards.keys() - {CATALOG_SHARD}) >= SHARDS_MAX:
         raise InvalidRequest(f"a cluster has at most {SHARDS_MAX} shards")
     first = metadata.next_replica
     replicas = tuple(ReplicaMetadata(ReplicaId(first + place), node, "joining") for place, node in enumerate(nodes))
