@@ -168,7 +168,8 @@ class PeerListener:
         """
         if self._stopped:
             return False
-        if len(self._accepted) >= self._local.settings.accepted_max:
+        settings = self._local.settings
+        if len(self._accepted) >= settings.accepted_max + min(len(self._local.inbound_links), settings.links_max):
             # Prefer the new connection, which may be a peer, to one that has not identified itself.
             silent = next((other for other in self._accepted if other.node is None), None)
             if silent is None:

@@ -86,8 +86,12 @@ class PeerSettings:
     housekeeping_ms: int = 100
     """The interval at which timeouts are checked, and so their precision."""
     accepted_max: int = 128
-    """The most inbound connections at once: enough for the links, snapshots and one-shot requests of some tens of
-    nodes.
+    """The most inbound connections at once, besides the links of members: for handshakes, snapshots and one-shot
+    requests.
+    """
+    links_max: int = 1024
+    """The most inbound links of members that do not count towards `accepted_max`. Every node has a link to every other,
+    so this bounds the nodes of a cluster.
     """
     snapshots_in_max: int = 2
     snapshots_out_max: int = 2

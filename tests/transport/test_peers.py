@@ -228,13 +228,26 @@ async def test_connection_without_handshake_is_cut_off() -> None:
 async def test_too_many_connections_are_refused() -> None:
     """A connection beyond `accepted_max` is closed, and the existing ones keep working."""
     async with rig() as net:
-        one = await net.node(1, replace(FAST, accepted_max=1))
+        one = await net.node(1, replace(FAST, accepted_max=1, links_max=0))
         first = await net.dial(one, manual_identity(2))
         await first.read_kind(FrameType.HELLO_REPLY)
         second = await net.dial(one, manual_identity(3))
         assert await second.read_to_the_end() == []
         first.write(FrameType.RAFT, section((ShardId(1), heartbeat())))
         await one.until(lambda: len(one.messages) == 1)
+
+
+async def test_links_of_members_have_a_limit_of_their_own() -> None:
+    """A node accepts the links of more members than `accepted_max`, until `links_max` is used up too."""
+    async with rig() as net:
+        one = await net.node(1, replace(FAST, accepted_max=1, links_max=3))
+        for number in range(2, 6):
+            member = await net.dial(one, manual_identity(number))
+            await member.read_kind(FrameType.HELLO_REPLY)
+            member.write(FrameType.RAFT, section((ShardId(1), heartbeat())))
+            await one.until(lambda count=number - 1: len(one.messages) == count)
+        refused = await net.dial(one, manual_identity(6))
+        assert await refused.read_to_the_end() == []
 
 
 async def test_silent_connections_make_space_for_nodes() -> None:

@@ -13,6 +13,10 @@ from raftcache.storage.lmdb.open_envs import FILES_PER_STATE
 PEER_AND_ADMIN_FILES_MAX = 384
 """The file descriptors that are reserved for other nodes (128) and probes (64) at their limits, and, on three ports, for
 TLS handshakes in progress (72, two files each) and connections that wait for one (48)."""
+LINK_SHARE = 16
+"""One in this many of the descriptors that are free after recovery is reserved for the links between nodes."""
+LINK_FILES_MAX = 2048
+"""The most descriptors that are reserved for links: one to and one from each of 1,024 nodes."""
 STORAGE_SHARE = 8
 """One in this many of the descriptors that are free after recovery is reserved for storage. That is 125 of the usual
 1,024, enough for 40 new shards.
@@ -46,4 +50,5 @@ def for_clients(limit: int) -> int:
     used = os.open(os.devnull, os.O_RDONLY)
     os.close(used)
     free = limit - used
-    return limit - min(PEER_AND_ADMIN_FILES_MAX + min(free // STORAGE_SHARE, STORAGE_FILES_MAX), free // 2)
+    links, storage = min(free // LINK_SHARE, LINK_FILES_MAX), min(free // STORAGE_SHARE, STORAGE_FILES_MAX)
+    return limit - min(PEER_AND_ADMIN_FILES_MAX + links + storage, free // 2)

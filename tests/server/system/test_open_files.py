@@ -34,7 +34,7 @@ def test_clients_leave_files_for_the_node_other_nodes_and_probes(monkeypatch: py
     used = 24
     monkeypatch.setattr("os.open", lambda *_: used)
     monkeypatch.setattr("os.close", lambda _: None)
-    assert [524, 61_056] == [open_files.for_clients(limit) for limit in (1024, 65_536)]
+    assert [524, 59_008] == [open_files.for_clients(limit) for limit in (1024, 65_536)]
     used = 924
     assert 974 == open_files.for_clients(1024)
 
@@ -44,3 +44,4 @@ def test_connections_of_others_are_counted() -> None:
     handshakes = listener.TLS_HANDSHAKES_MAX + inbound.TLS_HANDSHAKES_MAX + server.TLS_HANDSHAKES_MAX
     tls_files = 2 * handshakes + 3 * tls_server.WAITING_MAX
     assert PeerSettings().accepted_max + server.CONNECTIONS_MAX + tls_files == open_files.PEER_AND_ADMIN_FILES_MAX
+    assert 2 * PeerSettings().links_max == open_files.LINK_FILES_MAX
