@@ -33,6 +33,10 @@ INIT_SHARD_TIMEOUT_NS = 500 * MS
 """The time per shard that is added to the timeout of `init`. A replica takes a dozen syncs; 150 ms were seen on a slow,
 shared disk.
 """
+INITS_AT_ONCE_MAX = 48
+"""The most nodes that `init` makes members at once. Each takes a connection of its own, and a node opens at most 64 of
+those.
+"""
 SHARDS_MIN = 8
 """The minimum number of shards if `init` chooses the number itself. It is enough to spread over three to five nodes."""
 GROWTH_MAX = 8
@@ -96,10 +100,12 @@ class ClusterBootstrap:
                 self._node.clock.monotonic_ns() + INIT_NODE.timeout_ms * MS + INIT_SHARD_TIMEOUT_NS * len(plan.shards)
             )
             failures: list[RaftCacheError] = []
+            connections = asyncio.Semaphore(INITS_AT_ONCE_MAX)
 
             async def make(address: str) -> None:
                 try:
-                    await self._make_member(address, payload, give_up_ns)
+                    async with connections:
+                        await self._make_member(address, payload, give_up_ns)
                 except RaftCacheError as error:
                     failures.append(error)
 

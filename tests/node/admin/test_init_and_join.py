@@ -15,7 +15,7 @@ from raftcache.errors import (
     Unavailable,
 )
 from raftcache.ids import ClusterId, NodeId
-from raftcache.node.admin.bootstrap import INIT_SHARD_TIMEOUT_NS
+from raftcache.node.admin.bootstrap import INIT_SHARD_TIMEOUT_NS, INITS_AT_ONCE_MAX
 from raftcache.node.node import Node
 from raftcache.shard.request import Request
 from raftcache.shard.routing.forwarding import encode_requests
@@ -24,6 +24,7 @@ from raftcache.shard.rpc.messages import FORWARD
 from raftcache.shard.settings import MS
 from raftcache.statemachine.model.slots import slot_of
 from raftcache.statemachine.operations import Put, WriteResult
+from raftcache.transport.network import ONE_SHOT_LINKS_MAX
 from tests.framework.fakes.disk import SimulatedCrash
 from tests.framework.nodes.cluster import (
     CATALOG,
@@ -274,6 +275,23 @@ def test_plan_that_nobody_was_told_can_be_made_anew() -> None:
     init(nodes, nodes[1], [nodes[1], nodes[2], nodes[3]], shards=2)
     assert {1, 2, 3} == set(nodes[1].engine.metadata.nodes)
     assert 3 == len(nodes[1].engine.metadata.shards)
+
+
+def test_init_calls_only_some_nodes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`init` stays within the connections that a node may open by address, however many nodes it is given."""
+    assert INITS_AT_ONCE_MAX < ONE_SHOT_LINKS_MAX
+    monkeypatch.setattr("raftcache.node.admin.bootstrap.INITS_AT_ONCE_MAX", 2)
+    nodes = blank(5)
+    in_flight: list[int] = []
+
+    def observe(_: RecordedRpc) -> bool:
+        in_flight.append(sum(call.kind == INIT_NODE.number and not call.over for call in nodes.calls))
+        return False
+
+    nodes.hold_calls = observe
+    init(nodes, nodes[1])
+    assert 2 == max(in_flight)
+    works(nodes)
 
 
 def test_init_waits_for_a_member_that_is_still_at_it() -> None:
