@@ -330,7 +330,7 @@ class ReplicaLifecycle:
         metadata = self._registry.metadata
         wanted = {
             placed.replica: (shard, placed.membership)
-            for shard in metadata.shards.values()
+            for shard in [metadata.shards[number] for number in self._registry.assigned]
             for placed in shard.replicas
             if placed.node == self._registry.node
         }

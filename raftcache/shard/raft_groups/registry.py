@@ -48,8 +48,13 @@ class ReplicaRegistry:
         """All replicas that run on this node, by id."""
         self.active: dict[ReplicaId, Replica] = {}
         """The replicas on this node that are not quiesced, and so get ticks; see `quiesce`."""
+        self.assigned: set[ShardId] = set()
+        """The shards for which the cluster metadata lists a replica on this node."""
         self._timers = env.timers
-        self._shards_end = 0
+        self._round_robin_shares: dict[int, dict[int, list[Replica]]] = {}
+        """For each period of `round_robin`, the replicas by the remainder of their shard's id. It is emptied when a
+        replica is added or removed.
+        """
         self._network = env.network
         self._rpc = env.rpc
         self._random = env.random
@@ -75,6 +80,8 @@ class ReplicaRegistry:
         after = [metadata.shards[shard] for shard in changed if shard in metadata.shards]
         if [(each.shard, each.ranges) for each in before] != [(each.shard, each.ranges) for each in after]:
             self._slot_table = metadata.slot_table()
+        self.assigned.difference_update(changed)
+        self.assigned.update([each.shard for each in after if each.on_node(self.node) is not None])
         listed = {placed.replica: placed.node for each in after for placed in each.replicas}
         self._listed.difference_update([placed.replica for each in before for placed in each.replicas])
         self._listed.update(listed)
@@ -107,8 +114,8 @@ class ReplicaRegistry:
         local replica of its shard.
         """
         self.replicas[replica.replica_id] = self.active[replica.replica_id] = replica
-        self._shards_end = max(self._shards_end, replica.shard + 1)
         self._by_shard[replica.shard] = replica
+        self._round_robin_shares.clear()
 
     def remove(self, replica: Replica) -> None:
         """Unregisters a replica that no longer runs on this node."""
@@ -117,6 +124,7 @@ class ReplicaRegistry:
         self.replicas.pop(replica.replica_id, None)
         if self._by_shard.get(replica.shard) is replica:
             del self._by_shard[replica.shard]
+            self._round_robin_shares.clear()
 
     def local(self, shard: ShardId) -> Replica | None:
         """Returns this node's replica of the shard, or None if it has none."""
@@ -124,10 +132,15 @@ class ReplicaRegistry:
 
     def round_robin(self, tick: int, every: int) -> list[Replica]:
         """Returns the share of this node's replicas that is due at `tick`, such that each replica is due once in
-        `every` ticks.
+        `every` ticks. The cost depends only on that share, however high the ids of the shards are.
         """
-        found = [self._by_shard.get(ShardId(shard)) for shard in range(-tick % every, self._shards_end, every)]
-        return [replica for replica in found if replica is not None]
+        shares = self._round_robin_shares.get(every)
+        if shares is None:
+            shares = {}
+            for shard in sorted(self._by_shard):
+                shares.setdefault(shard % every, []).append(self._by_shard[shard])
+            self._round_robin_shares[every] = shares
+        return list(shares.get(-tick % every, []))
 
     def is_running(self, replica: Replica) -> bool:
         """Returns whether this `Replica` object still runs on this node: it was not stopped, removed or replaced.
