@@ -58,6 +58,10 @@ class Relay:
         replica = self.require_engine().local(shard)
         return replica is not None and replica.is_leader
 
+    def led_shards(self) -> list[ShardId]:
+        """Returns the shards that this node leads, in order. Raises: `Unavailable` outside a cluster."""
+        return sorted([replica.shard for replica in self.require_engine().replicas.values() if replica.is_leader])
+
     def leader_of(self, shard: ShardId) -> NodeId | None:
         """Returns the node that is believed to lead the shard, which may be this one. Raises: `Unavailable` outside a cluster."""
         return self.require_engine().registry.known_leader(shard)

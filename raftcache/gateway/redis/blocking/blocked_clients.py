@@ -454,7 +454,7 @@ class BlockedClients:
                 each.end(removed)
             return
         self._feeds = {shard: feed for shard, feed in self._feeds.items() if feed.tick(now_ns)}
-        epoch = self.env.gateway.routes.table().epoch
+        epoch = self.env.relay.require_engine().metadata.epoch
         if epoch != self._epoch:
             self._epoch = epoch
             self.env.pacer.start(self._sleep_all(list(self._waiting.values()), only_asleep=True))

@@ -58,9 +58,7 @@ class Broadcast:
 
         Raises: `Unavailable` if this node belongs to no cluster.
         """
-        self._relay.require_cluster()
-        clock, table = self._gateway.clock, self._gateway.routes.table()
-        nodes = {each.node for each in table.nodes} | {table.this_node}
+        clock, nodes = self._gateway.clock, {*self._relay.require_engine().metadata.nodes, self._relay.node}
         awaited, deadline_ns = nodes - self._silent, clock.monotonic_ns() + self._timeout_ns
         responses: dict[NodeId, bytes] = {}
 

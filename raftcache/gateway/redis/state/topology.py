@@ -16,11 +16,11 @@ from dataclasses import replace
 from typing import Final
 
 from raftcache.clock import NS_PER_MS
-from raftcache.errors import RaftCacheError
+from raftcache.errors import RaftCacheError, Unavailable
 from raftcache.gateway.redis.state.broadcast import Broadcast, sync_handler
 from raftcache.gateway.redis.state.databases import Databases, namespace_of_database
 from raftcache.gateway.redis.state.env import RedisEnv
-from raftcache.gateway.routes import ShardRoute
+from raftcache.gateway.routes import RoutingTable, ShardRoute
 from raftcache.ids import NodeId, ShardId
 from raftcache.net.addresses import parse_address
 from raftcache.statemachine.model.slots import SLOT_COUNT, is_pinned, pinned_slot
@@ -85,6 +85,8 @@ class RedisTopology:
         """The time since which only a minority of the nodes responds and some shard has no leader among them, or
         None.
         """
+        self._built_from: tuple[dict[NodeId, bytes], RoutingTable | None] = {}, None
+        """The responses and the routing table from which the topology was last built."""
         self._waiting: list[Callable[[], None]] = []
         self._poll = Broadcast(
             env.gateway, env.relay, b"redis.topology", sync_handler(self._describe_self), POLL_INTERVAL_MS
@@ -133,15 +135,28 @@ class RedisTopology:
         """Returns this node's answer to a node that builds its Redis Cluster topology: the address at which it serves
         cluster clients (empty if none) and the ids of the shards that it leads, separated by spaces.
         """
-        table = self._env.gateway.routes.table()
-        led = [str(shard.shard) for shard in table.shards if shard.leader_node == table.this_node]
+        routes = self._env.gateway.routes
+        led: list[str] = []
+        with suppress(Unavailable):
+            led = [str(shard) for shard in self._env.relay.led_shards() if routes.owns_slots(shard)]
         return " ".join([self._address, *led]).encode()
 
     def _on_responses(self, responses: dict[NodeId, bytes]) -> None:
-        """Rebuilds the Redis Cluster topology (masters, replicas and their slots) from each node's address and the
-        shards that it leads, and calls the callbacks that waited for it.
+        """Ends a poll of all nodes: rebuilds the Redis Cluster topology if anything has changed since the last poll,
+        and calls the callbacks that waited for it.
         """
         table = self._env.gateway.routes.table()
+        if responses != self._built_from[0] or table is not self._built_from[1]:
+            self._rebuild(responses, table)
+            self._built_from = responses, table
+        waiting, self._waiting = self._waiting, []
+        for done in waiting:
+            done()
+
+    def _rebuild(self, responses: dict[NodeId, bytes], table: RoutingTable) -> None:
+        """Builds the Redis Cluster topology (masters, replicas and their slots) from each node's address and the
+        shards that it leads.
+        """
         self.members = {}
         leaders: dict[ShardId, TopologyNode] = {}
         for node, response in sorted(responses.items()):
@@ -157,9 +172,6 @@ class RedisTopology:
         self.leaders = {shard: member for shard, member in leaders.items() if member.node != table.this_node}
         self.own_shards = {route.shard for route in self.members[table.this_node].shards}
         self.replica_shards = {route.shard for route in table.shards if table.this_node in route.replica_nodes}
-        waiting, self._waiting = self._waiting, []
-        for done in waiting:
-            done()
 
     def _announced(self, shards: tuple[ShardRoute, ...]) -> tuple[ShardRoute, ...]:
         """Returns the shards as cluster clients are told of them: all `shards` or, if database 0 is pinned, only its
@@ -180,9 +192,12 @@ def _assign_roles(
 
     The result is deterministic, so nodes with the same responses list the same topology.
     """
+    last_resort = min(members)
     for shard in shards:
-        stand_in = next((node for node in shard.replica_nodes if node in members), min(members))
-        leaders.get(shard.shard, members[stand_in]).shards.append(shard)
+        listed = leaders.get(shard.shard)
+        if listed is None:
+            listed = members[next((node for node in shard.replica_nodes if node in members), last_resort)]
+        listed.shards.append(shard)
     for master in members.values():
         for holder in {node for shard in master.shards for node in shard.replica_nodes}:
             if holder in members and not members[holder].shards:

@@ -1,5 +1,7 @@
 """The cluster port. Node i advertises the port 7000 + i."""
 
+import pytest
+
 from raftcache.gateway.listener import ClientListener
 from raftcache.gateway.redis.protocol.replies import CROSSSLOT
 from raftcache.ids import ShardId
@@ -55,6 +57,19 @@ def test_a_pinned_database_is_one_shard_with_all_slots() -> None:
         )
         assert 1 == len(wires[number].call("CLUSTER SHARDS"))
         assert [b"OK", 2, 1] == wires[number].pipeline("MSET a 1 b 1", "DBSIZE", "CLUSTER COUNTKEYSINSLOT 3300")
+
+
+@pytest.mark.interpreted
+def test_a_poll_costs_the_other_nodes_no_pass_over_all_shards(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every node is polled by all others, so it responds without the routing table. An unchanged topology is kept."""
+    servers = RedisServers(shards=3, kind="sharded")
+    wire, *_ = opened(servers, *servers.nodes)
+    before, topology = ports(wire), servers.by_node[servers.nodes[1]].services.topology
+    members = topology.members
+    for node in list(servers.nodes)[1:]:
+        monkeypatch.setattr(servers.by_node[node].env.gateway.routes, "table", None)
+    assert before == ports(wire)
+    assert members is topology.members
 
 
 def test_a_master_is_never_listed_as_a_replica() -> None:
