@@ -8,6 +8,7 @@ revisions.
 
 import base64
 import struct
+from bisect import bisect_left
 from dataclasses import dataclass
 from typing import Final
 
@@ -72,13 +73,15 @@ class WatchPosition:
         """Returns how far the watcher has read in the slot `ranges` of one shard, as `(lo, hi, revision)`: it has seen
         all changes in the slots `[lo, hi)` up to that revision.
 
+        The position's spans must be sorted, as `decode` returns them.
         Raises: `InvalidRequest` if they do not cover all these slots, or are too fragmented.
         """
+        spans = self.spans
         cut = [
             (max(lo, first), min(hi, end), revision)
             for first, end in ranges
-            for lo, hi, revision in self.spans
-            if lo < end and first < hi
+            for lo, hi, revision in spans[max(0, bisect_left(spans, (first,)) - 1) : bisect_left(spans, (end,))]
+            if first < hi
         ]
         if sum([hi - lo for lo, hi, _ in cut]) != sum([hi - lo for lo, hi in ranges]):
             raise bad_position_error("comes from a watch of other keys")
