@@ -16,7 +16,7 @@ Rules of this file:
 """
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -48,6 +48,12 @@ HOLDINGS_PER_TICK: Final = 64
 """The pause between two rounds of quota allocation grows by one tick for this many pairs of shard and namespace. That
 keeps the allocator's share of CPU time constant.
 """
+HOLDINGS_PER_STEP: Final = 1024
+"""After dividing limits for this many pairs of shard and namespace, the allocator lets the event loop run. It always
+finishes a namespace first.
+"""
+SHARDS_PER_STEP: Final = 128
+"""The number of shards whose allocations are compared and sent in one event-loop iteration."""
 RPC_TIMEOUT_NS: Final = 1_000 * MS
 
 
@@ -58,6 +64,10 @@ class UsageRound:
     awaited: set[NodeId]
     """The nodes that have neither responded nor timed out yet."""
     reports: list[ReplicaUsageReport]
+    shards: int
+    """The number of shards that owned slots when the round began. With fewer reports it is not complete."""
+    allocating: bool = False
+    """Whether the round takes no more reports, because their allocations are being computed."""
 
 
 class QuotaAllocator:
@@ -84,6 +94,8 @@ class QuotaAllocator:
         self._next_round_tick = 0
         self._seen_epoch = 0
         """The epoch of the cluster metadata at the last tick."""
+        self._seen_inputs: tuple[int, Sequence[ShardId]] = 0, ()
+        """The epoch of the list of namespaces, and the owner of each slot, at the last tick."""
         self._idle = False
         """Whether there is nothing to do until the cluster metadata changes."""
 
@@ -97,7 +109,10 @@ class QuotaAllocator:
         """
         metadata = self._registry.metadata
         if metadata.epoch != self._seen_epoch:
-            self._seen_epoch, self._next_round_tick, self._idle = metadata.epoch, 0, not metadata.namespaces.epoch
+            self._seen_epoch, self._idle = metadata.epoch, not metadata.namespaces.epoch
+            # Moving replicas change the metadata several times a second, which must not shorten the pause.
+            if (inputs := (metadata.namespaces.epoch, self._registry.slot_owners())) != self._seen_inputs:
+                self._seen_inputs, self._next_round_tick = inputs, 0
         if not self._idle and self._round is None and self._timers.now >= self._next_round_tick:
             holdings = len(metadata.shards) * len(metadata.namespaces.by_name)
             self._next_round_tick = self._timers.now + ROUND_TICKS + holdings // HOLDINGS_PER_TICK
@@ -109,7 +124,8 @@ class QuotaAllocator:
         """
         registry, clock = self._registry, self._env.clock
         others = sorted(node for node in registry.metadata.nodes if node != registry.node)
-        round_ = self._round = UsageRound(set(others), read_reports(node_usage(registry, clock, leaders_only=True)))
+        own = read_reports(node_usage(registry, clock, leaders_only=True))
+        round_ = self._round = UsageRound(set(others), own, len(registry.metadata.shard_slots()))
         deadline_ns = clock.monotonic_ns() + RPC_TIMEOUT_NS
         for node in others:
             on_reply = partial(self._on_reply, round_, node)
@@ -130,20 +146,32 @@ class QuotaAllocator:
 
     def _maybe_end_round(self, round_: UsageRound) -> None:
         """Ends the round and allocates quota, once all shards have reported or all nodes have responded."""
-        if round_ is not self._round:
+        if round_ is not self._round or round_.allocating or (round_.awaited and len(round_.reports) < round_.shards):
             return
         shards = self._registry.metadata.shards.values()
         slots = {shard.shard: sum([hi - lo for lo, hi in shard.ranges]) for shard in shards if shard.ranges}
         reports = newest_by_shard([report for report in round_.reports if report.shard in slots])
         if len(reports) == len(slots) or not round_.awaited:
-            self._round = None
-            self._allocate(slots, reports)
+            round_.allocating = True
+            self._take_step(round_, self._allocate(slots, reports))
 
-    def _allocate(self, slots: dict[ShardId, int], reports: dict[ShardId, ReplicaUsageReport]) -> None:
+    def _take_step(self, round_: UsageRound, steps: Iterator[bool]) -> None:
+        """Continues the allocation of a round until its next pause, and schedules the rest. The round ends with the
+        last step, so no reports are collected while its allocations are still being sent.
+        """
+        if round_ is not self._round:
+            return
+        if next(steps, False):
+            self._env.scheduler.call_soon(partial(self._take_step, round_, steps))
+        else:
+            self._round = None
+
+    def _allocate(self, slots: dict[ShardId, int], reports: dict[ShardId, ReplicaUsageReport]) -> Iterator[bool]:
         """Computes new quota shares from the shards' usage `reports`, and sends them to the shards whose shares or
         namespaces are out of date.
 
-        `slots` has the number of hash slots that each shard owns.
+        `slots` has the number of hash slots that each shard owns. It is a generator that yields True wherever the event
+        loop should run. A pause does no harm, because an allocation replaces only the one that was reported.
         """
         listed = self._registry.metadata.namespaces
         confirmed = {
@@ -157,8 +185,14 @@ class QuotaAllocator:
             each.is_limited() and not is_pinned(each.number) for each in listed.by_name.values()
         )
         division = _QuotaSplit(slots, reports, settled=settled)
-        by_namespace = [division.shares_of(namespace) for namespace in listed.by_name.values()]
+        by_namespace: list[list[QuotaShare]] = []
+        for namespace in listed.by_name.values():
+            by_namespace.append(division.shares_of(namespace))
+            if len(by_namespace) % max(1, HOLDINGS_PER_STEP // max(1, len(slots))) == 0:
+                yield True
         for place, shard in enumerate(slots):
+            if place and place % SHARDS_PER_STEP == 0:
+                yield True
             if shard in reports and shard not in self._in_flight:
                 old, shares = reports[shard].allotment, tuple([each[place] for each in by_namespace])
                 if shard not in confirmed or shares != old.shares:

@@ -128,7 +128,11 @@ class NamespaceAdmin:
         listed = self._node.require_engine().metadata.namespaces
         namespaces = [listed.named(name)] if name else [each for each in listed.by_name.values() if visible(each.name)]
         _, reports = await self._collect_usage(leaders=False)
-        return [self._info(namespace, reports) for namespace in namespaces]
+        described = []
+        for namespace in namespaces:
+            described.append(self._info(namespace, reports))
+            await asyncio.sleep(0)
+        return described
 
     async def _update(self, change: Callable[[NamespaceList], NamespaceList]) -> NamespaceList:
         """Applies `change` to the list of namespaces in the replicated cluster metadata, and returns the new list."""
@@ -163,7 +167,12 @@ class NamespaceAdmin:
         nodes = self._node.require_engine().metadata.nodes
         responses = (await self._peers.call_all(nodes, NAMESPACE_USAGE, leaders)).values()
         epoch = min([response.epoch for response in responses], default=0)
-        return epoch, [report for response in responses for report in read_reports(response)]
+        reports: list[ReplicaUsageReport] = []
+        for response in responses:
+            reports += read_reports(response)
+            # With thousands of shards, decoding all responses at once would stall the event loop.
+            await asyncio.sleep(0)
+        return epoch, reports
 
     def _shards(self) -> set[ShardId]:
         """Returns the shards that own hash slots, and so hold keys of namespaces."""

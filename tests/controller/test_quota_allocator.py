@@ -1,0 +1,42 @@
+"""The quota allocator's rounds cost the catalog's leader a bounded share of its time, in short steps."""
+
+import pytest
+
+from raftcache.catalog.namespaces import NamespaceChange
+from raftcache.controller import quota_allocator
+from raftcache.shard.rpc.messages import NAMESPACE_USAGE
+from tests.framework.nodes.cluster import CATALOG, InProcessCluster, RecordedRpc, administer
+
+KEYS_MAX = 600
+
+
+def limited(shards: int) -> InProcessCluster:
+    """Returns a cluster whose first node leads the catalog, and whose namespace `ours` has a limit of keys."""
+    nodes = InProcessCluster(3, shards=shards)
+    nodes.make_leader(nodes[1], CATALOG)
+    created = administer(nodes, nodes[1].administration.namespaces.create("ours", NamespaceChange(keys_max=KEYS_MAX)))
+    assert "namespace ours is created" == created
+    return nodes
+
+
+def test_round_in_many_steps_reaches_every_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A round that pauses after each namespace and each shard still divides the whole limit."""
+    monkeypatch.setattr(quota_allocator, "HOLDINGS_PER_STEP", 1)
+    monkeypatch.setattr(quota_allocator, "SHARDS_PER_STEP", 1)
+    nodes = limited(4)
+    (info,) = administer(nodes, nodes[1].administration.namespaces.describe("ours"))
+    assert [KEYS_MAX // 4] * 4 == [share.keys_max for share in info.shares]
+
+
+def test_only_a_change_of_namespaces_cuts_the_pause_short(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Other changes of the metadata, such as those of moving replicas, begin no round before it is due."""
+    nodes = limited(2)
+    monkeypatch.setattr(quota_allocator, "ROUND_TICKS", 1_000)
+    nodes.tick(10)
+    asked: list[RecordedRpc] = []
+    nodes.hold_calls = lambda call: bool(call.kind == NAMESPACE_USAGE.number and asked.append(call))
+    administer(nodes, nodes[1].administration.change_setting("balance.pin", "1h"))
+    nodes.tick(5)
+    assert [] == asked
+    changed = administer(nodes, nodes[1].administration.namespaces.change("ours", NamespaceChange(keys_max=10)))
+    assert "namespace ours is changed" == changed
