@@ -4,6 +4,7 @@ status reports.
 The times come from `telemetry.problem_times` on each node.
 """
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
@@ -80,22 +81,23 @@ def _absent_node_findings(metadata: ClusterMetadata, statuses: NodeStatuses) -> 
     everybody = list(statuses.values())
     refused = {other: why for status in everybody for other, why in status.refused_peers.items()}
     displaced = {node for status in everybody for node in status.displaced_peers}
+    held = Counter([placed.node for shard in metadata.shards.values() for placed in shard.replicas])
     for node in metadata.nodes:
         if node not in statuses:
-            code, text = _describe_silent_node(metadata, node, displaced=node in displaced)
+            code, text = _describe_silent_node(metadata, node, held=held[node], displaced=node in displaced)
             yield Finding(code, text, node, since_ms=_earliest_onset(everybody, f"node_down/{node}"))
         if node in refused:
             text = f"node {metadata.display_name(node)} is refused by the other nodes: {refused[node]}"
             yield Finding("node_refused", text, node, since_ms=_earliest_onset(everybody, f"node_refused/{node}"))
 
 
-def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, displaced: bool) -> tuple[str, str]:
+def _describe_silent_node(metadata: ClusterMetadata, node: NodeId, *, held: int, displaced: bool) -> tuple[str, str]:
     """Returns the problem code and the message that `raftcache status` shows for a node that does not respond. The
     message says what the cluster does or did about it.
 
-    `displaced` says that a different node answers at this member's address.
+    `held` is the number of its replicas. `displaced` says that a different node answers at its address.
     """
-    listed, held = metadata.nodes[node], len(metadata.shards_on((node,)))
+    listed = metadata.nodes[node]
     text = f"node {metadata.display_name(node)} does not respond"
     for job in metadata.open_jobs():
         if (
