@@ -7,6 +7,7 @@ Rules of this file:
 - a node that has not reported its free space is assumed to have enough. A job waits for such a node anyway.
 """
 
+from collections.abc import Generator, Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -21,6 +22,8 @@ STATE_COPIES: Final = 2
 """How many times the size of its state a replica needs on disk: for its database, and for a temporary copy of it when
 it sends a snapshot or is backed up.
 """
+STEP_REPLICAS: Final = 16
+"""The number of replicas for which nodes are chosen in one event-loop iteration. That takes 5 ms with 200 nodes."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -72,6 +75,13 @@ class DiskBudget:
         """
         return self._space.free_bytes[node] - self._reserved_bytes.get(self._metadata.nodes[node].host_key, 0)
 
+    def emptiest(self, nodes: list[NodeId]) -> NodeId | None:
+        """Returns the one of `nodes` that has the most disk space left, or None if `nodes` is empty. A replica that
+        does not fit there fits on none of them.
+        """
+        unreported = [node for node in nodes if node not in self._space.free_bytes]
+        return unreported[0] if unreported else max(nodes, key=self.left_bytes, default=None)
+
     def reserve(self, shard: ShardId, node: NodeId) -> None:
         """Reserves disk space for one replica of the shard on the node's host."""
         host = self._metadata.nodes[node].host_key
@@ -86,6 +96,14 @@ def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: 
     Raises: `PreconditionFailed` if a new job's replicas do not fit, or if a new drain would leave a shard with only
     full nodes to lead it.
     """
+    for _ in check_in_steps(before=before, after=after, space=space):
+        continue
+
+
+def check_in_steps(*, before: ClusterMetadata, after: ClusterMetadata, space: SpaceUsage) -> Iterator[None]:
+    """Does what `check_disk_space` does, as a generator that yields after every `STEP_REPLICAS` replicas, so that the
+    caller can let the event loop run.
+    """
     # The changes that the new jobs have begun are yet to be checked, so they must not count as reserved.
     waiting = ClusterMetadata(after.cluster, after.epoch, after.nodes, before.shards)
     budget = DiskBudget(waiting, space)
@@ -95,26 +113,30 @@ def check_disk_space(*, before: ClusterMetadata, after: ClusterMetadata, space: 
         lack = (
             _drain_refusal(waiting, job.spec, space)
             if isinstance(job.spec, DrainSpec)
-            else _reserve_for_job(waiting, job, budget, space)
+            else (yield from _reserve_for_job(waiting, job, budget, space))
         )
         if lack and job.id >= before.next_change:
             raise PreconditionFailed(f"cannot {job.what}: {lack}")
 
 
-def _reserve_for_job(metadata: ClusterMetadata, job: Job, budget: DiskBudget, space: SpaceUsage) -> str:
+def _reserve_for_job(
+    metadata: ClusterMetadata, job: Job, budget: DiskBudget, space: SpaceUsage
+) -> Generator[None, None, str]:
     """Sets aside disk space in `budget` for the replicas that a job, such as a decommission, has yet to create on other
     nodes.
 
-    Returns an error message about the replicas that do not fit, or "" if all do.
+    It yields after every `STEP_REPLICAS` replicas, and returns an error message about those that do not fit, or "" if
+    all do.
     """
     localities = {node: listed.locality for node, listed in metadata.nodes.items()}
     active = [node for node in metadata.nodes if metadata.is_active(node)]
     placed: dict[ShardId, list[NodeId]] = {}
     unplaced: list[ShardId] = []
     # The largest shards go first, because small ones fill the gaps that are left.
-    for shard, source, receiver in sorted(
-        _pending_copies(metadata, job), key=lambda each: -space.needed_bytes(each[0].shard)
-    ):
+    copies = sorted(_pending_copies(metadata, job), key=lambda each: -space.needed_bytes(each[0].shard))
+    for count, (shard, source, receiver) in enumerate(copies, 1):
+        if count % STEP_REPLICAS == 0:
+            yield
         holders = placed.setdefault(shard.shard, [each.node for each in shard.replicas])
         if source in holders:
             holders.remove(source)

@@ -188,7 +188,10 @@ class JobStepper:
             node for node in conditions.live - conditions.full - conditions.stuck if metadata.is_active(node)
         ]
         """The nodes that may get replicas: they are live and active, and neither full nor stuck."""
+        self._eligible_hosts = {metadata.nodes[node].host_key for node in self._eligible_nodes}
         self._budget = DiskBudget(metadata, conditions.space)
+        self._emptiest_node = self._budget.emptiest(self._eligible_nodes)
+        """The eligible node with the most disk space left, or None if no node is eligible."""
         self._shards_by_node: defaultdict[NodeId, list[ShardId]] = defaultdict(list)
         """The shards with a replica on each node. It is computed once for all jobs, because replacing a host makes one
         job per node.
@@ -245,6 +248,7 @@ class JobStepper:
         """
         self._shards_by_node[node].append(shard)
         self._budget.reserve(shard, node)
+        self._emptiest_node = self._budget.emptiest(self._eligible_nodes)
 
     def _obstacle(self, shard: ShardMetadata, receiver: NodeId | None) -> str:
         """Returns what a membership change of the shard would have to wait for, as text for operators, or "" if it can
@@ -403,8 +407,8 @@ class JobStepper:
                 blocked = self._conditions.blocked.get(shard.shard, {})
                 if links := [
                     blocked[node]
-                    for node in sorted(self._eligible_nodes)
-                    if node in blocked and not shard.on_node(node)
+                    for node in sorted(blocked)
+                    if node in self._eligible_nodes and not shard.on_node(node)
                 ]:
                     return links[0]
                 return f"an active node with free space, on a host without a replica of shard {shard.shard}"
@@ -425,6 +429,12 @@ class JobStepper:
         if successor is not None and successor in self.metadata.nodes and not shard.on_node(successor):
             if not receiver_refusal(self.metadata, shard, receiver=successor, source=source):
                 return successor
+        # While no disk or no host is left, this search fails for every replica of the leaving nodes. It must fail fast.
+        staying = {self.metadata.nodes[r.node].host_key for r in shard.replicas if r.node != source}
+        if self._emptiest_node is None or not self._budget.fits(shard.shard, self._emptiest_node):
+            return None
+        if self._eligible_hosts <= staying:
+            return None
         blocked = self._conditions.blocked.get(shard.shard, {})
         able = [node for node in self._eligible_nodes if node != source and node not in blocked]
         replicas = {node: len(self._shards_by_node[node]) for node in able if self._budget.fits(shard.shard, node)}

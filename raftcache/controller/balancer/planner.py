@@ -24,7 +24,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcache.catalog.changes.disk_space import STATE_COPIES
-from raftcache.catalog.placement import DomainOverlap, choose_node, domain_overlap, missing_label
+from raftcache.catalog.changes.job_submit import OPEN_JOBS_MAX
+from raftcache.catalog.placement import DomainOverlap, Locality, choose_node, domain_overlap, missing_label
 from raftcache.controller.balancer.cluster_view import (
     CancelMove,
     CannotAct,
@@ -41,11 +42,11 @@ from raftcache.shard.settings import MIB
 
 HEALS_MAX: Final = 16
 """The number of the balancer's moves in progress at which it plans no further healing. `jobs.moves-max` limits how many
-of them copy data at once.
+of them copy data at once, and raises this number to twice its value.
 """
 MOVES_MAX: Final = 4
 """The number of the balancer's moves in progress at which it plans no further moves but those that heal. Balancing can
-wait.
+wait. `jobs.moves-max` raises this number to half its value.
 """
 LEADER_CHANGES_MAX: Final = 8
 """The maximum number of leader changes in one plan. Each leader transfer delays its shard's writes by two round
@@ -132,6 +133,9 @@ class _Planner:
         self.moves = 0
         """The number of the balancer's replica moves: those in progress, and those of this plan."""
         self._leads = 0
+        # Each move is a job, and half of the open jobs stay free for operators.
+        self._heals_max = min(max(HEALS_MAX, 2 * cluster.settings.jobs_moves_max), OPEN_JOBS_MAX // 2)
+        self._moves_max = max(MOVES_MAX, cluster.settings.jobs_moves_max // 2)
         self._settings, self._nodes, self._shards = cluster.settings, cluster.nodes, cluster.shards
         self._localities = {node: view.locality for node, view in cluster.nodes.items()}
         self._spare_bytes = {node: view.spare_bytes for node, view in cluster.nodes.items()}
@@ -143,6 +147,11 @@ class _Planner:
         node has enough.
         """
         self._responsive = {node for node, view in cluster.nodes.items() if view.responsive}
+        receivers = [node for node in self._responsive if cluster.nodes[node].accepts_replicas]
+        self._receiver_hosts = {self._localities[node].host or node for node in receivers}
+        """The hosts on which a node may get replicas. A node without a `host` label stands for its host."""
+        self._spare_bytes_max = max([self._spare_bytes[node] for node in receivers], default=0)
+        """The most disk space that a node which may get replicas had to spare when this plan began."""
         self._steady = {node for node, view in cluster.nodes.items() if view.health is NodeHealth.STEADY}
         self._eligible_nodes = {
             node for node in self._steady if cluster.nodes[node].accepts_replicas and not cluster.nodes[node].suspect
@@ -202,7 +211,7 @@ class _Planner:
             lost = next(
                 (node for node in failed if node not in shard.live_voters and not self._nodes[node].leaving), None
             )
-            if lost is None or self.moves >= HEALS_MAX:
+            if lost is None or self.moves >= self._heals_max:
                 continue
             if not self._settings.heal:
                 obstacles[lost] = "healing is off: `raftcache cluster set heal on`"
@@ -265,12 +274,18 @@ class _Planner:
         racks = (
             len({(self._localities[node].zone, self._localities[node].rack) for node in staying}) if known > 2 else 1
         )
+        domains = {self._localities[node]._replace(host="") for node in self._eligible_nodes}
         for shard in self._shards:
+            if self.moves >= self._moves_max:
+                return
             yield None
             if not self._may_move(shard.shard) or self._well_spread(shard, zones=zones, racks=racks):
                 continue
             crowded = [(self._overlap(shard, node, node), self._replicas.score(node), node) for node in shard.voters]
             for here, _, source in sorted(crowded, reverse=True):
+                # While the nodes of a zone are not steady yet, no node is better. Finding that must be cheap.
+                if not self._has_better_domain(shard, source, domains, known):
+                    continue
                 target = self._choose_target(shard, source, self._eligible_nodes)
                 if target is not None and (there := self._overlap(shard, source, target))[:known] < here[:known]:
                     domain = "host" if here.host else "zone" if there.zone < here.zone else "rack"
@@ -283,7 +298,7 @@ class _Planner:
         """Yields moves from the nodes with the most and largest replicas to those with the fewest."""
         scores = self._replicas
         sources, targets = scores.ascending(self._responsive), scores.ascending(self._eligible_nodes)
-        while sources and targets and self.moves < MOVES_MAX:
+        while sources and targets and self.moves < self._moves_max:
             source = sources.pop()
             for number in scores.shards_on(source):
                 # Skip the catalog: it is small, and a new leader of it would have to observe all nodes from scratch.
@@ -342,7 +357,7 @@ class _Planner:
         healthy and not recently placed by an operator, and the limit on concurrent moves must not be reached.
         """
         shard = self._by_id[number]
-        return self.moves < MOVES_MAX and not shard.pinned and self._is_healthy_and_idle(shard)
+        return self.moves < self._moves_max and not shard.pinned and self._is_healthy_and_idle(shard)
 
     def _well_spread(self, shard: ShardView, *, zones: int, racks: int) -> bool:
         """Returns whether the shard's voters are on different hosts, and spread as evenly as possible over that many
@@ -355,6 +370,14 @@ class _Planner:
             and _is_evenly_spread([(locality.zone, "") for locality in localities], zones)
             and _is_evenly_spread([(locality.zone, locality.rack) for locality in localities], racks)
         )
+
+    def _has_better_domain(self, shard: ShardView, source: NodeId, domains: set[Locality], known: int) -> bool:
+        """Returns whether the shard's replica on `source` would share less with the other voters on a host of its own
+        in one of `domains`, which are zones and racks. Only the first `known` fields of `DomainOverlap` count.
+        """
+        others = [self._localities[node] for node in shard.voters if node != source]
+        here = domain_overlap(self._localities[source], others)[:known]
+        return any(domain_overlap(domain, others)[:known] < here for domain in domains)
 
     def _overlap(self, shard: ShardView, source: NodeId, at: NodeId) -> DomainOverlap:
         """Rates the node `at` as a place for the shard's replica that is now on `source`: returns with how many of the
@@ -380,9 +403,14 @@ class _Planner:
 
         Separate failure domains count most, then whether the node has been healthy for a while, then the lowest load.
         """
+        beside = [node for node in shard.voters if node != source]
+        # While no disk or no host is left, this search fails for every shard in every round. It must fail fast.
+        if STATE_COPIES * shard.state_bytes + spare_bytes > self._spare_bytes_max:
+            return None
+        if self._receiver_hosts <= {self._localities[node].host or node for node in beside}:
+            return None
         fitting = {node for node in among if self._fits(shard, node, spare_bytes)}
         ranked = self._replicas.ascending(fitting & self._steady) + self._replicas.ascending(fitting - self._steady)
-        beside = [node for node in shard.voters if node != source]
         return choose_node(self._localities, {node: rank for rank, node in enumerate(ranked)}, beside=beside)
 
     def _healing_target(self, shard: ShardView, lost: NodeId, accepting: set[NodeId]) -> NodeId | None:

@@ -11,7 +11,7 @@ Rules of this file:
 import asyncio
 from functools import partial
 
-from raftcache.catalog.changes.disk_space import SpaceUsage, check_disk_space
+from raftcache.catalog.changes.disk_space import SpaceUsage, check_in_steps
 from raftcache.catalog.changes.job_steps import JobStepper, NodeConditions
 from raftcache.catalog.changes.job_submit import begin_replica_change, find_job, submit_job
 from raftcache.catalog.changes.membership import FailureTolerance, tolerance_of
@@ -169,7 +169,8 @@ class ClusterAdmin:
             info = await self.cluster()
             known = space_of(info)
             free_bytes = {found.entry.node: found.free_bytes for found in fresh} | known.free_bytes
-            check_disk_space(before=before, after=planned, space=SpaceUsage(free_bytes, known.state_bytes))
+            for _ in check_in_steps(before=before, after=planned, space=SpaceUsage(free_bytes, known.state_bytes)):
+                await asyncio.sleep(0)
             if not force:
                 _check_nodes_are_lost(
                     info, [spec.node for job, spec in replacements_by(planned, fresh) if job.id >= before.next_change]

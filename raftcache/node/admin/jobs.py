@@ -1,9 +1,10 @@
 """The admin calls that submit, list and cancel jobs, the recorded changes of the cluster."""
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from raftcache.catalog.changes.disk_space import SpaceUsage, check_disk_space
+from raftcache.catalog.changes.disk_space import SpaceUsage, check_in_steps
 from raftcache.catalog.changes.job_submit import cancel_job, find_job, submit_job
 from raftcache.catalog.changes.rolling_restart import find_rolling_restart, record_rolling_restart
 from raftcache.catalog.jobs import (
@@ -89,7 +90,8 @@ class JobAdmin:
             isinstance(spec, (ReplicaChangeSpec, DrainSpec, DecommissionSpec, ReplaceSpec))
             and (planned := submit(before)) is not before
         ):
-            check_disk_space(before=before, after=planned, space=space_of(await self._cluster()))
+            for _ in check_in_steps(before=before, after=planned, space=space_of(await self._cluster())):
+                await asyncio.sleep(0)
 
         def submitted(metadata: ClusterMetadata) -> Job | None:
             return next(
